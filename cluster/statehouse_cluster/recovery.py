@@ -94,27 +94,34 @@ def reconcile(
     journal: Journal, machine: StateMachine, marker: InstallMarker, report: Callable[[str], None]
 ) -> None:
     """Ensure that the journal contains the last applied entry, or raise DivergedError."""
-    applied = machine.position()
-    first, last = journal.first_index, journal.last_index
-    is_in_log = first <= applied.index <= last and journal.term_at(applied.index) == applied.term
-    pending_install = marker.read()
-    if not is_in_log:
-        if pending_install != applied:
-            raise DivergedError(
-                f"the state has applied entry {applied.index} of term {applied.term}, but the "
-                f"journal (entries {first} to {last}) does not contain it: one of the two is "
-                f"corrupt or belongs to another node. {LOST_JOURNAL_ADVICE}"
-            )
+    applied, pending_install = machine.position(), marker.read()
+    if pending_install == applied and not _contains(journal, applied):
         report(f"completing the installation of the snapshot at entry {applied.index}")
         journal.reset(*applied, machine.digest())
-    elif journal.digest_at(applied.index) != machine.digest():
+    check_applied(journal, applied, machine.digest())
+    if pending_install is not None:
+        marker.remove()
+
+
+def check_applied(journal: Journal, applied: Position, digest: int) -> None:
+    """Raise DivergedError unless this journal produced a state with this position and digest."""
+    if not _contains(journal, applied):
+        raise DivergedError(
+            f"the state has applied entry {applied.index} of term {applied.term}, but the "
+            f"journal (entries {journal.first_index} to {journal.last_index}) does not contain it: "
+            f"one of the two is corrupt, or belongs to another node or copy. {LOST_JOURNAL_ADVICE}"
+        )
+    if journal.digest_at(applied.index) != digest:
         raise DivergedError(
             "the journal and the state are from different copies of the data directory: their "
             f"histories differ at or before entry {applied.index}. Nothing was applied or removed. "
             f"If one of the copies is complete and current, use that. {LOST_JOURNAL_ADVICE}"
         )
-    if pending_install is not None:
-        marker.remove()
+
+
+def _contains(journal: Journal, position: Position) -> bool:
+    index, term = position
+    return journal.first_index <= index <= journal.last_index and journal.term_at(index) == term
 
 
 def configuration_on_disk(journal: Journal, applied: int, stored: bytes) -> Configuration:

@@ -336,9 +336,10 @@ class HistoryRewrittenError(StatehouseError):
 class HistoryReplacedError(StatehouseError):
     """The cluster that this client or a saved `Head` belongs to was replaced.
 
-    An operator restored a backup or recovered from quorum loss. Commit numbers and versions after
-    the restore point now refer to different data, so this client sends no further requests. Create
-    a new client and reread the state you depend on.
+    An operator restored a backup or recovered from quorum loss, or an embedded directory was
+    replaced by an older or diverged copy. Commit numbers and versions after that point now refer to
+    different data, so this client sends no further requests. Create a new client and reread the
+    state you depend on.
 
     Attributes:
         restored_from: The id of the cluster whose history the new one continues.

@@ -12,13 +12,18 @@ import json
 import struct
 from typing import Final, NamedTuple
 
-HELLO, CALL, MESSAGE, END, ACKNOWLEDGE, CANCEL, LEAVE = range(1, 8)
+HELLO, CALL, MESSAGE, END, ACKNOWLEDGE, CANCEL, HEAD, CHECK, FINISH, LEAVE = range(1, 11)
 """The kinds of frames.
 
 CALL: the method's path, a newline, and the request.
 END: empty on success; otherwise the gRPC status code in one byte, and an ErrorDetails.
 ACKNOWLEDGE: the client has consumed another ACKNOWLEDGE_BYTES of the call's messages.
-LEAVE: the node closes the connection. An embedded node first shuts down if it has no others.
+HEAD: the node's last commit. If that has changed, it precedes any other frame but HELLO.
+CHECK: a HEAD from earlier. The node responds with END, which is empty if its history contains it.
+FINISH: the node closes the connection. An embedded node first finishes its background work, within
+    the seconds in the body. It sends MESSAGE if an erasure is pending, and END once none is.
+LEAVE: the node closes the connection. If it has no others, an embedded node first does the same as
+    for FINISH, and shuts down.
 """
 
 ACKNOWLEDGE_BYTES: Final = 128 * 1024
@@ -53,6 +58,20 @@ class Hello(NamedTuple):
             return cls(*[fields[name] for name in cls._fields])
         except (ValueError, KeyError, TypeError):
             raise ConnectionResetError("the peer is not a Statehouse node") from None
+
+
+class Head(NamedTuple):
+    """The last commit of a history."""
+
+    commit_ts: int = 0
+    chain_hash: bytes = b""
+
+    def encode(self, kind: int) -> bytes:
+        return encode(0, kind, self.commit_ts.to_bytes(8, "big") + self.chain_hash)
+
+    @classmethod
+    def decode(cls, body: bytes) -> "Head":
+        return cls(int.from_bytes(body[:8], "big"), body[8:])
 
 
 def encode(call_id: int, kind: int, body: bytes = b"") -> bytes:

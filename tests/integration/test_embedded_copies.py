@@ -4,11 +4,13 @@ import os
 import shutil
 import subprocess
 
+import psutil
 import pytest
 
-from statehouse import DataDirectoryError, Statehouse
-from tests.helpers.embedded import contents
+from statehouse import DataDirectoryError, HistoryReplacedError, Statehouse
+from tests.helpers.embedded import contents, is_open, node_pid
 from tests.helpers.prerequisites import skip_if
+from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -48,14 +50,52 @@ def replace(source, target):
     shutil.copytree(source, target)
 
 
-def test_journal_of_another_copy_is_rejected(copies, directory):
-    home, work = copies
-    replace(work / "journal", directory / "journal")
-    with pytest.raises(DataDirectoryError, match=r"different copies.*statehoused recover"):
+def assert_rejected_unchanged(directory, message):
+    before = contents(directory / "journal"), contents(directory / "state")
+    with pytest.raises(DataDirectoryError, match=message):
         Statehouse(directory).health()
-    assert contents(directory / "journal") == contents(work / "journal")
-    replace(home / "journal", directory / "journal")
-    assert transcript(directory) == ["hello", "delete all my files?"]
+    assert (contents(directory / "journal"), contents(directory / "state")) == before
+
+
+def test_journal_of_another_copy_is_rejected(copies, directory):
+    replace(copies[1] / "journal", directory / "journal")
+    assert_rejected_unchanged(directory, r"different copies.*statehoused recover")
+
+
+def test_table_files_of_another_copy_are_rejected(copies, directory, tmp_path):
+    other = shutil.copytree(copies[1], tmp_path / "other")
+    # Opening flushes the earlier commits. Now both have the same number, in files of equal names.
+    say(directory, "a", "b")
+    say(other, "c")
+    say(directory, "d")
+    say(other, "e")
+    replace(other / "journal", directory / "journal")
+    for log in other.glob("state/*/*.log"):
+        shutil.copy(log, directory / log.relative_to(other))
+    assert_rejected_unchanged(directory, "cop(y|ies)")
+
+
+@pytest.mark.parametrize("replacement", ["older", "diverged", "overwritten in place"])
+def test_open_client_notices_a_replacement(copies, directory, tmp_path, replacement):
+    with Statehouse(directory) as client:
+        if replacement == "diverged":
+            assert len(client.list_keys("chat")) == 2
+            source = copies[1]
+        else:
+            client.put("agent", "key", 1)
+            # This copy is of the very node that the client goes on to use.
+            source = shutil.copytree(directory, tmp_path / "running")
+            client.put("agent", "key", 2)
+        if replacement == "overwritten in place":
+            shutil.copy(copies[0] / "identity.json", directory)
+            eventually(lambda: not is_open(directory))
+        node = psutil.Process(node_pid(directory)) if is_open(directory) else None
+        replace(source, directory)
+        if node:
+            eventually(lambda: not node.is_running() or node.status() == psutil.STATUS_ZOMBIE)
+        for _ in range(2):
+            with pytest.raises(HistoryReplacedError, match="a copy without commit"):
+                client.get("agent", "key")
 
 
 def test_git_commits_all_of_the_data_or_none(directory, tmp_path):

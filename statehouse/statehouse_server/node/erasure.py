@@ -75,13 +75,20 @@ class ErasureWorker:
         self._stepped_index = -1
         """The value of `_truncate_index` when the last successful step began."""
         self._warn_at_s = 0.0
+        self.pause_s = _PAUSE_S
+        """How often to poll for work."""
+
+    def is_pending(self, through: int) -> bool:
+        """Whether this node's files may still hold values that were erased up to this commit_ts."""
+        head, erased_through = self._store.head, self._store.erased_through
+        return erased_through < through and (head.erasures > 0 or head.erased[0] > erased_through)
 
     async def propose_steps(self) -> None:
         """Run until cancelled."""
         while True:
             if not self._must_step():
                 # Poll: waking on each commit would cost every node a thread switch per commit.
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(self.pause_s)
                 continue
             truncate_index = self._truncate_index
             try:
@@ -99,7 +106,7 @@ class ErasureWorker:
     async def clear_disk(self) -> None:
         """Run until cancelled."""
         while True:
-            pause_s = _PAUSE_S
+            pause_s = self.pause_s
             if self._unconfirmed or self._store.head.erased[0] > self._store.erased_through:
                 try:
                     await call_in_thread(self._advance, "erasure")

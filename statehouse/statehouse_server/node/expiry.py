@@ -32,6 +32,7 @@ _POLL_S: Final = 0.5
 """How often the leader polls for new timers. The minimum TTL is one second."""
 _STALL_S: Final = 1.0
 """After a pause this long, assume that clients were unable to renew their leases."""
+_CATCH_UP_POLL_S: Final = 0.002
 _LEASE_LOAD_BATCH: Final = 256
 _OUTDATED_ENTRIES_MAX: Final = 1024
 
@@ -169,6 +170,29 @@ class ExpiryWorker:
             self._task = None
             for key in list(self._waiters):
                 self._wake(key)
+
+    async def catch_up(self) -> None:
+        """Expire what became due while a leader without peers was not running.
+
+        Call this before serving. The downtime counts against each lease, which is only right if its
+        holder could have started the node in order to renew it.
+        """
+        while self._is_loading:
+            await asyncio.sleep(_CATCH_UP_POLL_S)
+        now_us, now_s = self._store.now_us(), self._loop.time()
+        with self._store.view() as view:
+            for key, lease in view.timers.leases():
+                self._leases.renew(key, lease, now_s - max(now_us - lease.renewed_at_us, 0) / 1e6)
+            while leases := self._leases.take_expired(view, now_s):
+                await self._propose(leases)
+        while self._has_expired_value(min(now_us, self._store.now_us())):
+            await asyncio.sleep(_CATCH_UP_POLL_S)
+
+    def _has_expired_value(self, now_us: int) -> bool:
+        with self._store.view() as view:
+            next_expiry = next(view.timers.expiries(), None)
+        # `number` is the expiry time in microseconds.
+        return next_expiry is not None and next_expiry.number <= now_us
 
     def leases_of(self, user: str) -> int:
         """Return the number of leases that the user holds. Only the leader knows.

@@ -17,7 +17,11 @@ async def merge_small_files(store: StateStore) -> None:
     """Run until cancelled."""
     while True:
         await asyncio.sleep(_INTERVAL_S)
-        try:
-            await call_in_thread(store.merge_small_files, "merge")
-        except (CompactionError, OSError) as error:
-            _log.warning("Small table files cannot be merged yet", reason=error)
+        await merge_once(store)
+
+
+async def merge_once(store: StateStore) -> None:
+    try:
+        await call_in_thread(store.merge_small_files, "merge")
+    except (CompactionError, OSError) as error:
+        _log.warning("Small table files cannot be merged yet", reason=error)

@@ -61,6 +61,10 @@ class SpaceReclaimer:
                     self._warn_at_s = time.monotonic() + _WARN_INTERVAL_S
                     _log.warning("Disk space cannot be reclaimed yet", reason=error)
 
+    def is_pending(self) -> bool:
+        """Whether a compaction is due or running, because much has been trimmed."""
+        return self._is_due(is_low_on_space=False)
+
     def _has_work(self) -> bool:
         if self._replaced_files is not None or self._store.trimmed_bytes > self._reclaimed_bytes:
             return True

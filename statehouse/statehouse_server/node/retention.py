@@ -6,6 +6,7 @@ after a day. While a member is low on disk space, passes run every few seconds.
 """
 
 import asyncio
+import contextlib
 import math
 import time
 from typing import Final
@@ -60,14 +61,24 @@ class RetentionWorker:
         self._offset_s = math.inf
         """The offset between the wall clock and the monotonic clock at the last check."""
         self._paused_until_s = 0.0
+        self._wakeup = asyncio.Event()
 
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
             if self._must_trim():
                 await self._step()
-            else:
-                await asyncio.sleep(_POLL_S)
+                continue
+            self._wakeup.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_S):
+                    await self._wakeup.wait()
+
+    def start_if_due(self) -> bool:
+        """Start a pass now instead of at the next poll. Return whether one is due or running."""
+        if must_trim := self._must_trim():
+            self._wakeup.set()
+        return must_trim
 
     def _must_trim(self) -> bool:
         head, now_us, now_s = self._store.head, self._store.now_us(), time.monotonic()

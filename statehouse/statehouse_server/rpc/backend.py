@@ -6,6 +6,7 @@ from typing import Protocol
 from statehouse_cluster.interfaces import AddProgress, MemberStatus
 
 from statehouse_server.core.access import Access
+from statehouse_server.core.codec import Head
 from statehouse_server.core.errors import LeaderHint
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.status import CopyPart, NodeStatus, Phase
@@ -77,6 +78,9 @@ class Backend(Protocol):
 
     def applied(self) -> StateView:
         """A view of the applied state. The caller must close it."""
+
+    def head(self) -> Head:
+        """The head of the applied history."""
 
     def is_committing(self) -> bool:
         """Whether commits are in flight, or were very recently."""

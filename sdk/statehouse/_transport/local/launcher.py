@@ -1,9 +1,12 @@
 """Starts the node of a data directory in a separate process."""
 
+import os
 import socket
 import subprocess
 import sys
+import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -51,8 +54,23 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
             # The node has forked and detached, so this process has no child to supervise.
             process.kill()
             process.wait()
+            _reap_when_done(process.pid)
     if reason:
         raise cannot_open(directory, reason)
+
+
+def _reap_when_done(group: int) -> None:
+    """Reap the node if it became this process's child anyway, as orphans do if this is PID 1."""
+
+    def reap() -> None:
+        with suppress(ChildProcessError):
+            while True:
+                os.waitpid(-group, 0)
+
+    # RuntimeError: the interpreter is exiting.
+    with suppress(ChildProcessError, RuntimeError):
+        os.waitpid(-group, os.WNOHANG)
+        threading.Thread(target=reap, name="statehouse-reaper", daemon=True).start()
 
 
 def cannot_open(directory: Path, reason: str) -> DataDirectoryError:

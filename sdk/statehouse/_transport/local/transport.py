@@ -27,7 +27,7 @@ from statehouse._transport import after_fork, status_codes
 from statehouse._transport.channel import CallSpec
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.idle_timeouts import IdleTimeouts
-from statehouse._transport.local import launcher
+from statehouse._transport.local import departure, launcher
 from statehouse.config import ClientConfig
 from statehouse.limits import MESSAGE_BYTES_MAX
 
@@ -39,11 +39,28 @@ _START_ATTEMPTS_MAX: Final = 5
 _NO_SIGPIPE: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
 
 
+class _History:
+    """The newest commit that any of a client's connections has seen."""
+
+    def __init__(self) -> None:
+        self.head = frames.Head()
+        self.after_fork()
+        after_fork.register(self)
+
+    def after_fork(self) -> None:
+        self._lock = threading.RLock()
+
+    def advance(self, head: frames.Head) -> None:
+        with self._lock:
+            self.head = max(self.head, head)
+
+
 class Connection:
     """A socket to the node. It is closed when garbage-collected, and not shared across a fork."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, history: _History) -> None:
         self.socket = sock
+        self._history = history
         self.parser = frames.Parser()
         self.call_ids = count(1)
         self._pid = os.getpid()
@@ -61,7 +78,27 @@ class Connection:
         data = self.socket.recv(frames.READ_BYTES)
         if not data:
             raise ConnectionResetError("the node closed the connection")
-        return self.parser.feed(data)
+        received = []
+        for frame in self.parser.feed(data):
+            if frame[1] == frames.HEAD:
+                self._history.advance(frames.Head.decode(frame[2]))
+            else:
+                received.append(frame)
+        return received
+
+    def continues(self, head: frames.Head) -> bool:
+        """Ask whether the node's history contains this commit. Blocks. Raises OSError."""
+        self.send_all(head.encode(frames.CHECK))
+        while data := self.socket.recv(frames.READ_BYTES):
+            for _, kind, body in self.parser.feed(data):
+                if kind == frames.HEAD:
+                    head = frames.Head.decode(body)
+                elif body:
+                    return False
+                else:
+                    self._history.advance(head)
+                    return True
+        raise ConnectionResetError("the node closed the connection")
 
     def shut_down(self) -> None:
         """End the connection from any thread, and wake its reader."""
@@ -103,6 +140,7 @@ class LocalTransport:
         self._config = config
         self._closed = False
         self.cluster_id = ""
+        self._history = _History()
         self.is_cluster_pinned = True
         self._connections: list[weakref.ref[Connection]] = []
         # An event loop keeps its connection alive, even if the client is dropped without close().
@@ -236,7 +274,7 @@ class LocalTransport:
         try:
             with self._start_lock:
                 sock, hello = self._wait_for_node(deadline)
-                return self._adopt(Connection(sock), hello)
+                return self._adopt(Connection(sock, self._history), hello)
         except errors.DataDirectoryError as error:
             raise _not_sent(error) from None
         except TimeoutError:
@@ -251,7 +289,10 @@ class LocalTransport:
         self._connections.append(weakref.ref(connection, self._connections.remove))
         try:
             self._check_node(hello)
-            self._has_connected = True
+            if not self._has_connected:
+                self._has_connected = True
+                departure.register(self._directory, self._config.timeout_s)
+            self._check_history(connection)
             if self._closed:
                 raise self._client_closed(Certainty.NOT_APPLIED)
         except FailedAttempt:
@@ -302,12 +343,27 @@ class LocalTransport:
             )
         self.cluster_id = self.cluster_id or hello.cluster_id
         if hello.cluster_id != self.cluster_id:
-            raise _not_sent(
-                errors.HistoryReplacedError(
-                    f"{self._address} was replaced while this client was open; create a new client"
-                    " and reread the state you depend on"
-                )
+            raise self._replaced("another directory")
+
+    def _check_history(self, connection: Connection) -> None:
+        head = self._history.head
+        try:
+            is_continued = not head.commit_ts or connection.continues(head)
+        except OSError as error:
+            failure = self._failure(error)
+            raise FailedAttempt(
+                failure.error, failure.retry, Certainty.NOT_APPLIED, broken=failure.broken
+            ) from None
+        if not is_continued:
+            raise self._replaced(f"a copy without commit {head.commit_ts}")
+
+    def _replaced(self, replacement: str) -> FailedAttempt:
+        return _not_sent(
+            errors.HistoryReplacedError(
+                f"{self._address} was replaced by {replacement} while this client was open; create"
+                " a new client and reread the state you depend on"
             )
+        )
 
     def _leave(self) -> None:
         """After `_disconnect`: if no other client is left, wait until the node has exited."""
@@ -315,13 +371,7 @@ class LocalTransport:
             if not self._has_connected:
                 return
             self._has_connected = False
-        with suppress(OSError):
-            connection = Connection(
-                local_socket.connect(self._directory, self._config.timeout_s)[0]
-            )
-            with connection.socket:
-                connection.send_all(frames.encode(0, frames.LEAVE))
-                connection.receive()
+        departure.leave(self._directory, self._config.timeout_s)
 
 
 def _shut_down(connections: list[weakref.ref[Connection]]) -> None:

@@ -22,6 +22,8 @@ class LeaseRow(NamedTuple):
     ttl_us: int
     user: str = ""
     """Who acquired it; empty if unknown."""
+    renewed_at_us: int = 0
+    """The timestamp of the renewal's log entry."""
 
 
 def expiry_key(due_us: int, key: bytes) -> bytes:
@@ -34,13 +36,14 @@ def decode_expiry(row: bytes) -> tuple[int, str]:
     return int.from_bytes(row[:8], "big"), row[8:].decode()
 
 
-def encode_lease(renewed_at: int, ttl_us: int, user: str = "") -> bytes:
-    return _LEASE_ROW.pack(renewed_at, ttl_us) + user.encode()
+def encode_lease(renewed_at: int, ttl_us: int, user: str = "", renewed_at_us: int = 0) -> bytes:
+    return _LEASE_ROW.pack(renewed_at, ttl_us) + user.encode() + b"\0" + u64(renewed_at_us)
 
 
 def decode_lease(row: bytes) -> LeaseRow:
     renewed_at, ttl_us = _LEASE_ROW.unpack_from(row)
-    return LeaseRow(renewed_at, ttl_us, row[_LEASE_ROW.size :].decode())
+    user, _, renewed_at_us = row[_LEASE_ROW.size :].partition(b"\0")
+    return LeaseRow(renewed_at, ttl_us, user.decode(), int.from_bytes(renewed_at_us, "big"))
 
 
 class Timers:
@@ -64,9 +67,9 @@ class Timers:
         self._rows[row_key] = None
         return decode_expiry(row)[0]
 
-    def renew_lease(self, key: bytes, index: int, ttl_us: int, user: str) -> None:
+    def renew_lease(self, key: bytes, index: int, ttl_us: int, user: str, time_us: int) -> None:
         """Starts or renews a lease."""
-        self._rows[Table.LEASES, key] = encode_lease(index, ttl_us, user)
+        self._rows[Table.LEASES, key] = encode_lease(index, ttl_us, user, time_us)
 
     def lease(self, key: bytes) -> LeaseRow | None:
         """Returns the last renewal of a lease; None if it is not held."""

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 import grpc
 from statehouse_proto import frames
@@ -20,6 +20,22 @@ class Route(NamedTuple):
 
     method: Method
     handle: Callable[[Any, Any], Any]
+
+
+class Host(Protocol):
+    """What a connection needs from its server."""
+
+    connections: dict[str, "Connection"]
+    """The open connections by name, which each one joins and leaves."""
+
+    def head(self) -> frames.Head:
+        """The last applied commit."""
+
+    def contains(self, head: frames.Head) -> bool:
+        """Whether the history leads through this commit."""
+
+    def on_finish(self, connection: "Connection", timeout_s: float, *, is_leaving: bool) -> None:
+        """Called when the client sends FINISH or LEAVE."""
 
 
 class _Aborted(Exception):
@@ -103,8 +119,6 @@ class Connection(asyncio.Protocol):
 
     Args:
         name: Takes the place of gRPC's peer name.
-        connections: The open connections by name, which this one joins and leaves.
-        on_leave: Called when the client sends LEAVE.
     """
 
     _transport: asyncio.Transport
@@ -114,23 +128,22 @@ class Connection(asyncio.Protocol):
         name: str,
         hello: frames.Hello,
         routes: Mapping[bytes, Route],
-        connections: dict[str, "Connection"],
-        on_leave: Callable[["Connection"], None],
+        host: Host,
     ) -> None:
         self.name = name
         self.calls: dict[int, _Call] = {}
         self._hello = hello
         self._routes = routes
-        self._connections = connections
-        self._on_leave = on_leave
+        self._host = host
+        self._sent_head = frames.Head()
         self._parser = frames.Parser()
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
         # asyncio allocates this much for each read, and malloc would use mmap for its default.
         transport.max_size = frames.READ_BYTES
-        self._connections[self.name] = self
-        self.send(self._hello.encode())
+        self._host.connections[self.name] = self
+        transport.write(self._hello.encode())
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.close()
@@ -154,19 +167,27 @@ class Connection(asyncio.Protocol):
                 call.acknowledge()
             elif kind == frames.CANCEL and call is not None:
                 self.calls.pop(call_id).task.cancel()
-            elif kind == frames.LEAVE:
-                self._on_leave(self)
+            elif kind == frames.CHECK:
+                is_contained = self._host.contains(frames.Head.decode(body))
+                self.send(frames.encode(call_id, frames.END, b"" if is_contained else b"replaced"))
+            elif kind in (frames.FINISH, frames.LEAVE):
+                timeout_s = int.from_bytes(body[:4], "big")
+                self._host.on_finish(self, timeout_s, is_leaving=kind == frames.LEAVE)
 
     def send(self, data: bytes) -> None:
-        if not self._transport.is_closing():
-            self._transport.write(data)
+        if self._transport.is_closing():
+            return
+        if (head := self._host.head()).commit_ts != self._sent_head.commit_ts:
+            self._sent_head = head
+            data = head.encode(frames.HEAD) + data
+        self._transport.write(data)
 
     def descriptor(self) -> int:
         return int(self._transport.get_extra_info("socket").fileno())
 
     def close(self) -> None:
         """Cancel all calls and disconnect. Idempotent."""
-        self._connections.pop(self.name, None)
+        self._host.connections.pop(self.name, None)
         if not self._transport.is_closing():
             self._transport.abort()
         while self.calls:

@@ -5,12 +5,13 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from statehouse_proto import frames, local_socket
 from statehouse_proto.services import methods
 
 from statehouse_server.rpc.api import Api
+from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.local import listener
 from statehouse_server.rpc.local.connection import Connection, Route
@@ -19,24 +20,35 @@ _SOCKET_CHECK_S: Final = 1.0
 _STARTUP_POLL_S: Final = 0.01
 
 
+class FinishRequest(NamedTuple):
+    """A client that waits until the node's background work is done."""
+
+    connection: Connection
+    timeout_s: float
+    is_leaving: bool
+    """Whether it also waits for the node to exit, unless there are other clients."""
+
+
 class LocalServer:
     """The local server of a node.
 
     Args:
         directory: The data directory, as an absolute path.
-        on_last_leave: Called when the only client sends LEAVE. None just disconnects it.
+        on_finish: Takes over the connection of a client that is done. None just disconnects it.
     """
 
     _listening: asyncio.Server | None = None
 
+    _backend: Backend
+
     def __init__(
-        self, directory: Path, on_last_leave: Callable[[Connection], None] | None = None
+        self, directory: Path, on_finish: Callable[[FinishRequest], None] | None = None
     ) -> None:
         self.connections: dict[str, Connection] = {}
         self.accepted = 0
         """The number of connections so far."""
         self._directory = directory
-        self._on_last_leave = on_last_leave or Connection.close
+        self._on_finish = on_finish or (lambda request: request.connection.close())
         self._routes: dict[bytes, Route] = {}
         self._path = ""
 
@@ -50,6 +62,7 @@ class LocalServer:
 
     async def start(self, api: Api, version: str) -> None:
         """Start serving, once the node knows its cluster id. Raises OSError."""
+        self._backend = api.backend
         factory = Handlers(None, api.response_budget, api.backend.counts)
         for service, handlers in api.handlers(factory).items():
             for name, handler in handlers.items():
@@ -67,6 +80,24 @@ class LocalServer:
             if not os.path.exists(self._path):
                 self.stop_listening()
                 await self._listen()
+
+    def head(self) -> frames.Head:
+        head = self._backend.head()
+        return frames.Head(head.commit_ts, head.chain_hash)
+
+    def contains(self, head: frames.Head) -> bool:
+        with self._backend.applied() as view:
+            if head.commit_ts > view.commit_ts:
+                return False
+            # Retention keeps only the last hash of a run of trimmed events.
+            is_trimmed = view.hashed_commit(head.commit_ts) != head.commit_ts
+            return is_trimmed or view.chain_hash_at(head.commit_ts) == head.chain_hash
+
+    def on_finish(self, connection: Connection, timeout_s: float, *, is_leaving: bool) -> None:
+        if is_leaving and len(self.connections) > 1:
+            connection.close()
+        else:
+            self._on_finish(FinishRequest(connection, timeout_s, is_leaving))
 
     def disconnect(self, client: str) -> None:
         if (connection := self.connections.get(client)) is not None:
@@ -97,10 +128,4 @@ class LocalServer:
     def _accept(self) -> Connection:
         self.accepted += 1
         name = f"local:{self.accepted}"
-        return Connection(name, self._hello, self._routes, self.connections, self._on_leave)
-
-    def _on_leave(self, connection: Connection) -> None:
-        if len(self.connections) == 1:
-            self._on_last_leave(connection)
-        else:
-            connection.close()
+        return Connection(name, self._hello, self._routes, self)

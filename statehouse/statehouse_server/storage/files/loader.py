@@ -150,17 +150,18 @@ def _check_no_gaps(database: Database, head: Head) -> None:
         )
 
 
-def examine(directory: Path, scratch: Path) -> tuple[State, bytes]:
+def examine(directory: Path, scratch: Path, *, with_wal: bool = True) -> tuple[State, bytes]:
     """Reads the state and configuration of a stopped node's store without modifying it.
 
     `scratch` is an empty directory. It gets a copy of the one file that is written even by a
-    read-only open, and symlinks to the others.
+    read-only open, and symlinks to the others. Without the write-ahead log, the result is the state
+    that was last flushed.
     """
     source = database_in_use(directory)
     for file in source.resolve().iterdir():
         if file.name == WRITTEN_BY_READERS:
             shutil.copyfile(file, scratch / file.name)
-        else:
+        elif with_wal or file.suffix != ".log":
             (scratch / file.name).symlink_to(file)
     try:
         return read_state(scratch)

@@ -20,7 +20,7 @@ class Client:
         routes = {b"/stream": Route(SimpleNamespace(server_streaming=True), self._stream)}
         self.connections = {}
         hello = frames.Hello("1.0", "/data", "cluster", 1)
-        self.connection = Connection("local:1", hello, routes, self.connections, Connection.close)
+        self.connection = Connection("local:1", hello, routes, self)
         self.connection.connection_made(self)
         assert frames.Hello.decode(self.received.pop()) == hello
 
@@ -31,6 +31,9 @@ class Client:
                 await context.write(MESSAGE)
         finally:
             self.running -= 1
+
+    def head(self):
+        return frames.Head()
 
     def write(self, data):
         self.received += self._parser.feed(data)
