@@ -62,7 +62,7 @@ class Codec:
         if not isinstance(self.serde, EncryptedSerializer):
             return None
         kind, data = self.serde.serde.dumps_typed(value)
-        return kind.encode() + blake2b(data, digest_size=16).digest()
+        return blake2b(kind.encode() + b"\n" + data, digest_size=16).digest()
 
     def plain(self, metadata: Any) -> dict[str, Any]:
         """Encode metadata as readable JSON, or with the serializer if JSON would change it."""
