@@ -84,11 +84,8 @@ async def _serve(
     await node.catch_up()
     api = Api(node, ResponseBudget(server.disconnect), build.version(), build.git_sha(), clock)
     await server.start(api, build.version())
-    jobs = {
-        **api.jobs(),
-        "local socket": server.keep_socket,
-        "directory": partial(every, _POLL_S, exit_if_replaced),
-    }
+    jobs = {**api.jobs(), "local socket": server.keep_socket}
+    jobs["directory"] = partial(every, _POLL_S, exit_if_replaced)
     tasks = [asyncio.create_task(supervise(*job)) for job in jobs.items()]
     reporter.ready()
     await lifetime.wait(server)
