@@ -14,6 +14,7 @@ import pytest
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.errors import EmptyInputError
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Send, interrupt
@@ -134,7 +135,8 @@ class Generator:
         else:
             argument = update | {"messages": [HumanMessage(label, id=label)]}
         before = random.sample(NODES, random.choice([0, 0, 1]))
-        with suppress(NodeError):
+        # A replay fails if it picks the empty checkpoint that anchors delta writes.
+        with suppress(NodeError, EmptyInputError):
             graph.invoke(argument, target, durability=self.durability, interrupt_before=before)
 
 
