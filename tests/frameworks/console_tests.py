@@ -1,6 +1,7 @@
 """What the console shows of threads that LangGraph has just written."""
 
 import re
+from contextvars import copy_context
 
 import pytest
 from langchain.agents import create_agent
@@ -105,6 +106,15 @@ def test_a_step_does_not_show_what_a_parallel_branch_read(browser, client, stora
         "right": ["right"],
         "join": ["left", "right"],
     }
+
+
+def test_a_memory_written_after_the_reply_names_its_thread(browser, storage):
+    contexts = []
+    ask(one_node(lambda _: contexts.append(copy_context())).compile(**storage), "reflecting")
+    contexts[0].run(storage["store"].put, ("tastes",), "ada", {"drink": "tea"})
+    page = text_of(get(browser, "/impact?id=store/tastes&key=:ada&version=1"))
+    assert "Written in reflecting by work" in page
+    assert "hello" in page
 
 
 def test_an_erased_memory_is_labelled(browser, client, storage):
