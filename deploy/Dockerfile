@@ -1,9 +1,6 @@
 # An image with the server and statehousectl. Build it from the repository root:
-#   docker build -f deploy/Dockerfile -t statehouse .
-# A single node creates its own certificates:
-#   docker run -d --name statehouse -p 50051:50051 -v statehouse:/var/lib/statehouse statehouse
-#   docker exec statehouse statehousectl cluster status
-#   docker cp statehouse:/var/lib/statehouse/data/secure/admin.toml .      # client credentials
+#   docker build -f deploy/Dockerfile -t statehouse:0.2.0 .
+# docs/operations.md#containers explains how to run it.
 FROM python:3.11-slim
 
 WORKDIR /src
@@ -27,7 +24,11 @@ ARG GIT_SHA=unknown
 ENV GIT_SHA=$GIT_SHA \
     STATEHOUSE_ADDR=0.0.0.0:50051 \
     STATEHOUSE_PEER_LISTEN=0.0.0.0:51051 \
+    STATEHOUSE_HTTP_LISTEN=127.0.0.1:9464 \
     STATEHOUSE_DATA_DIR=/var/lib/statehouse/data \
     STATEHOUSE_CREDENTIALS=/var/lib/statehouse/data/secure/admin.toml
 EXPOSE 50051 51051
+# Healthy while the node has a leader and keeps up with it. The check needs no credentials.
+HEALTHCHECK --interval=10s --start-period=5m \
+    CMD ["python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:9464/readyz')"]
 CMD ["statehoused"]

@@ -7,7 +7,8 @@ x-image: &image
   build: {context: .., dockerfile: deploy/Dockerfile}
 x-node: &node
   <<: *image
-  restart: on-failure
+  # A node exits with 0 when its host shuts down, so on-failure would leave it stopped.
+  restart: unless-stopped
   stop_grace_period: 30s
   depends_on: {certs: {condition: service_completed_successfully}}
 x-cluster: &cluster

@@ -24,7 +24,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: statehouse
+              image: statehouse:0.2.0
               command:
                 - sh
                 - -ec
@@ -62,7 +62,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: erasures
-          image: statehouse
+          image: statehouse:0.2.0
           command: [statehousectl, erasures, --follow, "$(BACKUP_PREFIX)/erasures"]
           env: [{name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/backup.toml}]
           envFrom: [{secretRef: {name: statehouse-bucket}}]

@@ -1,4 +1,4 @@
-# Restores a backup into a new volume for statehouse-0. Follow docs/operations.md#kubernetes.
+# Restores a backup into the volume of statehouse-0. Follow docs/operations.md#kubernetes.
 apiVersion: v1
 kind: PersistentVolumeClaim
 # The StatefulSet adopts the claim with this name. Keep the size the same as in kubernetes.yaml.
@@ -24,7 +24,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: restore
-          image: statehouse
+          image: statehouse:0.2.0
           # Set the backup's name. The secret's keys must be allowed to read and list.
           command:
             [statehoused, restore, "$(BACKUP_PREFIX)/NAME.backup", --erased, "$(BACKUP_PREFIX)/erasures"]

@@ -1,5 +1,5 @@
-# A three-node cluster. docs/operations.md#kubernetes creates the secrets and the ConfigMap that it
-# needs, and covers backups, lost volumes and restores. Set your image and volume size below.
+# A three-node cluster. docs/operations.md#kubernetes creates its secrets, initializes it, and covers
+# backups, upgrades, lost volumes and restores. Set your image and volume size below.
 apiVersion: v1
 kind: Service
 metadata: {name: statehouse}
@@ -42,10 +42,11 @@ metadata: {name: statehouse}
 spec:
   serviceName: statehouse
   replicas: 3
-  # Bootstrapping the cluster needs all three nodes running at once.
+  # No pod is ready by itself, so none may wait for another.
   podManagementPolicy: Parallel
-  # Gives each node time to catch up before a rolling upgrade restarts the next.
-  minReadySeconds: 15
+  # A rolling update would stop a pod while another is down, whatever the disruption budget says.
+  # The guide's upgrade procedure deletes each pod once `cluster can-stop` allows it.
+  updateStrategy: {type: OnDelete}
   selector: {matchLabels: {app: statehouse}}
   template:
     metadata: {labels: {app: statehouse}}
@@ -64,24 +65,37 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: {matchLabels: {app: statehouse}}
+      # Three zones survive the loss of one. If you have three, DoNotSchedule enforces this.
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: statehouse}}
       containers:
         - name: statehoused
-          image: statehouse
-          # STATEHOUSE_PEERS to bootstrap the cluster, and STATEHOUSE_JOIN from then on. It is not
-          # part of this file, so that applying the file again never allows a second bootstrap.
-          envFrom: [{configMapRef: {name: statehouse}}]
+          image: statehouse:0.2.0
+          ports:
+            - {name: clients, containerPort: 50051}
+            - {name: peers, containerPort: 51051}
+            - {name: metrics, containerPort: 9464}
           env:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: DOMAIN, value: "statehouse.$(NAMESPACE).svc.cluster.local"}
             - {name: STATEHOUSE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - name: STATEHOUSE_ADVERTISE
-              value: "$(STATEHOUSE_NAME).statehouse.$(NAMESPACE).svc.cluster.local:50051"
+            - {name: STATEHOUSE_ADVERTISE, value: "$(STATEHOUSE_NAME).$(DOMAIN):50051"}
+            # Only addresses: pods with empty volumes never form a cluster by themselves.
+            - name: STATEHOUSE_PEERS
+              value: >-
+                statehouse-0=statehouse-0.$(DOMAIN):51051,
+                statehouse-1=statehouse-1.$(DOMAIN):51051,
+                statehouse-2=statehouse-2.$(DOMAIN):51051
             - {name: STATEHOUSE_HTTP_LISTEN, value: "0.0.0.0:9464"}
             - {name: STATEHOUSE_CERTS_DIR, value: "/etc/statehouse/$(STATEHOUSE_NAME)"}
           # No CPU limit: a throttled leader misses heartbeats.
           resources: {requests: {cpu: 500m, memory: 1Gi}}
           # No livenessProbe: a node exits by itself on a fatal error, and one that is waiting
           # for a quorum must keep running until the others are back.
-          readinessProbe: {httpGet: {path: /readyz, port: 9464, scheme: HTTPS}}
+          readinessProbe: {httpGet: {path: /readyz, port: metrics, scheme: HTTPS}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /var/lib/statehouse}

@@ -8,10 +8,10 @@ import threading
 class Relay:
     """Relays connections from `address` to `target`. A context manager."""
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, listen_port: int = 0) -> None:
         host, _, port = target.rpartition(":")
         self._target = host, int(port)
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = socket.create_server(("127.0.0.1", listen_port))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._is_open = threading.Event()
         self._is_open.set()
