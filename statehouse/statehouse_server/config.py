@@ -427,11 +427,6 @@ def _validate(effective: EffectiveConfig) -> None:
             f"use_memory ({sources['use_memory']}) requires a single-node cluster; "
             "omit peers and join, or use a data directory"
         )
-    if config.join and config.peers:
-        raise ConfigError(
-            f"join ({sources['join']}) and peers ({sources['peers']}) are mutually exclusive: "
-            "a joining node learns its peers from the cluster"
-        )
     if config.join and not config.peer_address:
         raise ConfigError("peer_listen (default) is empty; a joining node needs it")
     if config.peers and config.name not in config.peers:

@@ -101,7 +101,6 @@ def test_peer_address_defaults_to_the_entry_in_peers():
         ({"peers": "n1=127.0.0.1:1,n2=127.0.0.1:1"}, "peers"),
         ({"peers": "n2=127.0.0.1:1"}, "peers"),
         ({"join": True}, "peer_listen"),
-        ({"join": True, "peers": "n1=127.0.0.1:1"}, "join"),
         ({"use_memory": True, "peers": "n1=127.0.0.1:1"}, "use_memory"),
         ({"use_memory": "perhaps"}, "use_memory"),
         ({"data_dir": ""}, "data_dir"),
@@ -278,3 +277,8 @@ def test_wildcard_is_listened_on_but_not_advertised(flags, advertised):
 def test_unusable_addresses_and_timeouts_are_rejected(flags, message):
     with pytest.raises(ConfigError, match=message):
         load_config(flags)
+
+
+def test_joining_node_takes_its_address_from_peers():
+    settings = load_config({"join": True, "name": "n2", "peers": "n1=127.0.0.1:1,n2=127.0.0.1:2"})
+    assert (settings.join, settings.peer_address) == (True, "127.0.0.1:2")
