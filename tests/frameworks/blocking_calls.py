@@ -1,5 +1,6 @@
 """Finds the blocking calls that Statehouse makes on an event loop, with blockbuster."""
 
+import gc
 import inspect
 import logging
 import threading
@@ -26,8 +27,16 @@ def recorded():
     The calls are recorded instead of rejected, because a retry could swallow the error.
     """
     stacks = []
+    is_collecting = False
+
+    def note_collection(phase, _):
+        nonlocal is_collecting
+        is_collecting = phase == "start"
 
     def record(is_harmless, function, *arguments, **options):
+        # The garbage collector runs any library's finalizers, on top of any stack.
+        if is_collecting:
+            return True
         if not is_harmless(*arguments, **options) and _is_forbidden(function):
             stacks.append(f"{function.full_name}\n{''.join(traceback.format_stack(limit=20))}")
         return True
@@ -35,11 +44,13 @@ def recorded():
     blockbuster = BlockBuster()
     for function in blockbuster.functions.values():
         function.can_block_predicate = partial(record, function.can_block_predicate, function)
+    gc.callbacks.append(note_collection)
     blockbuster.activate()
     try:
         yield stacks
     finally:
         blockbuster.deactivate()
+        gc.callbacks.remove(note_collection)
 
 
 def _is_forbidden(function):
