@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from statehouse._backup_format import BackupError
@@ -24,14 +24,14 @@ from statehouse_cluster.membership.bootstrap_rules import BootstrapError
 from statehouse_cluster.network.cert_identity import IdentityPatterns
 from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
+from statehouse import _erasure_log
 from statehouse_server import config, process
 from statehouse_server.core.codec import Head
 from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster
+from statehouse_server.recovery.restore import Restored
+from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
-
-if TYPE_CHECKING:
-    from statehouse_server.recovery.restore import Restored
 
 _log = Log("certificates")
 
@@ -332,10 +332,6 @@ def restore(
     --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
     never communicates with the original one.
     """
-    # These import the client's models, which would slow down every start of a node.
-    from statehouse import _erasure_log
-    from statehouse_server.recovery.restore import restore as restore_backup
-
     if no_erasures == (erasures is not None):
         raise click.UsageError(
             "restoring would bring back data erased since the backup: pass --erased with the "
@@ -365,7 +361,7 @@ def restore(
     )
 
 
-def _describe_sources(restored: "Restored") -> str:
+def _describe_sources(restored: Restored) -> str:
     text = f"The backup was taken at {_format_time(restored.manifest.taken_at_us)}."
     if (export := restored.last_export) is None:
         return text

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 
 from statehouse._calls import cluster
+from statehouse._erasure_export import ErasureExport
 from statehouse._session.drivers import AsyncSession
 from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
-from statehouse.models.retention import ErasureExport
 
 
 class AsyncCluster:

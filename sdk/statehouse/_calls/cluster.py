@@ -9,13 +9,14 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import history_pb2 as history
 
 from statehouse._calls import reads
+from statehouse._erasure_export import ErasureExport, ErasureRecord
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire import decode, requests
 from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError
 from statehouse.models.cluster import Leader, Member, NodeStatus, StateCopy
-from statehouse.models.retention import ErasureExport, ErasureRecord
+from statehouse.models.state import datetime_of_us
 
 HEALTH_WAIT_S: Final = 5.0
 """How long `health` waits while nodes respond but none is serving."""
@@ -161,15 +162,33 @@ async def export_erasures(session: Session, after: int) -> ErasureExport:
         request = requests.build(history.ListErasuresRequest, after=start, limit=_ERASURES_PER_CALL)
         responses = await session.collect(request)
         page = [row for response in responses for row in response.erasures]
-        erasures += [decode.to_model(ErasureRecord, row, agent=row.agent_id) for row in page]
+        erasures += map(_erasure_of, page)
         if len(page) < _ERASURES_PER_CALL:
-            return decode.to_model(
-                ErasureExport,
-                responses[-1],
+            last = responses[-1]
+            return ErasureExport(
+                cluster_id=last.cluster_id,
+                first_cluster_id=last.first_cluster_id,
+                epoch=last.epoch,
                 after=after,
-                through=responses[-1].served_at,
+                through=last.served_at,
+                exported_at=datetime_of_us(last.exported_at_us),
                 erasures=tuple(erasures),
             )
+
+
+def _erasure_of(row: history.ErasureRecord) -> ErasureRecord:
+    return ErasureRecord(
+        commit_ts=row.commit_ts,
+        committed_at=datetime_of_us(row.committed_at_us),
+        namespace=row.namespace,
+        agent=row.agent_id,
+        key=row.key,
+        prefix=row.prefix,
+        removed=row.removed,
+        reason=row.reason,
+        covers_epoch=row.covers_epoch,
+        covers_commit_ts=row.covers_commit_ts,
+    )
 
 
 async def commit_no_op(session: Session) -> int:

@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from statehouse._calls import cluster
+from statehouse._erasure_export import ErasureExport
 from statehouse._session.drivers import BlockingSession
 from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
-from statehouse.models.retention import ErasureExport
 
 
 class Cluster:

@@ -10,11 +10,11 @@ import click
 from statehouse import _erasure_log
 from statehouse._backup_format import BackupError
 from statehouse._backup_stream import Pipe, locate
+from statehouse._erasure_export import ErasureExport
 from statehouse._object_store import ObjectPath, ObjectStoreError
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
 from statehouse.errors import UnavailableError
-from statehouse.models.retention import ErasureExport
 
 _POLL_S: Final = 1.0
 _HEARTBEAT_S: Final = 60.0

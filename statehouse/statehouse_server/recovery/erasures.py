@@ -7,8 +7,8 @@ difference which cluster made an erasure, or whether an earlier restore has repe
 
 from collections.abc import Callable, Sequence
 
+from statehouse._erasure_export import ErasureExport, ErasureRecord
 from statehouse._erasure_log import covered_through
-from statehouse.models.retention import ErasureExport, ErasureRecord
 
 from statehouse_server.core import ancestry
 from statehouse_server.core.codec import State

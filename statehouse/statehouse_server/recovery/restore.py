@@ -12,7 +12,7 @@ from pathlib import Path
 
 from statehouse._backup_format import STALE, BackupError, Manifest, Reader, check_supported
 from statehouse._backup_stream import Location, Pipe, StreamReader
-from statehouse.models.retention import ErasureExport
+from statehouse._erasure_export import ErasureExport
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.disk.journal import Journal

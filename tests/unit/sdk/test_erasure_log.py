@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 import pytest
 from obstore.store import MemoryStore
 from statehouse._backup_format import BackupError
+from statehouse._erasure_export import ErasureExport, ErasureRecord
 from statehouse._object_store import ObjectPath
-from statehouse.models.retention import ErasureExport, ErasureRecord
 
 from statehouse import _erasure_log as erasure_log
 

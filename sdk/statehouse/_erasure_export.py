@@ -1,0 +1,56 @@
+"""The entries of the erasure log. Both the client and `statehoused restore` use them."""
+
+from dataclasses import dataclass
+from datetime import datetime
+
+
+@dataclass(frozen=True, slots=True)
+class ErasureRecord:
+    """A committed erasure, with what a restore needs to repeat it. It holds no values.
+
+    Attributes:
+        commit_ts: The erasure's commit.
+        committed_at: Its time.
+        namespace: The agent's namespace.
+        agent: The erased agent.
+        key: The erased key.
+        prefix: The erased prefix. If both `key` and `prefix` are empty, all keys were erased.
+        removed: Whether all keys were erased and the agent was removed, then or earlier.
+        reason: The reason recorded with the erasure.
+        covers_epoch: The epoch of `covers_commit_ts`, as in a fencing token.
+        covers_commit_ts: The last commit whose values are erased.
+    """
+
+    commit_ts: int
+    committed_at: datetime
+    namespace: str
+    agent: str
+    key: str
+    prefix: str
+    removed: bool
+    reason: str
+    covers_epoch: int
+    covers_commit_ts: int
+
+
+@dataclass(frozen=True, slots=True)
+class ErasureExport:
+    """All erasures of a cluster with `after < commit_ts <= through`.
+
+    Attributes:
+        cluster_id: The cluster's unique id.
+        first_cluster_id: The cluster in which its history began, before any restore.
+        epoch: The cluster's epoch.
+        after: The commit before the range.
+        through: The cluster's last commit.
+        exported_at: When `through` was read, by the leader's clock.
+        erasures: The erasures, in commit order.
+    """
+
+    cluster_id: str
+    first_cluster_id: str
+    epoch: int
+    after: int
+    through: int
+    exported_at: datetime
+    erasures: tuple[ErasureRecord, ...]

@@ -1,0 +1,92 @@
+"""`erasures` writes the log that `statehoused restore` repeats, and follows through failures."""
+
+import subprocess
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from statehouse._backup_format import Reader, Writer
+from statehouse._object_store import ObjectStoreError
+from statehouse.cli import erasures
+from statehouse.errors import UnavailableError
+from statehouse.testing import Server
+
+from statehouse import _erasure_log
+from tests.helpers.daemon import DAEMON
+
+HOUR_US = 60 * 60 * 1_000_000
+
+
+@pytest.fixture(scope="module")
+def server():
+    """The log covers all namespaces, so other tests' erasures must not be in it."""
+    with Server() as server:
+        yield server
+
+
+def erase(client, agent):
+    client.put(agent, "message", "private")
+    return client.erase(
+        agent, everything=True, remove=True, reason="request 7", timeout=0
+    ).commit_ts
+
+
+def logged_commits(log):
+    exports = _erasure_log.read(log, pytest.fail)
+    return [erasure.commit_ts for export in exports for erasure in export.erasures]
+
+
+def test_follower_loses_and_repeats_nothing(ctl, client, ts, fail, tmp_path, monkeypatch):
+    log, commits = tmp_path / "log", [erase(client, "before")]
+
+    def seconds():
+        commits.append(erase(client, "running"))
+        yield
+        for owner, name, error in (
+            (type(client.cluster), "export_erasures", UnavailableError("no leader")),
+            (_erasure_log, "append", ObjectStoreError("timed out")),
+        ):
+            commits.append(erase(client, name))
+            original = getattr(owner, name)
+            fail(owner, name, error)
+            yield
+            monkeypatch.setattr(owner, name, original)
+        yield
+        raise KeyboardInterrupt
+
+    steps = seconds()
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: next(steps))
+    monkeypatch.setattr(erasures, "time", clock)
+    result = ctl("erasures", "--follow", log)
+    assert all(f"retrying: {reason}" in result.err for reason in ("no leader", "timed out"))
+    assert [commit for commit in logged_commits(log) if commit > ts(0)] == commits
+
+    commits.append(erase(client, "stopped"))
+    assert ctl("erasures", log).code == 0
+    assert [commit for commit in logged_commits(log) if commit > ts(0)] == commits
+    assert "private" not in log.read_text()
+
+
+def backdate(source, target, age_us):
+    with Reader(source) as reader, target.open("wb") as out:
+        writer, manifest = Writer(out), reader.manifest
+        for file in manifest.files:
+            writer.begin(file.name, file.fingerprint, file.size_bytes)
+            for data in reader.read(file):
+                writer.write(data)
+            writer.end()
+        writer.finish(replace(manifest, taken_at_us=manifest.taken_at_us - age_us))
+
+
+def test_summary_describes_the_backup_and_not_the_repeated_erasure(ctl, client, tmp_path):
+    written_at = client.put("thread", "message", "private")
+    assert ctl("backup", tmp_path / "new").code == 0
+    backdate(tmp_path / "new", tmp_path / "old", 5 * HOUR_US)
+    erased_at = erase(client, "thread")
+    restore = ["restore", tmp_path / "old", "--erased", "-", "--data", tmp_path / "data"]
+    summary = subprocess.run(
+        [*DAEMON, *restore], input=ctl("erasures").out, capture_output=True, text=True, check=True
+    ).stdout
+    assert "Z, 5 h " in summary.splitlines()[0]
+    assert f"Repeated 1 erasure(s). The erasure log ends at commit {erased_at} " in summary
+    assert f"up to commit {written_at} of" in summary
