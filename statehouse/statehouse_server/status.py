@@ -4,8 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from statehouse_cluster.interfaces import Status
-from statehouse_cluster.membership.bootstrap_rules import UNINITIALIZED
+from statehouse_cluster.interfaces import UNINITIALIZED, Status
 
 from statehouse_server.core.model import Origin
 

@@ -20,9 +20,13 @@ from typing import Final
 import msgspec
 
 from statehouse_cluster.disk.identity import DataDirectory, Identity
-from statehouse_cluster.interfaces import Certificates, Member, MembershipRejectedError
-from statehouse_cluster.membership.bootstrap_rules import (
+from statehouse_cluster.interfaces import (
     UNINITIALIZED,
+    Certificates,
+    Member,
+    MembershipRejectedError,
+)
+from statehouse_cluster.membership.bootstrap_rules import (
     BootstrapError,
     Commit,
     Join,

@@ -37,12 +37,6 @@ from statehouse_cluster.network.handshake import HelloReply
 
 _CLUSTER_ID_LENGTH = 32
 
-UNINITIALIZED = (
-    "has no data: initialize or restore. For a new cluster, run `statehousectl cluster init`. If "
-    "it had data, mount its disk, start the other members, or run `statehoused restore`"
-)
-"""Describes a node that waits to bootstrap. Follows the node's name."""
-
 _START_OVER_ADVICE = (
     "no cluster was bootstrapped and no data is stored yet: stop all listed nodes, empty their "
     "data directories and start them again"

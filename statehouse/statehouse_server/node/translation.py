@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from statehouse_cluster.interfaces import (
+    UNINITIALIZED,
     Certificates,
     Member,
     MembershipBusyError,
@@ -13,7 +14,6 @@ from statehouse_cluster.interfaces import (
     Status,
 )
 from statehouse_cluster.membership.bootstrap import BootstrapPendingError
-from statehouse_cluster.membership.bootstrap_rules import UNINITIALIZED
 from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core.errors import LeaderHint, Reason, RequestError

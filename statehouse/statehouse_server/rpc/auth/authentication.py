@@ -9,7 +9,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from statehouse_cluster.membership.bootstrap_rules import UNINITIALIZED
+from statehouse_cluster.interfaces import UNINITIALIZED
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
