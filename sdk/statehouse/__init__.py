@@ -9,7 +9,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from statehouse._version import __version__ as __version__
+from statehouse._shared.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from statehouse._async.auth import AsyncAuth
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from statehouse._async.queue import AsyncQueue, AsyncTask
     from statehouse._async.subscription import AsyncSubscription
     from statehouse._async.transaction import AsyncTransaction
+    from statehouse._search.embedder import Embedder
     from statehouse._sync.auth import Auth
     from statehouse._sync.client import AsOf, Claim, Statehouse
     from statehouse._sync.cluster import Cluster
@@ -26,10 +27,10 @@ if TYPE_CHECKING:
     from statehouse._sync.queue import Queue, Task
     from statehouse._sync.subscription import Subscription
     from statehouse._sync.transaction import Transaction
+    from statehouse._values.codec import Preview
+    from statehouse._values.converter import convert, register_type
+    from statehouse._values.embedding import Embedded, Embedding
     from statehouse._verify import check_events
-    from statehouse.converter import convert, register_type
-    from statehouse.embedder import Embedder
-    from statehouse.embedding import Embedded, Embedding
     from statehouse.errors import (
         AgentExistsError,
         AgentNotFoundError,
@@ -142,7 +143,6 @@ if TYPE_CHECKING:
     )
     from statehouse.models.search import Backfill, SearchHit
     from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
-    from statehouse.values import Preview
 
 
 __all__ = [
@@ -302,9 +302,9 @@ if not TYPE_CHECKING:
     # Cheapest first: a lookup imports every module up to the one that has the name.
     _MODULES = (
         "errors",
-        "converter",
-        "embedding",
-        "values",
+        "_values.converter",
+        "_values.embedding",
+        "_values.codec",
         "models.state",
         "models.leases",
         "models.activity",
@@ -321,7 +321,7 @@ if not TYPE_CHECKING:
         "models.retention",
         "models.events",
         "models.search",
-        "embedder",
+        "_search.embedder",
         "_verify",
         "_sync.auth",
         "_sync.client",

@@ -12,8 +12,8 @@ from statehouse._session.drivers import (
     open_session,
     run_inline,
 )
+from statehouse._shared.threads import in_thread
 from statehouse._sync.client import Statehouse
-from statehouse._threads import in_thread
 from statehouse.config import ClientConfig
 
 __all__ = [

@@ -19,7 +19,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
-from statehouse._threads import wait_for_thread
+from statehouse._shared.threads import wait_for_thread
 from statehouse.errors import InvalidRequestError
 
 DEFAULT_URL: Final = "localhost:50051"

@@ -4,7 +4,7 @@ import os
 from functools import cache
 from importlib import metadata
 
-from statehouse import _version
+from statehouse._shared.version import __version__
 
 DISTRIBUTION = "statehouse-server"
 
@@ -15,7 +15,7 @@ def version() -> str:
     try:
         return metadata.version(DISTRIBUTION)
     except metadata.PackageNotFoundError:
-        return _version.__version__
+        return __version__
 
 
 @cache

@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import click
-from statehouse._backup_format import BackupError
-from statehouse._backup_stream import locate
-from statehouse._ca import CAError, CertificateAuthority
-from statehouse._extras import MissingDependencyError
-from statehouse._progress import progress
-from statehouse._x509 import CA_DAYS
+from statehouse._shared import erasure_log
+from statehouse._shared.backup_format import BackupError
+from statehouse._shared.backup_stream import locate
+from statehouse._shared.ca import CAError, CertificateAuthority
+from statehouse._shared.extras import MissingDependencyError
+from statehouse._shared.progress import progress
+from statehouse._shared.x509 import CA_DAYS
 from statehouse_cluster import addresses, recovery
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.record import JournalCorruptError
@@ -24,7 +25,6 @@ from statehouse_cluster.membership.bootstrap_rules import BootstrapError
 from statehouse_cluster.network.cert_identity import IdentityPatterns
 from statehouse_cluster.network.certificates import CertificateError, NodeCertificates
 
-from statehouse import _erasure_log
 from statehouse_server import config, process
 from statehouse_server.core.codec import Head
 from statehouse_server.logs import Log
@@ -342,12 +342,12 @@ def restore(
     process.prepare()
     settings = load(file, flags).config
     try:
-        erasure_log = [] if erasures is None else _erasure_log.read(locate(erasures), _warn)
+        exports = [] if erasures is None else erasure_log.read(locate(erasures), _warn)
         restored = restore_backup(
             locate(backup),
             settings.data_dir,
             at=at,
-            erasure_log=erasure_log,
+            erasure_log=exports,
             after_epoch=after_epoch,
             warn=_warn,
             progress=progress,

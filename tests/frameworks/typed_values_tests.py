@@ -12,8 +12,8 @@ import pytest
 from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage
 from openai.types.chat import ChatCompletion
 from pydantic import BaseModel, Field, HttpUrl, RootModel, SecretStr
+from statehouse._values.codec import as_stored
 from statehouse.recorder import Run, record, replay, tool
-from statehouse.values import as_stored
 
 from statehouse import InvalidValueError, Statehouse, TypeMismatchError, convert
 

@@ -5,10 +5,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from statehouse._x509 import KeyPair
+from statehouse._shared import x509
+from statehouse._shared.x509 import KeyPair
 from statehouse_cluster.network.certificates import NodeCertificates
-
-from statehouse import _x509
 
 LOCAL = ("localhost", "127.0.0.1")
 
@@ -18,7 +17,7 @@ class CertificateAuthority:
 
     def __init__(self, directory: Path, pair: KeyPair | None = None) -> None:
         self.directory = directory
-        self.pair = pair or _x509.create_ca(datetime.now(UTC))
+        self.pair = pair or x509.create_ca(datetime.now(UTC))
 
     def make(
         self,
@@ -34,7 +33,7 @@ class CertificateAuthority:
         `key` is an externally generated private key, such as an RSA key.
         """
         issued_at = datetime.now(UTC) - timedelta(days=age_days)
-        return _x509.issue_certificate(self.pair, owner, hosts, issued_at, days, key)
+        return x509.issue_certificate(self.pair, owner, hosts, issued_at, days, key)
 
     def store(self, directory: str, pair: KeyPair) -> Path:
         """Write a node's certificate directory and return its path."""

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 import grpc
-from statehouse._ca import CertificateAuthority
+from statehouse._shared.ca import CertificateAuthority
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import DAEMON
 from statehouse_proto.services import methods

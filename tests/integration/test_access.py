@@ -13,8 +13,8 @@ import grpc
 import pytest
 from statehouse._session.endpoints import Endpoints
 from statehouse._transport import channel
+from statehouse._values.formatting import format_ts
 from statehouse.cli.main import run
-from statehouse.formatting import format_ts
 from statehouse.models.events import CursorChange, LabelChange
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2

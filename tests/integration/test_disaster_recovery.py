@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 from obstore.store import S3Store
-from statehouse._object_store import ObjectPath
+from statehouse._shared import erasure_log
+from statehouse._shared.object_store import ObjectPath
 
-from statehouse import PermissionDeniedError, Statehouse, _erasure_log
+from statehouse import PermissionDeniedError, Statehouse
 from tests.helpers import members
 from tests.helpers.machines import Machines
 from tests.helpers.seaweedfs import seaweedfs
@@ -59,7 +60,7 @@ def connect(machines, user):
 
 
 def logged_agents():
-    exports = _erasure_log.read(ObjectPath.from_url(f"{PREFIX}/erasures"), pytest.fail)
+    exports = erasure_log.read(ObjectPath.from_url(f"{PREFIX}/erasures"), pytest.fail)
     return {erasure.agent for export in exports for erasure in export.erasures}
 
 

@@ -160,7 +160,7 @@ class TestOpenDirectory:
             client.auth.set_user("ada", ["admin"])
 
     def test_node_of_another_version_is_not_used(self, shared, monkeypatch):
-        monkeypatch.setattr("statehouse._version.__version__", "9.9.9")
+        monkeypatch.setattr("statehouse._shared.version.__version__", "9.9.9")
         with Statehouse(shared) as client, pytest.raises(DataDirectoryError) as raised:
             client.get("agent", "key")
         assert f"process {node_pid(shared)} has it open with Statehouse 0." in str(raised.value)
@@ -291,13 +291,13 @@ class TestOpenErrors:
         assert (contents(directory), directory.stat().st_mode) == before
 
     def test_server_package_of_another_version(self, directory, monkeypatch):
-        monkeypatch.setattr("statehouse._version.__version__", "9.9.9")
+        monkeypatch.setattr("statehouse._shared.version.__version__", "9.9.9")
         with Statehouse(directory) as client, pytest.raises(DataDirectoryError, match="same vers"):
             client.get("agent", "key")
         assert not directory.exists()
 
     def test_client_without_the_server_can_use_another_python(self, directory, monkeypatch):
-        monkeypatch.setattr("statehouse._extras.find_spec", lambda name: None)
+        monkeypatch.setattr("statehouse._shared.extras.find_spec", lambda name: None)
         with pytest.raises(DataDirectoryError, match=r"pip install \. .* set STATEHOUSE_PYTHON"):
             Statehouse(directory).get("agent", "key")
 

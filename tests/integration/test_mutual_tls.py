@@ -6,7 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 import grpc
 import pytest
-from statehouse._ca import CertificateAuthority
+from statehouse._shared import x509
+from statehouse._shared.ca import CertificateAuthority
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 
 from statehouse import (
@@ -15,7 +16,6 @@ from statehouse import (
     PermissionDeniedError,
     Quota,
     TransactionError,
-    _x509,
 )
 from tests.helpers import members
 from tests.helpers.secure_cluster import SecureCluster
@@ -71,7 +71,7 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         admin.auth.set_user("eve", ["writer"])
         eve.put("scout", "stolen", 1)
         admin.auth.revoke_certificate(
-            _x509.serial(secure.credentials("eve")["certificate"].encode())
+            x509.serial(secure.credentials("eve")["certificate"].encode())
         )
         with pytest.raises(NotAuthenticatedError, match="certificate is revoked"):
             eve.get("scout", "stolen")
@@ -84,14 +84,14 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
         leader = next(node for node in secure.nodes if node.name == name)
         compromised = next(node for node in secure.nodes if node.name != name)
         file = secure.directory / "certs" / compromised.name / "node.crt"
-        admin.auth.revoke_certificate(_x509.serial(file.read_bytes()))
+        admin.auth.revoke_certificate(x509.serial(file.read_bytes()))
         eventually(lambda: disconnected() == {compromised.name})
         admin.put("scout", "k", 2)
         assert len(admin.auth.describe().revoked_serials) == 2
-        admin.auth.unrevoke_certificate(_x509.serial(file.read_bytes()))
+        admin.auth.unrevoke_certificate(x509.serial(file.read_bytes()))
         eventually(lambda: not disconnected())
         # The serial number of an old certificate may be unknown.
-        valid_from = _x509.leaf_owner_and_not_before(file.read_bytes())[1]
+        valid_from = x509.leaf_owner_and_not_before(file.read_bytes())[1]
         owner = f"node/{compromised.name}"
         admin.auth.revoke_certificates_before(owner, valid_from + timedelta(seconds=1))
         eventually(lambda: disconnected() == {compromised.name})
@@ -100,12 +100,12 @@ def test_revoked_certificate_is_rejected_on_open_connections(secure):
 
 
 def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch):
-    monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "spiffe://corp/")
+    monkeypatch.setattr(x509, "OWNER_URI_PREFIX", "spiffe://corp/")
     names = "--cert-name-patterns", "spiffe://corp/node/{node},spiffe://corp/user/{user}"
     with SecureCluster(tmp_path, nodes=2, clients="certificates", flags=names) as cluster:
         cluster.ca.issue_user("ada")
         # Signed by the same CA, but the name matches neither pattern.
-        monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "statehouse://")
+        monkeypatch.setattr(x509, "OWNER_URI_PREFIX", "statehouse://")
         cluster.ca.issue_user("eve")
         with cluster.client() as admin, cluster.client("ada") as ada, cluster.client("eve") as eve:
             admin.auth.set_user("admin", ["admin"])
@@ -134,7 +134,7 @@ def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
             later = datetime.now(UTC) + timedelta(seconds=1)
             CertificateAuthority(secure.directory / "certs", later, 90).issue_user("carl")
             certificate = secure.credentials("carl")["certificate"].encode()
-            admin.auth.revoke_certificates_before(*_x509.leaf_owner_and_not_before(certificate))
+            admin.auth.revoke_certificates_before(*x509.leaf_owner_and_not_before(certificate))
             with pytest.raises(NotAuthenticatedError, match="certificate is revoked"):
                 thief.get("scout", "stolen")
             with secure.client("carl") as carl:

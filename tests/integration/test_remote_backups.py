@@ -9,8 +9,8 @@ import tracemalloc
 from urllib.request import urlopen
 
 import pytest
-from statehouse._backup_format import Manifest, Reader, Writer
-from statehouse._object_store import ObjectPath, ObjectStoreError
+from statehouse._shared.backup_format import Manifest, Reader, Writer
+from statehouse._shared.object_store import ObjectPath, ObjectStoreError
 
 from statehouse import Statehouse
 from tests.helpers.consensus_cluster import free_addresses

@@ -13,13 +13,14 @@ from pathlib import Path
 import grpc
 import psutil
 import pytest
-from statehouse._x509 import KeyPair
+from statehouse._shared import x509
+from statehouse._shared.x509 import KeyPair
 from statehouse_cluster.network.certificates import NodeCertificates
 from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.probe import open_stream
 from statehouse_proto.services import V1_SERVICE, methods
 
-from statehouse import AsyncStatehouse, Statehouse, _x509
+from statehouse import AsyncStatehouse, Statehouse
 from tests.helpers import members
 from tests.helpers.agents import error_message
 from tests.helpers.certificates import CertificateAuthority
@@ -145,7 +146,7 @@ def test_clients_without_valid_credentials_are_rejected(machines, tmp_path, monk
     ca = cluster_ca(machines, tmp_path)
     foreign = CertificateAuthority(tmp_path).make("user/ada", hosts=())
     # A certificate that a corporate CA issued for another purpose.
-    monkeypatch.setattr(_x509, "OWNER_URI_PREFIX", "https://corp/")
+    monkeypatch.setattr(x509, "OWNER_URI_PREFIX", "https://corp/")
     without_user_name = ca.make("user/ada", hosts=())
     for pair, reason in (
         (foreign, "credentials missing or wrong"),

@@ -24,11 +24,12 @@ from multiprocessing import get_context
 from pathlib import Path
 from random import Random
 
-from statehouse._ca import CertificateAuthority
+from statehouse._shared import erasure_log
+from statehouse._shared.ca import CertificateAuthority
 from statehouse.cli.main import run as statehousectl
 from statehouse_server.core import system_records
 
-from statehouse import Grant, Statehouse, _erasure_log
+from statehouse import Grant, Statehouse
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 from tests.oracle.combined_checks import (
@@ -127,7 +128,7 @@ class Scenario:
             self.back_up()
         if recovery == "restore an earlier backup":
             export = steps.admin.cluster.export_erasures()
-            _erasure_log.append(self.node.directory / "erasures", export, warn=print)
+            erasure_log.append(self.node.directory / "erasures", export, warn=print)
         self.stop()
         if recovery == "restart":
             self.start()

@@ -20,9 +20,9 @@ from random import Random
 
 from statehouse._search.index import Index, Schema
 from statehouse._search.text import key_and_value
+from statehouse._values import codec
 
 import statehouse as sdk
-from statehouse import values
 from tests.helpers.embeddings import EMBEDDER, bag_of_words
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
@@ -174,7 +174,7 @@ class Run:
         for record in reversed(self.writer.scan_prefix(agent, prefix, at=at)):
             if EMBEDDER.matches(record.embedding):
                 record.embedding = EMBEDDER.embed(record.value).embedding
-            index.update(record, values.encode(record.value))
+            index.update(record, codec.encode(record.value))
         vector = b"" if mode == "keyword" else EMBEDDER.embed(query).embedding.data
         return islice(index.rank(query, vector, mode), 6)
 

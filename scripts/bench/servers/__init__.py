@@ -54,7 +54,7 @@ def _directories(run: Run, tls: bool) -> tuple[Path, Path | None]:
     directory = run.directory / uuid4().hex[:8]
     if not tls:
         return directory, None
-    from statehouse._ca import CertificateAuthority  # Needs the `cryptography` extra.
+    from statehouse._shared.ca import CertificateAuthority  # Needs the `cryptography` extra.
 
     certificates = directory.with_suffix(".certificates")
     hosts = {f"n{number}": [HOST] for number in range(NODES)}

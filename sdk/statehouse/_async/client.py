@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import _callbacks, config, managed
+from statehouse import config, managed
 from statehouse._async.auth import AsyncAuth
 from statehouse._async.cluster import AsyncCluster
 from statehouse._async.effects import STATE_METADATA, Action, EffectStore, OnUnknown
@@ -49,8 +49,12 @@ from statehouse._calls.backfill import BackfillJob
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._conversations import attribution, decoders
 from statehouse._merge.three_way import Choices
+from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import AsyncSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
+from statehouse._values import callbacks
+from statehouse._values.converter import Default, Value, from_json
+from statehouse._values.embedding import Embedded
 from statehouse._wire import commits, requests
 from statehouse._wire.requests import (
     Request,
@@ -59,9 +63,6 @@ from statehouse._wire.requests import (
     checked_us,
     checked_wait_s,
 )
-from statehouse.converter import Default, Value, from_json
-from statehouse.embedder import Embedder
-from statehouse.embedding import Embedded
 from statehouse.errors import (
     ConflictError,
     CursorMovedError,
@@ -807,7 +808,7 @@ class AsyncStatehouse:
         encoded = requests.metadata(**metadata)
         scope = self._namespace(namespace), agent_id, prefix
         job = BackfillJob(*scope, embedder, encoded, partial(datetime.now, UTC))
-        _callbacks.check_function(on_progress, "on_progress")
+        callbacks.check_function(on_progress, "on_progress")
         return await self._session.run(job.run, on_progress)
 
     # -- Writes and transactions ------------------------------------------------------------------
@@ -1115,13 +1116,13 @@ class AsyncStatehouse:
             ```
         """
         timeout_s = self.timeout if timeout is None else checked_wait_s(timeout)
-        _callbacks.check_function(fn, "fn", is_awaited=not self._session.is_blocking)
+        callbacks.check_function(fn, "fn", is_awaited=not self._session.is_blocking)
         retry = ConflictRetry(attempts, time.monotonic() + timeout_s)
         while True:
             try:
                 async with self.begin_transaction(namespace=namespace, **metadata) as tx:
                     result = await self._session.result_of(fn(tx))
-                    _callbacks.checked_result(result, "fn")
+                    callbacks.checked_result(result, "fn")
                 return result
             except CursorMovedError:
                 raise  # Retrying cannot help: the subscription's position is out of date.
@@ -1632,7 +1633,7 @@ class AsyncStatehouse:
         """
         _check_positive(version=version, limit=limit)
         address = attribution.Key(self._namespace(namespace), agent_id, key)
-        _callbacks.check_function(progress, "progress")
+        callbacks.check_function(progress, "progress")
         return await self._session.run(
             attribution.impact, address, version, after, limit, progress, stale
         )
@@ -2856,7 +2857,7 @@ class AsyncStatehouse:
         )
         if dry_run:
             return await self._session.run(erasure.dry_run, request)
-        _callbacks.check_function(on_progress, "on_progress")
+        callbacks.check_function(on_progress, "on_progress")
         return await self._session.run(erasure.erase, request, checked_wait_s(timeout), on_progress)
 
     async def _check_pending_writes(

@@ -16,11 +16,11 @@ from typing import Any, Final, Literal
 
 from statehouse_proto.v2 import history_pb2 as wire
 
-from statehouse import _callbacks, converter, values
 from statehouse._async.leases import AsyncLease
 from statehouse._async.transaction import AsyncTransaction
 from statehouse._calls import history, leases, reads
 from statehouse._session.drivers import AsyncSession
+from statehouse._values import callbacks, codec, converter
 from statehouse._wire import commits, requests
 from statehouse.errors import (
     ConflictError,
@@ -80,12 +80,12 @@ class EffectStore:
                 f'on_unknown must be None, "retry" or a function, got {on_unknown!r}'
             )
         is_awaited = not self._session.is_blocking
-        _callbacks.check_function(action, "action", is_awaited=is_awaited)
-        _callbacks.check_function(on_unknown, "on_unknown", is_awaited=is_awaited)
+        callbacks.check_function(action, "action", is_awaited=is_awaited)
+        callbacks.check_function(on_unknown, "on_unknown", is_awaited=is_awaited)
         if result_type is not None:
             converter.validator_for(result_type)  # Reject an unsupported type before the action.
         # A copy, because the action may mutate the original.
-        effect = replace(effect, arguments=values.as_stored(effect.arguments))
+        effect = replace(effect, arguments=codec.as_stored(effect.arguments))
         effect = effect.in_agent(self._namespace, self._agent_id)
         record = await self._read(effect)
         recorded = await self._reconstruct(effect, record) if record.exists else None
@@ -196,7 +196,7 @@ class EffectStore:
             context = EffectContext(key, lease.token)
             if callable(on_unknown):
                 found = await self._call(on_unknown, context)
-                if _callbacks.checked_result(found, "on_unknown") is not None:
+                if callbacks.checked_result(found, "on_unknown") is not None:
                     return await self._write(_completed_record(effect, found), read_at), found
             if on_unknown is None or recorded.state == LOST:
                 raise _outcome_unknown(recorded)
@@ -207,7 +207,7 @@ class EffectStore:
         except failures as error:
             await self._finish(replace(intent, state=FAILED, error=str(error)))
             raise
-        _callbacks.checked_result(result, "action", _UNFINISHED_ACTION)
+        callbacks.checked_result(result, "action", _UNFINISHED_ACTION)
         return await self._finish(_completed_record(intent, result)), result
 
     async def _call(self, function: Action, context: EffectContext) -> Any:
@@ -269,7 +269,7 @@ def _completed_record(effect: Effect, result: Any) -> Effect:
     """Return the record of an effect that happened, even if its result cannot be stored."""
     done = replace(effect, state=DONE, result=result)
     try:
-        record: Any = values.as_stored(done.to_record())
+        record: Any = codec.as_stored(done.to_record())
     except InvalidRequestError as error:
         problem = str(error)[:_ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
         return replace(done, result=None, error=problem)

@@ -25,8 +25,8 @@ from typing import Any, Final, Generic, Self, overload
 from statehouse._async.client import AsyncStatehouse
 from statehouse._async.leases import AsyncLease
 from statehouse._async.transaction import AsyncTransaction
+from statehouse._values.converter import Value, from_json, validator_for
 from statehouse._wire.requests import checked_wait_s
-from statehouse.converter import Value, from_json, validator_for
 from statehouse.errors import (
     InvalidRequestError,
     LeaseHeldError,

@@ -8,9 +8,9 @@ from typing import Any, Self, overload
 from statehouse._calls.idempotency import IdempotencyKey
 from statehouse._calls.search import Search
 from statehouse._calls.transaction import BaseTransaction
+from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import AsyncSession
-from statehouse.converter import Default, Value, from_json
-from statehouse.embedder import Embedder
+from statehouse._values.converter import Default, Value, from_json
 from statehouse.models.search import SearchHit, SearchMode
 from statehouse.models.state import Get, Scan, StateResult
 

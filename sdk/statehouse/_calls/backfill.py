@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import values
 from statehouse._calls import reads
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._layouts.names import RESERVED
 from statehouse._layouts.parts import is_reference
+from statehouse._search.embedder import Embedder
 from statehouse._session.session import Session
+from statehouse._values import codec
 from statehouse._wire import requests
-from statehouse.embedder import Embedder
 from statehouse.errors import ConflictError, TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TTL_US_MIN
 from statehouse.managed import check_unmanaged
@@ -110,7 +110,7 @@ class BackfillJob:
                 if ttl < timedelta(microseconds=TTL_US_MIN):
                     continue
             try:
-                size_bytes += len(values.encode(value).data)
+                size_bytes += len(codec.encode(value).data)
             except TooLargeError:
                 continue
             tx.require(self.agent_id, key, version=record.version, unchanged_since=record.served_at)

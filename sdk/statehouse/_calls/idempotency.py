@@ -13,9 +13,10 @@ from typing import Final
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.v2.history_pb2 import LineageRequest
 
-from statehouse import embedding, errors, values
+from statehouse import errors
 from statehouse._calls import reads, replay
 from statehouse._session.session import Session
+from statehouse._values import codec, embedding
 from statehouse._wire import commits, requests
 from statehouse.models.events import Operation
 from statehouse.models.history import Lineage
@@ -36,7 +37,7 @@ class IdempotencyKey:
 
     def fields(self, operations: Sequence[bytes]) -> list[bytes]:
         """Encode the conditional write of the record, to follow the other operations."""
-        fingerprint = values.encode(self._fingerprint(operations))
+        fingerprint = codec.encode(self._fingerprint(operations))
         return [
             commits.operation(self._address, fingerprint),
             commits.expects_absent(self._address),

@@ -26,8 +26,8 @@ from statehouse._merge.steps import MergeStep, merge_steps
 from statehouse._merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._session.session import Session
+from statehouse._values.embedding import Embedded, Embedding
 from statehouse._wire import requests
-from statehouse.embedding import Embedded, Embedding
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.managed import check_no_references, check_unmanaged
 from statehouse.models.diff import ABSENT, Diff, value_or_absent

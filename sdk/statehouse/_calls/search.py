@@ -15,14 +15,14 @@ from typing import Any, Final, TypeVar, TypeVarTuple, get_args
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import _callbacks, embedding, values
 from statehouse._calls import history, reads
+from statehouse._search.embedder import Embedder
 from statehouse._search.index import Index, Schema
 from statehouse._search.text import key_and_value
 from statehouse._session.session import Session
-from statehouse._threads import in_thread
+from statehouse._shared.threads import in_thread
+from statehouse._values import callbacks, codec, embedding
 from statehouse._wire import decode, requests
-from statehouse.embedder import Embedder
 from statehouse.errors import InvalidRequestError, StatehouseError, TrimmedError
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.history import Head
@@ -61,7 +61,7 @@ class Search:
         requests.checked_name(self.prefix, "prefix", empty=True)
         requests.checked_number(self.limit, "limit")
         for name in ("text", "where", "distinct"):
-            _callbacks.check_function(getattr(self, name), name)
+            callbacks.check_function(getattr(self, name), name)
         if not isinstance(self.query, str):
             raise InvalidRequestError(f"query must be a string, got {self.query!r:.60}")
         if self.mode not in (None, *get_args(SearchMode)):
@@ -87,7 +87,7 @@ class Search:
         return replace(self, embedder=self.embedder and self.embedder.with_query_cache())
 
     def selects(self, record: StateResult) -> bool:
-        return not self.where or bool(_callbacks.checked_result(self.where(record), "where"))
+        return not self.where or bool(callbacks.checked_result(self.where(record), "where"))
 
     def request(self, kind: Callable[..., Any], **fields: Any) -> Any:
         return requests.build(kind, namespace=self.namespace, agent_id=self.agent_id, **fields)
@@ -286,7 +286,7 @@ def _update(index: Index, records: list[state.Record]) -> None:
         result, text = decode.result_of(record, 0), record.value.json
         if result.embedding is not None:
             text = text.partition(embedding.MARKER)[0]
-        index.update(result, values.Encoded(text or record.value.raw, bool(text)))
+        index.update(result, codec.Encoded(text or record.value.raw, bool(text)))
 
 
 async def _read_hits(

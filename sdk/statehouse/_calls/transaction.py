@@ -15,12 +15,14 @@ from typing import Any, Final, Protocol
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import errors, limits, values
+from statehouse import errors, limits
 from statehouse._calls import reads, search
 from statehouse._calls.commit import PendingCommit
 from statehouse._calls.idempotency import IdempotencyKey
 from statehouse._calls.provenance import Provenance
 from statehouse._session.session import Session
+from statehouse._values import codec
+from statehouse._values.codec import Encoded
 from statehouse._wire import commits, requests
 from statehouse.models.events import (
     CursorChange,
@@ -32,7 +34,6 @@ from statehouse.models.events import (
 from statehouse.models.leases import HeldLease
 from statehouse.models.search import SearchHit
 from statehouse.models.state import Get, Scan, StateResult
-from statehouse.values import Encoded
 
 KeyAddress = bytes
 """The namespace, agent id and key, encoded as protobuf fields."""
@@ -186,7 +187,7 @@ class BaseTransaction:
         """
         self._check_usable()
         address = self._address(agent_id, key, namespace)
-        self._buffer(address, values.encode(value), if_version, if_absent, if_unchanged_since, ttl)
+        self._buffer(address, codec.encode(value), if_version, if_absent, if_unchanged_since, ttl)
 
     write = put
     """The v1 client's name for `put`."""
@@ -249,7 +250,7 @@ class BaseTransaction:
         self._check_usable()
         requests.checked_name(f"{prefix}{_APPEND_SUFFIX}" if prefix else prefix, "prefix")
         address = self._address(agent_id, prefix, namespace)
-        self._buffer_action(address, values.encode(value), ttl, state.ACTION_APPEND, None)
+        self._buffer_action(address, codec.encode(value), ttl, state.ACTION_APPEND, None)
 
     def increment(
         self,
@@ -285,8 +286,8 @@ class BaseTransaction:
                 f"amount must be a signed 64-bit integer, got {amount!r:.60}"
             )
         address = self._address(agent_id, key, namespace)
-        self._buffer_action(address, values.encode(amount), ttl, state.ACTION_ADD, None)
-        self._written[address] = values.UNKNOWN
+        self._buffer_action(address, codec.encode(amount), ttl, state.ACTION_ADD, None)
+        self._written[address] = codec.UNKNOWN
 
     def create(
         self,
@@ -317,8 +318,8 @@ class BaseTransaction:
         """
         self._check_usable()
         address = self._address(agent_id, key, namespace)
-        self._buffer_action(address, values.encode(value), ttl, state.ACTION_CREATE, True)
-        self._written[address] = values.UNKNOWN
+        self._buffer_action(address, codec.encode(value), ttl, state.ACTION_CREATE, True)
+        self._written[address] = codec.UNKNOWN
 
     def require(
         self,
@@ -934,14 +935,14 @@ class BaseTransaction:
 
     def _own_write(self, address: bytes, key: str) -> StateResult:
         encoded = self._written[address]
-        if encoded == values.UNKNOWN:
+        if encoded == codec.UNKNOWN:
             raise errors.InvalidRequestError(
                 f"the value of key {key!r} after increment() or create() is only known at commit"
                 " time; read it before that call or after the commit"
             )
         if encoded is None:
             return StateResult(None, 0, 0, False, key)
-        return StateResult(values.decode(*encoded), 0, 0, True, key)
+        return StateResult(codec.decode(*encoded), 0, 0, True, key)
 
     def _own_writes_in(self, request: RangeRequest) -> list[StateResult]:
         """Return the buffered writes and deletes within a range.

@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from statehouse import values
 from statehouse._merge.ancestry import Ancestor, Ancestry, KeyRange, label_name
-from statehouse.embedding import Embedded, Embedding
+from statehouse._values import codec
+from statehouse._values.embedding import Embedded, Embedding
 from statehouse.errors import TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.diff import ABSENT
@@ -124,7 +124,7 @@ def _chunks(
         size_bytes += overhead_bytes + 2 * len(merged.key.encode())
         if merged.value is not ABSENT:
             value = Embedded(merged.value, embeddings.get(merged.key))
-            size_bytes += len(values.encode(value).data)
+            size_bytes += len(codec.encode(value).data)
     return [*chunks, written[start:]]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, get_args
 
-from statehouse import _callbacks
+from statehouse._values import callbacks
 from statehouse.errors import InvalidRequestError, MergeConflict
 from statehouse.models.diff import ABSENT, same
 from statehouse.models.merge import Choice, MergedKey, Resolver, Strategy, StrategyName
@@ -46,7 +46,7 @@ class Choices:
                 f"resolve is {resolve!r:.60}; pass a function of (key, base, ours, theirs)"
             )
         for choice in self._by_prefix.values():
-            _callbacks.check_function(choice, "the resolver")
+            callbacks.check_function(choice, "the resolver")
 
     def of(self, key: str) -> Choice:
         """Return the choice for a key."""

@@ -1,1 +1,1 @@
-"""Ranks records in memory, without I/O. `_calls.search` keeps an index up to date."""
+"""Computes vectors, and ranks records in memory. `_calls.search` keeps an index up to date."""

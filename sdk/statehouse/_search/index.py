@@ -7,9 +7,9 @@ from collections.abc import Callable, Hashable, Iterator
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from statehouse import _callbacks, values
 from statehouse._search.text import text_of
 from statehouse._search.words import WordIndex
+from statehouse._values import callbacks, codec
 from statehouse.models.search import SearchMode
 from statehouse.models.state import StateResult
 
@@ -31,7 +31,7 @@ class Schema(NamedTuple):
 
 
 class _Entry(NamedTuple):
-    value: values.Encoded
+    value: codec.Encoded
     version: int
     commit_ts: int
     committed_at: datetime | None
@@ -68,14 +68,14 @@ class Index:
         """Count the records that lack a usable vector, by their model and dims, or None."""
         return Counter(self._skipped.values())
 
-    def update(self, record: StateResult, value: values.Encoded) -> None:
+    def update(self, record: StateResult, value: codec.Encoded) -> None:
         """Replace a key with a later version, which may be a tombstone. `value` is its encoding."""
         schema, key = self._schema, record.key
         # The caller's functions run first, so that their failure changes nothing.
         text = schema.text(record) if record.exists else None
         identity = schema.distinct(record) if schema.distinct and text is not None else None
-        _callbacks.checked_result(text, "text")
-        _callbacks.checked_result(identity, "distinct")
+        callbacks.checked_result(text, "text")
+        callbacks.checked_result(identity, "distinct")
         if key in self._entries:
             self._remove(key)
         if text is None:
@@ -110,7 +110,7 @@ class Index:
             _, key = heapq.heappop(heap)
             value, version, commit_ts, committed_at, identity = self._entries[key]
             if identity is None or key == self._last_written(identity):
-                decoded = values.decode(*value)
+                decoded = codec.decode(*value)
                 yield StateResult(decoded, version, commit_ts, True, key, committed_at), scores[key]
 
     def _last_written(self, identity: Hashable) -> str:
@@ -130,7 +130,7 @@ class Index:
                 del self._keys_by_identity[entry.identity]
 
 
-def _size_bytes(key: str, value: values.Encoded) -> int:
+def _size_bytes(key: str, value: codec.Encoded) -> int:
     return _ENTRY_BYTES + sys.getsizeof(key) + len(value.data)
 
 

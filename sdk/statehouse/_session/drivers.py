@@ -9,10 +9,10 @@ from contextlib import AbstractContextManager, aclosing, closing, nullcontext, s
 from importlib import import_module
 from typing import Any, TypeVar, TypeVarTuple
 
-from statehouse._extras import requires_extra
 from statehouse._session.session import Session
 from statehouse._session.watchdog import Renew, Watchdog
-from statehouse._threads import wait_for_thread
+from statehouse._shared.extras import requires_extra
+from statehouse._shared.threads import wait_for_thread
 from statehouse._transport import forked_process
 from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport

@@ -5,7 +5,7 @@ from enum import Enum
 from typing import Final
 
 from statehouse import errors
-from statehouse._deadline import Deadline
+from statehouse._shared.deadline import Deadline
 from statehouse._transport.failure import Certainty, FailedAttempt
 
 ATTEMPT_TIMEOUT_S: Final = 1.5

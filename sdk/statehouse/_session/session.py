@@ -24,7 +24,6 @@ from statehouse_proto.services import (
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
-from statehouse._deadline import Deadline
 from statehouse._session.cache import Cache
 from statehouse._session.concurrency import ConcurrencyLimit
 from statehouse._session.endpoints import Endpoints
@@ -36,6 +35,7 @@ from statehouse._session.retry import (
     Rule,
     next_attempt_timeout_s,
 )
+from statehouse._shared.deadline import Deadline
 from statehouse._transport import after_fork, routes, status_codes
 from statehouse._transport.channel import (
     CONNECT_TIMEOUT_S,

@@ -12,7 +12,7 @@ from typing import Any, Final
 import grpc
 from statehouse_proto.services import Method
 
-from statehouse._threads import in_thread
+from statehouse._shared.threads import in_thread
 from statehouse._transport import forked_process, status_codes
 from statehouse._transport.aio_exchange import AsyncExchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel

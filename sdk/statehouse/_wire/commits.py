@@ -5,9 +5,9 @@ from functools import lru_cache
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
+from statehouse._values.codec import Encoded
 from statehouse._wire.requests import checked_name
 from statehouse.models.leases import HeldLease
-from statehouse.values import Encoded
 
 # A protobuf tag is the field number and the wire type: 0 is a varint, 2 is length-delimited.
 OP_ID, OPERATION, _PRECONDITION, METADATA, _TXN_ID, RANGE = (

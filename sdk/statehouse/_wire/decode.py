@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import Message
 from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2, state_pb2
 
-from statehouse import embedding, values
+from statehouse._values import codec, embedding
 from statehouse.errors import ProtocolError
 from statehouse.models import (
     activity,
@@ -49,17 +49,17 @@ _SCALAR_TYPES: Final = frozenset((bool, bytes, float, int, str))
 ModelT = TypeVar("ModelT", bound=Model)
 
 
-def value_of(message: common_pb2.Value) -> values.StateValue:
+def value_of(message: common_pb2.Value) -> codec.StateValue:
     """Decode a value. An empty message, as in a delete, is None."""
     # Reading a field is cheaper than WhichOneof, and few values are empty.
     text = message.json
     if text:
-        return values.decode(text, True)
+        return codec.decode(text, True)
     # Valid JSON is never empty, so Explain responses use empty JSON to mark an omitted value.
     return message.raw or _uncommon_value_of(message)
 
 
-def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
+def _uncommon_value_of(message: common_pb2.Value) -> codec.StateValue:
     kind = message.WhichOneof("kind")
     if kind != "preview":
         return b"" if kind == "raw" else None
@@ -68,8 +68,8 @@ def _uncommon_value_of(message: common_pb2.Value) -> values.StateValue:
     if preview.json and text != preview.start:
         # Embeddings are stored as trailing whitespace. If only that was cut, the JSON is complete.
         with suppress(ProtocolError):
-            return values.decode(text, True)
-    return values.Preview(
+            return codec.decode(text, True)
+    return codec.Preview(
         preview.start.decode() if preview.json else preview.start, preview.size_bytes
     )
 
@@ -79,7 +79,7 @@ def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateR
     value = vectors = None
     if record.exists:
         text, vectors = embedding.detach(record.value.json)
-        value = values.decode(text, True) if text else value_of(record.value)
+        value = codec.decode(text, True) if text else value_of(record.value)
     return StateResult(
         value=value,
         version=record.version,

@@ -11,10 +11,10 @@ from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._merge.ancestry import MERGED, MERGED_KEYS
+from statehouse._values.formatting import AGE
 from statehouse._wire.decode import WIRE_NAMES
 from statehouse.config import WAIT_S_MAX
 from statehouse.errors import InvalidRequestError, TooLargeError
-from statehouse.formatting import AGE
 from statehouse.limits import GET_MANY_KEYS_MAX, NAME_BYTES_MAX
 from statehouse.models.events import CursorChange, SystemChange
 from statehouse.models.history import Head

@@ -4,9 +4,9 @@ from typing import Any
 
 import click
 
+from statehouse._values.formatting import format_ts
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, point, start_option
-from statehouse.formatting import format_ts
 from statehouse.models.activity import RecentAgent, RecentRun
 
 _BAR_WIDTH = 40

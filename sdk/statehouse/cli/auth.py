@@ -13,9 +13,9 @@ from typing import TextIO
 import click
 from statehouse_platform.files import sync, sync_directory
 
+from statehouse._values.formatting import format_ts
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, duration, reason_option
-from statehouse.formatting import format_ts
 from statehouse.models.auth import NO_QUOTA, Grant, Quota, Role, User
 
 

@@ -25,7 +25,7 @@ from typing import IO, TYPE_CHECKING, Final
 import click
 from statehouse_platform.files import allow_rename, lock, sync, sync_directory
 
-from statehouse._backup_format import (
+from statehouse._shared.backup_format import (
     STALE,
     BackupError,
     Manifest,
@@ -35,9 +35,9 @@ from statehouse._backup_format import (
     check_supported,
     resume,
 )
-from statehouse._backup_stream import Location, Pipe, StreamReader, locate
-from statehouse._object_store import ObjectPath
-from statehouse._progress import progress
+from statehouse._shared.backup_stream import Location, Pipe, StreamReader, locate
+from statehouse._shared.object_store import ObjectPath
+from statehouse._shared.progress import progress
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
 from statehouse.errors import (

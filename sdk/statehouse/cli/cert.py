@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from statehouse._extras import MissingDependencyError, requires_extra
+from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.cli import output
 from statehouse.cli.auth import unrevoked_token_hint
 from statehouse.cli.settings import Settings, command, reason_option
@@ -20,7 +20,7 @@ from statehouse.errors import StatehouseError
 from statehouse.models.cluster import Member
 
 if TYPE_CHECKING:
-    from statehouse._ca import CertificateAuthority
+    from statehouse._shared.ca import CertificateAuthority
     from statehouse._sync.client import Statehouse
 
 
@@ -74,7 +74,7 @@ def init(nodes: tuple[str, ...], port: int, directory: Path, days: int) -> None:
     if len(hosts) < len(nodes):
         raise click.UsageError("duplicate node name; for several hosts use NAME=HOST,HOST")
     with _ca_errors(f"; to add a node: statehousectl cert node {nodes[0]}"):
-        from statehouse._ca import CertificateAuthority
+        from statehouse._shared.ca import CertificateAuthority
 
         CertificateAuthority.create(directory, hosts, port, _now(), days)
     first = next(iter(hosts))
@@ -123,7 +123,7 @@ def issue_admin(directory: Path, days: int) -> None:
     directory. Older tokens stay valid until they are revoked.
     """
     with _open_ca(directory, days) as ca:
-        from statehouse._ca import FIRST_ADMIN
+        from statehouse._shared.ca import FIRST_ADMIN
 
         ca.issue_admin()
     for name in ca.nodes():
@@ -222,9 +222,9 @@ def revoke(
 
 def _revoke_earlier(settings: Settings, file: Path, owner: str | None, undo: bool) -> None:
     with _certificate_errors(file):
-        from statehouse import _x509
+        from statehouse._shared import x509
 
-        named_owner, not_before = _x509.leaf_owner_and_not_before(file.read_bytes())
+        named_owner, not_before = x509.leaf_owner_and_not_before(file.read_bytes())
     owner = owner or named_owner
     if not owner:
         raise click.UsageError(f"{file} does not name its owner; add --owner user/NAME")
@@ -246,9 +246,9 @@ def _serial(certificate: str) -> str:
     if not file.is_file() and re.fullmatch("[0-9a-fA-F:]{8,}", certificate):
         return certificate
     with _certificate_errors(file):
-        from statehouse import _x509
+        from statehouse._shared import x509
 
-        return _x509.leaf_serial(file.read_bytes())
+        return x509.leaf_serial(file.read_bytes())
 
 
 @contextmanager
@@ -314,7 +314,7 @@ def _print_destinations(directory: Path, names: Iterable[str]) -> None:
 @contextmanager
 def _open_ca(directory: Path, days: int) -> Iterator[CertificateAuthority]:
     with _ca_errors():
-        from statehouse._ca import CertificateAuthority
+        from statehouse._shared.ca import CertificateAuthority
 
         yield CertificateAuthority(directory, _now(), days)
 
@@ -323,7 +323,7 @@ def _open_ca(directory: Path, days: int) -> Iterator[CertificateAuthority]:
 def _ca_errors(hint: str = "") -> Iterator[None]:
     """Require the `certs` extra, and turn CA and file errors into CLI errors."""
     with requires_extra("certs"):
-        from statehouse._ca import CAError
+        from statehouse._shared.ca import CAError
     try:
         yield
     except CAError as error:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from statehouse._extras import requires_extra
+from statehouse._shared.extras import requires_extra
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
 

@@ -8,9 +8,9 @@ from urllib.parse import unquote
 
 import click
 
+from statehouse._values.formatting import SUMMARY_WIDTH_MAX, format_ts, one_line
 from statehouse.cli.settings import Settings
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.formatting import SUMMARY_WIDTH_MAX, format_ts, one_line
 from statehouse.models.conversation import Conversation, DecodedCommit, Framework, Step
 from statehouse.models.diff import Diff
 from statehouse.models.events import ReplayEvent, format_metadata

@@ -7,11 +7,11 @@ from typing import Final, NoReturn
 
 import click
 
-from statehouse import _erasure_log
-from statehouse._backup_format import BackupError
-from statehouse._backup_stream import Pipe, locate
 from statehouse._erasure_export import ErasureExport
-from statehouse._object_store import ObjectPath, ObjectStoreError
+from statehouse._shared import erasure_log
+from statehouse._shared.backup_format import BackupError
+from statehouse._shared.backup_stream import Pipe, locate
+from statehouse._shared.object_store import ObjectPath, ObjectStoreError
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
 from statehouse.errors import UnavailableError
@@ -69,10 +69,10 @@ def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
 
 def _write(log: Log, export: ErasureExport) -> None:
     if log is None:
-        sys.stdout.buffer.write(_erasure_log.encode(export))
+        sys.stdout.buffer.write(erasure_log.encode(export))
         output.sync_stdout()
     else:
-        _erasure_log.append(log, export, lambda line: output.note(f"Warning: {line}"))
+        erasure_log.append(log, export, lambda line: output.note(f"Warning: {line}"))
 
 
 def _show(settings: Settings, log: Path | ObjectPath, export: ErasureExport) -> None:

@@ -6,10 +6,10 @@ from typing import Any
 import click
 
 from statehouse._merge.three_way import STRATEGY_NAMES
+from statehouse._values.formatting import format_value_summary
 from statehouse.cli import output
 from statehouse.cli.settings import Point, Settings, at_option, command, reason_option
 from statehouse.errors import MergeConflict, MergeConflictError
-from statehouse.formatting import format_value_summary
 from statehouse.models.diff import ABSENT
 from statehouse.models.merge import Merge, StrategyName, conflict_to_dict
 

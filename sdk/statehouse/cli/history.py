@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from statehouse._values.formatting import format_ts, format_value_summary
 from statehouse.cli import output
 from statehouse.cli.conversation import diff_lines, explanation_lines, raw_option
 from statehouse.cli.settings import (
@@ -18,7 +19,6 @@ from statehouse.cli.settings import (
     version_option,
 )
 from statehouse.errors import StatehouseError
-from statehouse.formatting import format_ts, format_value_summary
 from statehouse.models.events import format_metadata
 from statehouse.models.history import FieldBlame, KeyVersion
 

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import click
 
+from statehouse._values.formatting import format_ts, one_line
 from statehouse.cli import output
 from statehouse.cli.conversation import step_lines
 from statehouse.cli.settings import Settings, command
-from statehouse.formatting import format_ts, one_line
 from statehouse.models.events import format_metadata
 from statehouse.models.impact import AgentCommit, Impact
 

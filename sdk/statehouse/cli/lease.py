@@ -2,8 +2,8 @@
 
 import click
 
+from statehouse._values.formatting import format_ts
 from statehouse.cli.settings import Settings, command, reason_option
-from statehouse.formatting import format_ts
 
 
 @click.group()

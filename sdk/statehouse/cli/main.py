@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from statehouse import __version__, config
-from statehouse._extras import MissingDependencyError
+from statehouse._shared.extras import MissingDependencyError
 from statehouse.cli import output
 from statehouse.cli.settings import OUTPUTS, Settings
 from statehouse.errors import StatehouseError

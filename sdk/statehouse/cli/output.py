@@ -18,8 +18,8 @@ from typing import Any, NoReturn
 import click
 from statehouse_platform.files import sync
 
-from statehouse.formatting import JSON_ESCAPES
-from statehouse.formatting import escape as escape
+from statehouse._values.formatting import JSON_ESCAPES
+from statehouse._values.formatting import escape as escape
 
 EXIT_FAILED = 1
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from statehouse._values.formatting import format_ts, format_value_summary
 from statehouse.cli import output
 from statehouse.cli.conversation import EventFormatter, raw_option, step_lines
 from statehouse.cli.settings import (
@@ -24,7 +25,6 @@ from statehouse.cli.settings import (
     verbose_option,
 )
 from statehouse.errors import InvalidRequestError, NotFoundError
-from statehouse.formatting import format_ts, format_value_summary
 from statehouse.models.diff import ABSENT, json_diff
 from statehouse.models.events import Operation, ReplayEvent, replay_state
 from statehouse.models.state import state_hash

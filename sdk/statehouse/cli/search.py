@@ -4,9 +4,9 @@ from typing import Any
 
 import click
 
+from statehouse._values.formatting import format_value_summary
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, at_option, command, prefix_option
-from statehouse.formatting import format_value_summary
 
 
 @command("agent")

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from statehouse import config
+from statehouse._values.formatting import AGE
 from statehouse.cli import output
 from statehouse.config import DEFAULT_NAMESPACE, DEFAULT_TIMEOUT_S
 from statehouse.errors import InvalidRequestError, NotFoundError
-from statehouse.formatting import AGE
 
 if TYPE_CHECKING:
     from statehouse._sync.client import Statehouse

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from statehouse import values
+from statehouse._values import codec
+from statehouse._values.codec import Preview
+from statehouse._values.formatting import format_ts, format_value_summary
 from statehouse.cli import output
 from statehouse.cli.settings import (
     Point,
@@ -24,9 +26,7 @@ from statehouse.cli.settings import (
     version_option,
 )
 from statehouse.errors import OutcomeUnknownError
-from statehouse.formatting import format_ts, format_value_summary
 from statehouse.models.state import StateResult
-from statehouse.values import Preview
 
 if TYPE_CHECKING:
     from statehouse._sync.transaction import Transaction
@@ -275,7 +275,7 @@ def _parse_value(text: str, as_string: bool) -> Any:
         if text == "-":
             with click.open_file("-", encoding="utf-8") as stdin:
                 text = stdin.read()
-        return text if as_string else values.parse_json(text)
+        return text if as_string else codec.parse_json(text)
     except UnicodeDecodeError:
         raise click.UsageError(
             "standard input is not valid UTF-8; use --bytes-file - to store raw bytes"

@@ -15,7 +15,7 @@ from secrets import token_hex
 from types import SimpleNamespace
 from typing import Any, Final
 
-from statehouse._extras import requires_extra
+from statehouse._shared.extras import requires_extra
 from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import finish_erasures, schedule_erasure

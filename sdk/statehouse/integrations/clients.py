@@ -25,7 +25,7 @@ from statehouse._bridge import (
     run_inline,
     without_root_spans,
 )
-from statehouse._threads import in_thread, wait_for_thread
+from statehouse._shared.threads import in_thread, wait_for_thread
 from statehouse.integrations.awaitables import OptionalCoroutine
 
 Result = TypeVar("Result")

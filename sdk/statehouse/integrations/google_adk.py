@@ -12,7 +12,7 @@ from uuid import uuid4
 from weakref import WeakValueDictionary, finalize
 
 from statehouse import AsyncTransaction, Get, Scan, StateResult
-from statehouse._extras import requires_extra
+from statehouse._shared.extras import requires_extra
 from statehouse.integrations import google_adk_records as records
 from statehouse.integrations.agent_names import list_names
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients

@@ -13,16 +13,10 @@ from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
 
-from statehouse import (
-    AsyncTransaction,
-    Backfill,
-    Embedder,
-    InvalidRequestError,
-    StateResult,
-    values,
-)
-from statehouse._extras import requires_extra
+from statehouse import AsyncTransaction, Backfill, Embedder, InvalidRequestError, StateResult
 from statehouse._layouts.names import agent_path, fit_name
+from statehouse._shared.extras import requires_extra
+from statehouse._values import codec
 from statehouse.integrations.batching import batches
 from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations.deletion import erase_values
@@ -188,7 +182,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
                 stored,
                 strict=True,
             )
-            for batch in batches(writes, lambda write: len(values.encode(write[2]).data)):
+            for batch in batches(writes, lambda write: len(codec.encode(write[2]).data)):
                 write = partial(_write, agent_id, batch, replace)
                 await self._client.transact(write, actor=_ACTOR, reason="remember")
 

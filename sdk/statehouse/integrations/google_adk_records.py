@@ -19,10 +19,10 @@ import json
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
-from statehouse._extras import requires_extra
 from statehouse._layouts.items import decoded
 from statehouse._layouts.names import agent_path
 from statehouse._layouts.sessions import adk_state_entry, adk_state_of
+from statehouse._shared.extras import requires_extra
 from statehouse.integrations.agent_names import store_names
 from statehouse.integrations.batching import encoded
 from statehouse.integrations.large_values import ValueWriter, load_rows

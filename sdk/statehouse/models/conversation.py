@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 from urllib.parse import quote
 
-from statehouse.formatting import SUMMARY_WIDTH_MAX, one_line
+from statehouse._values.formatting import SUMMARY_WIDTH_MAX, one_line
 from statehouse.models.diff import FieldChange, json_diff
 
 Framework = Literal["langgraph", "openai-agents", "google-adk", "claude-agent-sdk", "pydantic-ai"]

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Literal
 
-from statehouse.formatting import Printable, format_value_summary, one_line
+from statehouse._values.codec import step_text
+from statehouse._values.formatting import Printable, format_value_summary, one_line
 from statehouse.models.state import Model, StateResult, value_to_dict
-from statehouse.values import step_text
 
 
 class Absent(Enum):

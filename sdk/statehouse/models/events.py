@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, ClassVar, Final, TypedDict, get_args
 
-from statehouse.formatting import (
+from statehouse._values.codec import StateValue
+from statehouse._values.formatting import (
     format_ts,
     format_value_summary,
     one_line,
@@ -23,7 +24,6 @@ from statehouse.models.state import (
     as_json,
     value_to_dict,
 )
-from statehouse.values import StateValue
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from statehouse.formatting import (
+from statehouse._values.formatting import (
     VALUE_WIDTH_MAX,
     Printable,
     format_ts,

@@ -8,10 +8,10 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any
 
-from statehouse.embedding import Embedding
+from statehouse._values.codec import Preview as Preview
+from statehouse._values.codec import StateValue
+from statehouse._values.embedding import Embedding
 from statehouse.errors import InvalidRequestError
-from statehouse.values import Preview as Preview
-from statehouse.values import StateValue
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)

@@ -1,6 +1,6 @@
 """Encodes the arguments and results of tools as plain JSON, and notes what the encoding loses.
 
-Unlike `statehouse.converter`, it accepts every value and masks secrets. Its output must not change,
+Unlike the converter, it accepts every value and masks secrets. Its output must not change,
 because replays compare it with old recordings. Type names are only compared, never imported.
 """
 
@@ -22,7 +22,7 @@ from uuid import UUID
 
 import msgspec
 
-from statehouse import converter
+from statehouse._values import converter
 from statehouse.recorder.digests import PLACEHOLDER, Digests
 from statehouse.recorder.redaction import without_credentials
 

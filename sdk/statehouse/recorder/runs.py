@@ -12,8 +12,8 @@ from typing import Any, Final, Self
 from urllib.parse import quote
 
 from statehouse import Get, InvalidRequestError, NotFoundError, Scan, Statehouse
-from statehouse._extras import requires_extra
-from statehouse.formatting import Printable
+from statehouse._shared.extras import requires_extra
+from statehouse._values.formatting import Printable
 from statehouse.recorder.calls import FORMAT, MODEL, Call
 from statehouse.recorder.connection import connect
 from statehouse.recorder.prices import Prices, billing_of, check, cost_of, totals_with

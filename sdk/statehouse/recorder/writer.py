@@ -27,7 +27,7 @@ from statehouse import (
     TransactionAbortedError,
     UnavailableError,
 )
-from statehouse._deadline import Deadline
+from statehouse._shared.deadline import Deadline
 from statehouse.integrations.batching import OPERATIONS_MAX
 from statehouse.recorder.connection import connect
 

@@ -19,7 +19,7 @@ from typing import Final, Self
 
 from statehouse_platform.files import lock
 
-from statehouse._extras import require_server
+from statehouse._shared.extras import require_server
 from statehouse._sync.client import Statehouse
 from statehouse._wire.requests import checked_wait_s
 from statehouse.errors import StatehouseError

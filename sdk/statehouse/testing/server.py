@@ -11,7 +11,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import IO, TYPE_CHECKING, Final, Self
 
-from statehouse._extras import require_server
+from statehouse._shared.extras import require_server
 from statehouse.testing.processes import DAEMON, HOST, ClusterError, clean_environment
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 import json
 import math
 
-from statehouse.formatting import format_ts
+from statehouse._values.formatting import format_ts
 
 
 def test_recent_agents_groups_by_delimiter_and_paginates(ctl, client, ts):

@@ -5,14 +5,12 @@ import sys
 from datetime import UTC, datetime
 
 import pytest
+from statehouse._shared import x509
 from statehouse.models.auth import Quota
 from statehouse.testing import Server
 
-import statehouse
-from statehouse import _x509
-
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
-CA = _x509.create_ca(NOW)
+CA = x509.create_ca(NOW)
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +23,7 @@ def server():
 
 
 def issue(owner):
-    return _x509.issue_certificate(CA, owner, ["n1"], NOW, days=1)
+    return x509.issue_certificate(CA, owner, ["n1"], NOW, days=1)
 
 
 def test_revoking_a_credentials_file_revokes_the_user_certificate_not_the_ca(ctl, client, tmp_path):
@@ -34,7 +32,7 @@ def test_revoking_a_credentials_file_revokes_the_user_certificate_not_the_ca(ctl
     file.write_text("".join(f'{name} = """\n{pem.decode()}"""\n' for name, pem in parts.items()))
     before = set(client.auth.describe().revoked_serials)
     assert ctl("cert", "revoke", file).code == 0
-    assert set(client.auth.describe().revoked_serials) - before == {_x509.serial(ada.certificate)}
+    assert set(client.auth.describe().revoked_serials) - before == {x509.serial(ada.certificate)}
     assert ctl("cert", "revoke", file, "--undo").code == 0
     assert set(client.auth.describe().revoked_serials) == before
 
@@ -78,9 +76,9 @@ def test_file_without_a_leaf_certificate_revokes_nothing(ctl, client, ts, tmp_pa
 def test_only_certificate_files_require_the_certs_extra(ctl, tmp_path, monkeypatch):
     (tmp_path / "node.crt").write_text("not a certificate")
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    monkeypatch.delitem(sys.modules, "statehouse._x509")
-    monkeypatch.delitem(sys.modules, "statehouse._ca", raising=False)
-    monkeypatch.delattr(statehouse, "_x509")
+    monkeypatch.delitem(sys.modules, "statehouse._shared.x509")
+    monkeypatch.delitem(sys.modules, "statehouse._shared.ca", raising=False)
+    monkeypatch.delattr("statehouse._shared.x509")
     for command in (("revoke", tmp_path / "node.crt"), ("user", "ada")):
         result = ctl("cert", *command)
         assert (result.code, 'pip install "./sdk[certs]"' in result.err) == (1, True)

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
-from statehouse._ca import CertificateAuthority
+from statehouse._shared.ca import CertificateAuthority
+from statehouse._shared.x509 import not_after
 from statehouse._sync.cluster import Cluster
-from statehouse._x509 import not_after
 from statehouse.cli.main import cli
 from statehouse.errors import InvalidRequestError
 from statehouse_cluster.network.certificates import NodeCertificates, handshake_in_memory

@@ -5,13 +5,13 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from statehouse._backup_format import Reader, Writer
-from statehouse._object_store import ObjectStoreError
+from statehouse._shared import erasure_log
+from statehouse._shared.backup_format import Reader, Writer
+from statehouse._shared.object_store import ObjectStoreError
 from statehouse.cli import erasures
 from statehouse.errors import UnavailableError
 from statehouse.testing import Server
 
-from statehouse import _erasure_log
 from tests.helpers.daemon import DAEMON
 
 HOUR_US = 60 * 60 * 1_000_000
@@ -32,7 +32,7 @@ def erase(client, agent):
 
 
 def logged_commits(log):
-    exports = _erasure_log.read(log, pytest.fail)
+    exports = erasure_log.read(log, pytest.fail)
     return [erasure.commit_ts for export in exports for erasure in export.erasures]
 
 

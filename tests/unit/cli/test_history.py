@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from statehouse.formatting import format_ts
+from statehouse._values.formatting import format_ts
 
 
 @pytest.fixture

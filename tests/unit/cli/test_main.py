@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 import pytest
 from click.shell_completion import ShellComplete
-from statehouse._ca import CertificateAuthority
+from statehouse._shared.ca import CertificateAuthority
 from statehouse.cli.main import COMMANDS, cli, run
 from statehouse.console import server as console_server
 from statehouse.errors import ConnectionError, StatehouseError

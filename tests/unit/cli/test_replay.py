@@ -4,7 +4,7 @@ import json
 import re
 
 import pytest
-from statehouse.formatting import format_ts
+from statehouse._values.formatting import format_ts
 from statehouse.models.state import Snapshot
 
 from statehouse import Statehouse

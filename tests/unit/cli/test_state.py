@@ -4,8 +4,8 @@ import json
 from datetime import timedelta, timezone
 
 import pytest
+from statehouse._values.formatting import format_ts
 from statehouse.errors import OutcomeUnknownError
-from statehouse.formatting import format_ts
 from statehouse.testing import Server
 
 from statehouse import Transaction

@@ -4,8 +4,9 @@ import shutil
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse._backup_format import BackupError
-from statehouse._backup_stream import Pipe
+from statehouse._shared import backup_format as backup_file
+from statehouse._shared.backup_format import BackupError
+from statehouse._shared.backup_stream import Pipe
 from statehouse_cluster.disk.identity import DataDirectory, IdentityError
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import system_records
@@ -21,7 +22,6 @@ from statehouse_server.recovery.restore import restore
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
-from statehouse import _backup_format as backup_file
 from tests.helpers.backups import back_up
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write

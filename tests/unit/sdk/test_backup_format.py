@@ -8,9 +8,8 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from statehouse._backup_format import BackupError, Manifest, Reader, Writer, resume
-
-from statehouse import _backup_format as backup_file
+from statehouse._shared import backup_format as backup_file
+from statehouse._shared.backup_format import BackupError, Manifest, Reader, Writer, resume
 
 MANIFEST_FIELDS = {
     "taken_at_us": 9,

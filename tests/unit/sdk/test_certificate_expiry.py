@@ -3,8 +3,8 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse._ca import CertificateAuthority
-from statehouse._certificate_expiry import expired_message, warn_if_expiring
+from statehouse._shared.ca import CertificateAuthority
+from statehouse._transport.certificate_expiry import expired_message, warn_if_expiring
 from statehouse.config import Credentials, resolve
 from statehouse.errors import StatehouseError
 

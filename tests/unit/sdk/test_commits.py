@@ -7,16 +7,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from statehouse._calls import commit
 from statehouse._transport.framing import encode
+from statehouse._values import codec
 from statehouse._wire import commits
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
-from statehouse import errors, values
+from statehouse import errors
 
 names = st.text(st.characters(exclude_categories=["Cc", "Cs"]), min_size=1, max_size=200)
 numbers = st.integers(0, 2**64 - 1)
 stored = st.none() | st.text(max_size=300) | st.binary(max_size=30_000) | st.integers()
-operations = st.tuples(names, names, names, st.just(None) | stored.map(values.encode))
+operations = st.tuples(names, names, names, st.just(None) | stored.map(codec.encode))
 preconditions = st.tuples(
     names, names, names, st.sampled_from(["version", "absent", "unchanged_since"]), numbers
 )

@@ -13,8 +13,8 @@ from uuid import UUID
 
 import msgspec
 import pytest
+from statehouse._values.codec import as_stored
 from statehouse.limits import JSON_DEPTH_MAX
-from statehouse.values import as_stored
 
 from statehouse import (
     InvalidRequestError,

@@ -4,16 +4,17 @@ import math
 
 import pytest
 from statehouse._search.vectors import VectorIndex
+from statehouse._values import codec, embedding
 from statehouse_server.core.model import Kind
 from statehouse_server.rpc.v1 import values as v1_values
 
-from statehouse import Embedder, EmbeddingError, InvalidValueError, embedding, values
+from statehouse import Embedder, EmbeddingError, InvalidValueError
 from tests.helpers.embeddings import EMBEDDER
 
 
 def test_stored_vectors_are_invisible_to_json_parsers():
     embedded = EMBEDDER.embed({"text": "dog"})
-    stored = values.encode(embedded).data
+    stored = codec.encode(embedded).data
 
     assert json.loads(stored) == {"text": "dog"}
     assert v1_values.struct_of(Kind.JSON, stored, "k") == v1_values.struct_of(
@@ -24,7 +25,7 @@ def test_stored_vectors_are_invisible_to_json_parsers():
 
 def test_whitespace_that_is_not_the_embedding_of_the_text_is_ignored():
     """An embedding is encoded as whitespace after the JSON text."""
-    stored = values.encode(EMBEDDER.embed("dog")).data
+    stored = codec.encode(EMBEDDER.embed("dog")).data
     for tampered in (stored.replace(b"dog", b"cat"), stored[:-4], b"1\n", b"1" + embedding.MARKER):
         assert embedding.detach(tampered) == (tampered, None)
 
@@ -36,7 +37,7 @@ def test_an_embedded_value_is_a_copy_and_cannot_be_nested():
 
     assert embedded.value == {"text": "dog"}
     with pytest.raises(InvalidValueError):
-        values.encode([embedded])
+        codec.encode([embedded])
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,10 @@ from datetime import UTC, datetime
 
 import pytest
 from obstore.store import MemoryStore
-from statehouse._backup_format import BackupError
 from statehouse._erasure_export import ErasureExport, ErasureRecord
-from statehouse._object_store import ObjectPath
-
-from statehouse import _erasure_log as erasure_log
+from statehouse._shared import erasure_log
+from statehouse._shared.backup_format import BackupError
+from statehouse._shared.object_store import ObjectPath
 
 NOW = datetime(2031, 5, 1, tzinfo=UTC)
 

@@ -7,7 +7,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from statehouse._extras import MissingDependencyError, requires_extra
+from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.testing import Server
 
 SDK = Path(__file__).resolve().parents[3] / "sdk"

@@ -3,9 +3,10 @@
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
+from statehouse._values import formatting
 from statehouse.recorder import Run
 
-from statehouse import Diff, Explanation, KeyChange, StateResult, formatting
+from statehouse import Diff, Explanation, KeyChange, StateResult
 
 TIMESTAMP = datetime(2026, 3, 4, 5, 6, 7, 890, tzinfo=UTC)
 

@@ -4,8 +4,8 @@ import os
 
 import pytest
 from obstore.store import MemoryStore
-from statehouse._backup_format import Manifest, Reader, Writer
-from statehouse._object_store import ObjectPath, ObjectStoreError
+from statehouse._shared.backup_format import Manifest, Reader, Writer
+from statehouse._shared.object_store import ObjectPath, ObjectStoreError
 
 from tests.unit.sdk.test_backup_format import MANIFEST_FIELDS
 

@@ -19,13 +19,13 @@ from statehouse_proto.v2 import common_pb2 as common, state_pb2 as state
 from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, methods
 import statehouse
 from statehouse._transport import status_codes
-from statehouse import values
+from statehouse._values import codec
 from statehouse._wire import decode
 
 assert google.protobuf.__version__.startswith(VERSION), google.protobuf.__version__
 request = state.CommitRequest(txn_id="t")
 value = {"n": 2**53 + 1, "deep": [{"x": [1.5, None, "\\u00e4"]}]}
-stored = common.Value(json=values.encode(value).data)
+stored = common.Value(json=codec.encode(value).data)
 request.operations.append(state.Operation(namespace="n", agent_id="a", key="k", value=stored))
 request.op_id.sequence = 7
 request.metadata.extra["x"] = "y"

@@ -55,7 +55,7 @@ def test_importing_the_package_loads_no_submodule_or_server_dependency():
         " or name.startswith(('statehouse.', 'google.protobuf.struct_pb2.'))])"
     )
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True)
-    assert loaded.strip() == "['statehouse._version']"  # a single constant
+    assert loaded.strip() == "['statehouse._shared.version']"  # a single constant
 
 
 @pytest.mark.parametrize("name", statehouse.__all__)

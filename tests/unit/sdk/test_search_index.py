@@ -3,8 +3,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from statehouse._search.index import Index, Schema
 from statehouse._search.text import key_and_value, text_of
+from statehouse._values import codec
 
-from statehouse import StateResult, values
+from statehouse import StateResult
 
 TEXTS = {
     "1": "Ada prefers PostgreSQL",
@@ -19,7 +20,7 @@ TEXTS = {
 def index_of(texts, **schema):
     index = Index(Schema(key_and_value, **schema))
     for commit_ts, (key, value) in enumerate(texts.items()):
-        index.update(StateResult(value, 1, commit_ts, True, key), values.encode(value))
+        index.update(StateResult(value, 1, commit_ts, True, key), codec.encode(value))
     return index
 
 
@@ -70,7 +71,7 @@ def test_equal_scores_are_ordered_by_key():
 
 def test_removed_texts_do_not_affect_scores():
     index = index_of({"x": "Ada Ada and more words about Ada", **TEXTS})
-    index.update(StateResult(None, 2, 9, False, "x"), values.Encoded(b"", False))
+    index.update(StateResult(None, 2, 9, False, "x"), codec.Encoded(b"", False))
 
     assert ranked(index, "ada runs") == ranked(index_of(TEXTS), "ada runs")
 
@@ -78,7 +79,7 @@ def test_removed_texts_do_not_affect_scores():
 def test_substrings_are_found_after_many_rewrites():
     index = index_of(TEXTS)
     for version in range(20):
-        index.update(StateResult("MySQL", version, 9, True, "2"), values.encode("MySQL"))
+        index.update(StateResult("MySQL", version, 9, True, "2"), codec.encode("MySQL"))
 
     assert ranked(index, "sql 绿茶") == ranked(index_of(TEXTS | {"2": "MySQL"}), "sql 绿茶")
     assert len(ranked(index, "sql 绿茶")) == 2
@@ -88,7 +89,7 @@ def test_only_the_last_written_of_equivalent_records_is_a_hit():
     index = index_of({"1": "pet: dog", "2": "pet: cat"}, distinct=lambda record: record.value[:3])
     assert ranked(index, "dog") == []
 
-    index.update(StateResult(None, 2, 9, False, "2"), values.Encoded(b"", False))
+    index.update(StateResult(None, 2, 9, False, "2"), codec.Encoded(b"", False))
     assert ranked(index, "dog")
 
 

@@ -7,7 +7,7 @@ from weakref import WeakValueDictionary
 
 from statehouse_proto import frames
 
-from statehouse._threads import in_thread
+from statehouse._shared.threads import in_thread
 from statehouse._transport import after_fork
 from statehouse._transport.local.transport import Connection, LocalTransport
 

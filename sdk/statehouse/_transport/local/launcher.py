@@ -12,8 +12,8 @@ from typing import Final
 
 from statehouse_proto import frames, local_socket
 
-from statehouse import _version
-from statehouse._extras import require_server
+from statehouse._shared import version
+from statehouse._shared.extras import require_server
 from statehouse.errors import DataDirectoryError
 
 _NODE_MODULE: Final = "statehouse_server.embedded"
@@ -33,7 +33,7 @@ def start_node(directory: Path, python: str | None, timeout_s: float) -> None:
         reason = f"{error} (needs Python 3.11 to 3.14), or set STATEHOUSE_PYTHON to one with it"
         raise cannot_open(directory, reason) from None
     command = [python or _interpreter(directory), "-P", "-m", _NODE_MODULE, str(directory)]
-    command += [_version.__version__, str(timeout_s)]
+    command += [version.__version__, str(timeout_s)]
     output, node_output = socket.socketpair()
     with output:
         with node_output:

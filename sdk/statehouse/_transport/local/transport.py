@@ -21,8 +21,9 @@ from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
-from statehouse import _version, errors
-from statehouse._deadline import Deadline
+from statehouse import errors
+from statehouse._shared import version
+from statehouse._shared.deadline import Deadline
 from statehouse._transport import after_fork, status_codes
 from statehouse._transport.channel import CallSpec
 from statehouse._transport.failure import Certainty, FailedAttempt
@@ -332,12 +333,12 @@ class LocalTransport:
                 launcher.start_node(self._directory, self._config.node_python, timeout_s)
 
     def _check_node(self, hello: frames.Hello) -> None:
-        if hello.version != _version.__version__:
+        if hello.version != version.__version__:
             raise _not_sent(
                 launcher.cannot_open(
                     self._directory,
                     f"process {hello.pid} has it open with Statehouse {hello.version}, but this"
-                    f" client is {_version.__version__}; close the programs that use it, or"
+                    f" client is {version.__version__}; close the programs that use it, or"
                     " install the same version for all of them",
                 )
             )

@@ -19,8 +19,8 @@ from statehouse import (
     Preview,
     StatehouseError,
     StateResult,
-    values,
 )
+from statehouse._values import codec
 from statehouse.console import formatting
 from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, read_form, wait_until_visible
@@ -75,7 +75,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     agent_id, key = context.text("id"), context.text("key") or form.get("name", "")
     check_unmanaged("edit", agent_id, [key])
     try:
-        value = values.parse_json(form.get("value", ""))
+        value = codec.parse_json(form.get("value", ""))
     except (ValueError, RecursionError) as error:
         raise InvalidRequestError(
             f'the value is not valid JSON (strings need "quotes"): {error}'

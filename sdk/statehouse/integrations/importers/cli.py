@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 
 from statehouse import AsyncStatehouse, StatehouseError
-from statehouse._extras import MissingDependencyError
+from statehouse._shared.extras import MissingDependencyError
 from statehouse.errors import LostValueError
 from statehouse.integrations.clients import Clients
 from statehouse.integrations.importers.counts import Counts

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from statehouse._extras import requires_extra
+from statehouse._shared.extras import requires_extra
 
 _SQLITE_COLUMNS_QUERY: Final = """
 SELECT t.name, c.name FROM sqlite_master t, pragma_table_info(t.name) c

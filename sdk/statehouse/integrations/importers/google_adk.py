@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StateResult
-from statehouse._extras import requires_extra
 from statehouse._layouts.sessions import ADK_STATE, adk_state_entry
+from statehouse._shared.extras import requires_extra
 from statehouse.integrations import google_adk_records as records
 from statehouse.integrations.batching import batches, encoded
 from statehouse.integrations.importers.counts import Counts

@@ -5,7 +5,7 @@ import sqlite3
 from datetime import datetime
 from typing import Any
 
-from statehouse._extras import requires_extra
+from statehouse._shared.extras import requires_extra
 from statehouse.integrations.importers.database import Database, utc
 
 with requires_extra("google-adk"):

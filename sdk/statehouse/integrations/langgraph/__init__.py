@@ -1,6 +1,6 @@
 """LangGraph persistence: a checkpointer for threads, and a store that threads share."""
 
-from statehouse._extras import requires_extra
+from statehouse._shared.extras import requires_extra
 from statehouse.errors import LostValueError
 
 with requires_extra("langgraph"):

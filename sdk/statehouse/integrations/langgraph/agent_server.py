@@ -7,7 +7,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
-from statehouse._threads import in_thread
+from statehouse._shared.threads import in_thread
 from statehouse.integrations.clients import ClientOrUrl
 from statehouse.integrations.langgraph.saver import StatehouseSaver
 from statehouse.integrations.langgraph.store import StatehouseStore

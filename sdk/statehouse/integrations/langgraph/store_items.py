@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from langgraph.store.base import Item
 
-from statehouse import AsyncStatehouse, StateResult, converter
+from statehouse import AsyncStatehouse, StateResult
 from statehouse._layouts.items import decoded
 from statehouse._layouts.parts import is_reference
 from statehouse._layouts.store import (
@@ -22,6 +22,7 @@ from statehouse._layouts.store import (
     item_names,
 )
 from statehouse._search.text import text_of
+from statehouse._values import converter
 from statehouse.integrations.batching import encoded
 from statehouse.integrations.large_values import ValueWriter, load_rows
 from statehouse.limits import TTL_US_MAX, TTL_US_MIN

@@ -11,7 +11,7 @@ from typing import Any, TextIO
 import click
 
 from statehouse import AsyncStatehouse, StatehouseError
-from statehouse._extras import MissingDependencyError, requires_extra
+from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.integrations.mcp_server.memory import Memory
 
 Tool = Callable[..., Any]

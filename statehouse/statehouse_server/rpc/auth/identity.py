@@ -53,12 +53,12 @@ class Owners:
     def _parse(self, certificate: bytes) -> tuple[str, str, int]:
         if not certificate:
             return "", "", 0
-        from statehouse import _x509  # Slow to import, and an embedded node never needs it.
+        from statehouse._shared import x509  # Slow to import, and an embedded node never needs it.
 
-        owner, not_before = _x509.leaf_owner_and_not_before(certificate)
+        owner, not_before = x509.leaf_owner_and_not_before(certificate)
         if self._owner_of is not None:
-            owner = self._owner_of(_x509.subject_names(certificate))
-        return owner, _x509.serial(certificate), int(not_before.timestamp())
+            owner = self._owner_of(x509.subject_names(certificate))
+        return owner, x509.serial(certificate), int(not_before.timestamp())
 
 
 def user_of(owner: str, on_behalf_of: str) -> str:

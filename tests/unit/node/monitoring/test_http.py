@@ -3,10 +3,10 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 
 import pytest
+from statehouse._shared import x509
 from statehouse_server.node.monitoring import http
 from statehouse_server.node.monitoring.http import HttpServer, Page
 
-from statehouse import _x509
 from tests.helpers.certificates import CertificateAuthority
 
 
@@ -143,7 +143,7 @@ def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monk
     ada = ca.make("user/ada")
 
     def authenticate(header, certificate):
-        owner = _x509.leaf_owner_and_not_before(certificate)[0] if certificate else ""
+        owner = x509.leaf_owner_and_not_before(certificate)[0] if certificate else ""
         return "Bearer t" in header or owner == "user/ada"
 
     def request(path, *headers):

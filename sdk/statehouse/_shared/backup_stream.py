@@ -15,7 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, Final
 
-from statehouse._backup_format import (
+from statehouse._shared.backup_format import (
     ADVICE,
     BLOCK_BYTES,
     MANIFEST_ENTRY,
@@ -26,7 +26,7 @@ from statehouse._backup_format import (
     StoredFile,
     parse_manifest,
 )
-from statehouse._object_store import ObjectPath
+from statehouse._shared.object_store import ObjectPath
 
 _METADATA_BYTES_MAX: Final = 64 * 1024 * 1024
 

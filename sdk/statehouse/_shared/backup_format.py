@@ -21,7 +21,7 @@ from typing import IO, Any, Final
 
 from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
-from statehouse._object_store import ObjectPath
+from statehouse._shared.object_store import ObjectPath
 
 FORMAT: Final = 2
 STORE_FORMAT: Final = 4

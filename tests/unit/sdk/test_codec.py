@@ -9,14 +9,13 @@ import sys
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from statehouse._values import codec
 from statehouse.errors import InvalidValueError, ProtocolError, TooLargeError
 from statehouse.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MAX
 
-from statehouse import values
-
 
 def round_trip(value):
-    return values.decode(*values.encode(value))
+    return codec.decode(*codec.encode(value))
 
 
 def same(left, right):
@@ -63,14 +62,14 @@ ANY_VALUE = st.recursive(
 
 @given(ANY_VALUE)
 def test_fast_path_agrees_with_full_validation(value):
-    if values._is_plain(value, values._PLAIN_LEVELS):
-        values._check(values._Node(value))
-        assert values.encode(value).data == values._ENCODER.encode(value).encode()
+    if codec._is_plain(value, codec._PLAIN_LEVELS):
+        codec._check(codec._Node(value))
+        assert codec.encode(value).data == codec._ENCODER.encode(value).encode()
 
 
 @given(st.binary())
 def test_bytes_round_trip_and_differ_from_text(data):
-    assert values.encode(data) == (data, False)
+    assert codec.encode(data) == (data, False)
     assert round_trip(data) == data
 
 
@@ -139,7 +138,7 @@ CYCLE.append({"again": CYCLE})
 )
 def test_invalid_value_is_rejected_with_its_path(value, path, message):
     with pytest.raises(InvalidValueError, match=message) as caught:
-        values.encode(value)
+        codec.encode(value)
     assert caught.value.path == path
     assert str(caught.value).startswith(f"{path}: ")
 
@@ -154,16 +153,16 @@ def nested(depth):
 def test_nesting_is_allowed_to_its_limit_and_not_beyond():
     assert round_trip(nested(JSON_DEPTH_MAX)) == nested(JSON_DEPTH_MAX)
     with pytest.raises(InvalidValueError, match="json_depth_max"):
-        values.encode(nested(JSON_DEPTH_MAX + 1))
+        codec.encode(nested(JSON_DEPTH_MAX + 1))
     with pytest.raises(InvalidValueError, match="json_depth_max"):
-        values.encode(nested(50_000))
+        codec.encode(nested(50_000))
 
 
 def test_deep_value_on_a_deep_stack_is_rejected_without_a_crash():
     def descend(levels):
         if levels:
             return descend(levels - 1)
-        return values.encode(nested(JSON_DEPTH_MAX))
+        return codec.encode(nested(JSON_DEPTH_MAX))
 
     with pytest.raises(InvalidValueError, match="shallower"):
         descend(sys.getrecursionlimit() - 200)
@@ -177,7 +176,7 @@ def test_shared_object_is_not_a_cycle():
 @pytest.mark.parametrize("value", [b"x" * (VALUE_BYTES_MAX + 2), "x" * VALUE_BYTES_MAX])
 def test_a_value_too_large_names_the_limit(value):
     with pytest.raises(TooLargeError, match="value_bytes_max") as caught:
-        values.encode(value)
+        codec.encode(value)
     assert (caught.value.maximum, caught.value.actual) == (VALUE_BYTES_MAX, VALUE_BYTES_MAX + 2)
 
 
@@ -186,7 +185,7 @@ def test_lower_interpreter_digit_limit_raises_an_sdk_error():
     sys.set_int_max_str_digits(640)
     try:
         with pytest.raises(InvalidValueError, match="digits"):
-            values.encode([10**700])
+            codec.encode([10**700])
     finally:
         sys.set_int_max_str_digits(digits)
 
@@ -194,4 +193,4 @@ def test_lower_interpreter_digit_limit_raises_an_sdk_error():
 @pytest.mark.parametrize("text", [b"{", b"NaN", b"\xff", b"", b"[" * 100_000])
 def test_stored_text_that_is_not_json_is_a_protocol_error(text):
     with pytest.raises(ProtocolError):
-        values.decode(text, True)
+        codec.decode(text, True)

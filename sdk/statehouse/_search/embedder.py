@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
-from statehouse import values
-from statehouse._extras import requires_extra
 from statehouse._search.text import text_of
-from statehouse.embedding import Embedded, Embedding
+from statehouse._shared.extras import requires_extra
+from statehouse._values import codec
+from statehouse._values.embedding import Embedded, Embedding
 from statehouse.errors import EmbeddingError, InvalidRequestError
 from statehouse.limits import NAME_BYTES_MAX
 
@@ -212,7 +212,7 @@ class Embedder:
 
 def _copies(items: Iterable[Any]) -> list[Any]:
     """Copy values, so that a later change of the caller's object cannot make its vectors stale."""
-    return [values.as_stored(item) for item in items]
+    return [codec.as_stored(item) for item in items]
 
 
 def _without_blanks(groups: Iterable[Sequence[str]]) -> list[list[str]]:

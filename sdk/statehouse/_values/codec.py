@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from statehouse import converter, embedding
+from statehouse._values import converter, embedding
 from statehouse.errors import InvalidValueError, ProtocolError, TooLargeError
 from statehouse.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MAX
 

@@ -24,8 +24,8 @@ from typing import Final
 
 from statehouse_platform.files import sync, sync_directory
 
-from statehouse import _x509
-from statehouse._x509 import KeyPair
+from statehouse._shared import x509
+from statehouse._shared.x509 import KeyPair
 
 FIRST_ADMIN: Final = "first-admin"
 LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
@@ -49,7 +49,7 @@ class CertificateAuthority:
                 (directory / "ca.crt").read_bytes(),
             )
             trusted_pairs = [
-                KeyPair(certificate, key) for certificate in _x509.split(self._trusted_pem)
+                KeyPair(certificate, key) for certificate in x509.split(self._trusted_pem)
             ]
         except OSError as error:
             raise CAError(
@@ -57,7 +57,7 @@ class CertificateAuthority:
             ) from None
         except ValueError as error:
             raise CAError(f"{directory} contains no valid CA: {error}") from None
-        signing_pairs = [pair for pair in trusted_pairs if _x509.key_matches(pair)]
+        signing_pairs = [pair for pair in trusted_pairs if x509.key_matches(pair)]
         if not signing_pairs:
             raise CAError(f"{directory / 'ca.key'} does not match {directory / 'ca.crt'}")
         self._pair = signing_pairs[0]
@@ -82,7 +82,7 @@ class CertificateAuthority:
         with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as temporary:
             staging = Path(temporary) / "ca"
             staging.mkdir(0o700)
-            pair = _x509.create_ca(now)
+            pair = x509.create_ca(now)
             _write(staging / "ca.key", pair.key, secret=True)
             _write(staging / "ca.crt", pair.certificate)
             url = ",".join(f"{_url_host(hosts[0])}:{port}" for hosts in nodes.values())
@@ -104,12 +104,12 @@ class CertificateAuthority:
     @property
     def name(self) -> str:
         """The CA's common name, which is the issuer of its certificates."""
-        return _x509.common_name(self._pair.certificate)
+        return x509.common_name(self._pair.certificate)
 
     @property
     def early_expiry(self) -> str:
         """The CA's expiry date if it shortens the validity of new certificates, otherwise ""."""
-        expires_at = _x509.not_after(self._pair.certificate)
+        expires_at = x509.not_after(self._pair.certificate)
         return (
             f"{expires_at:%Y-%m-%d}" if expires_at < self._now + timedelta(days=self._days) else ""
         )
@@ -174,7 +174,7 @@ class CertificateAuthority:
                     f"{path} is missing, so the hosts of {name} are unknown: reissue it with "
                     f"`cert node {name}=HOST`, or delete the directory if the node was removed"
                 )
-            self.issue_node(name, _x509.subject_hosts(path.read_bytes()))
+            self.issue_node(name, x509.subject_hosts(path.read_bytes()))
 
     def renew_all(self) -> list[str]:
         """Renew the certificates of all nodes and users, and return their names."""
@@ -190,8 +190,8 @@ class CertificateAuthority:
         """
         if self.is_rotating:
             return self
-        successor = _x509.create_ca(self._now)
-        cross_signed = _x509.cross_sign(self._pair, successor.certificate, self._now)
+        successor = x509.create_ca(self._now)
+        cross_signed = x509.cross_sign(self._pair, successor.certificate, self._now)
         _write(self.directory / "vouched.crt", cross_signed)
         _write(self.directory / "ca.crt", successor.certificate + self._pair.certificate)
         _write(self.directory / "ca.key", successor.key, secret=True)
@@ -210,7 +210,7 @@ class CertificateAuthority:
         return str(tomllib.loads(file.read_text("utf-8")).get("token", "")) if file.exists() else ""
 
     def _issue(self, owner: str, hosts: Sequence[str]) -> KeyPair:
-        pair = _x509.issue_certificate(self._pair, owner, hosts, self._now, self._days)
+        pair = x509.issue_certificate(self._pair, owner, hosts, self._now, self._days)
         if not self.is_rotating:
             return pair
         return KeyPair(pair.certificate + (self.directory / "vouched.crt").read_bytes(), pair.key)

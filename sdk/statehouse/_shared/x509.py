@@ -28,7 +28,6 @@ class KeyPair(NamedTuple):
 
 def create_ca(now: datetime) -> KeyPair:
     """Create a self-signed CA with a unique name, valid for ten years."""
-
     key = ec.generate_private_key(ec.SECP256R1())
     key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:8]
     name = _name(f"Statehouse CA {key_id}")
@@ -39,7 +38,6 @@ def create_ca(now: datetime) -> KeyPair:
 
 def cross_sign(ca: KeyPair, successor: bytes, now: datetime) -> bytes:
     """Cross-sign `successor`, so that peers that trust only `ca` also trust it."""
-
     issuer, issuer_key = _load(ca)
     successor_certificate = x509.load_pem_x509_certificate(successor)
     builder = _ca_builder(
@@ -65,7 +63,6 @@ def issue_certificate(
     It expires no later than the CA, so monitoring its expiry also covers the CA's. With `hosts`, it
     is also a server certificate. A new private key is generated unless `key` is given.
     """
-
     issuer, issuer_key = _load(ca)
     key = key or ec.generate_private_key(ec.SECP256R1())
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -86,7 +83,6 @@ def issue_certificate(
 
 def split(certificates: bytes) -> list[bytes]:
     """Split a PEM bundle into single certificates."""
-
     parsed = x509.load_pem_x509_certificates(certificates)
     return [certificate.public_bytes(serialization.Encoding.PEM) for certificate in parsed]
 
@@ -99,20 +95,17 @@ def key_matches(pair: KeyPair) -> bool:
 
 def common_name(certificate: bytes) -> str:
     """Return the subject's common name."""
-
     subject = x509.load_pem_x509_certificate(certificate).subject
     return str(subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
 
 
 def not_after(certificate: bytes) -> datetime:
     """Return the expiry time."""
-
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc
 
 
 def serial(certificate: bytes) -> str:
     """Return the serial number in hexadecimal, without leading zeros."""
-
     return f"{x509.load_pem_x509_certificate(certificate).serial_number:x}"
 
 
@@ -127,7 +120,6 @@ def leaf_owner_and_not_before(file: bytes) -> tuple[str, datetime]:
     The owner is "user/NAME" or "node/NAME", or empty if the certificate uses another naming scheme.
     Raises ValueError if there is no such certificate.
     """
-
     certificate = _leaf(file)
     owners = [
         name.removeprefix(OWNER_URI_PREFIX)
@@ -142,7 +134,6 @@ def leaf_owner_and_not_before(file: bytes) -> tuple[str, datetime]:
 
 def subject_names(certificate: bytes) -> list[tuple[str, str]]:
     """Return the subject's names as (kind, name), where kind is URI, DNS or CN."""
-
     parsed_certificate = x509.load_pem_x509_certificate(certificate)
     common = parsed_certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     names = [("CN", str(name.value)) for name in common]
@@ -165,7 +156,6 @@ def _leaf(file: bytes) -> x509.Certificate:
 
 def subject_hosts(certificate: bytes) -> list[str]:
     """Return the DNS names and IP addresses in the certificate."""
-
     parsed_certificate = x509.load_pem_x509_certificate(certificate)
     names = parsed_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     addresses = [str(address) for address in names.get_values_for_type(x509.IPAddress)]

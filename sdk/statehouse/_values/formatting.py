@@ -6,7 +6,7 @@ import re
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from statehouse.values import JsonValue, Preview, StateValue
+from statehouse._values.codec import JsonValue, Preview, StateValue
 
 SUMMARY_WIDTH_MAX: Final = 120
 VALUE_WIDTH_MAX: Final = 60

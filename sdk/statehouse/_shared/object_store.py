@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Any, Final, cast
 
-from statehouse._extras import requires_extra
+from statehouse._shared.extras import requires_extra
 
 _URL: Final = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)/(?P<key>[^@?#]*[^@?#/])")
 _PART_BYTES: Final = 32 * 1024 * 1024
