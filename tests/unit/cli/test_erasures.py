@@ -44,7 +44,7 @@ def test_follower_loses_and_repeats_nothing(ctl, client, ts, fail, tmp_path, mon
         yield
         for owner, name, error in (
             (type(client.cluster), "export_erasures", UnavailableError("no leader")),
-            (_erasure_log, "append", ObjectStoreError("timed out")),
+            (erasure_log, "append", ObjectStoreError("timed out")),
         ):
             commits.append(erase(client, name))
             original = getattr(owner, name)
