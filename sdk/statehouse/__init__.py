@@ -31,6 +31,19 @@ if TYPE_CHECKING:
     from statehouse._values.converter import convert, register_type
     from statehouse._values.embedding import Embedded, Embedding
     from statehouse._verify import check_events
+    from statehouse.conversations.model import (
+        Conversation,
+        ConversationDiff,
+        ConversationRun,
+        DecodedCommit,
+        Interrupt,
+        Message,
+        Placeholder,
+        ResumePoint,
+        Step,
+        TokenUsage,
+        ToolCall,
+    )
     from statehouse.errors import (
         AgentExistsError,
         AgentNotFoundError,
@@ -93,19 +106,6 @@ if TYPE_CHECKING:
     )
     from statehouse.models.auth import Access, AccessCheck, AccessToken, Grant, Quota, Role, User
     from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus
-    from statehouse.models.conversation import (
-        Conversation,
-        ConversationDiff,
-        ConversationRun,
-        DecodedCommit,
-        Interrupt,
-        Message,
-        Placeholder,
-        ResumePoint,
-        Step,
-        TokenUsage,
-        ToolCall,
-    )
     from statehouse.models.diff import ABSENT, Diff, FieldChange, KeyChange, json_diff
     from statehouse.models.effects import Effect, EffectContext
     from statehouse.models.events import (
@@ -314,7 +314,7 @@ if not TYPE_CHECKING:
         "models.explanation",
         "models.impact",
         "models.diff",
-        "models.conversation",
+        "conversations.model",
         "models.effects",
         "models.merge",
         "models.queue",

@@ -14,7 +14,15 @@ from blockbuster import BlockBuster
 import statehouse
 
 SDK = str(Path(statehouse.__file__).parent)
-OWN_PROGRAMS = (f"{SDK}/console", f"{SDK}/integrations/importers", f"{SDK}/testing")
+OWN_PROGRAMS = (
+    f"{SDK}/console",
+    f"{SDK}/integrations/importers",
+    f"{SDK}/integrations/langgraph/importer",
+    f"{SDK}/integrations/google_adk/importer",
+    f"{SDK}/integrations/openai_agents/importer",
+    f"{SDK}/integrations/_base/database",
+    f"{SDK}/testing",
+)
 """These never run on the event loop of an application."""
 TESTS = str(Path(__file__).parent.parent)
 ASYNC_FLAGS = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR

@@ -8,9 +8,9 @@ from uuid import uuid4
 import pytest
 from claude_agent_sdk import InMemorySessionStore
 from claude_agent_sdk.testing import run_session_store_conformance
-from statehouse.integrations import large_values
+from statehouse.integrations._base import large_values
+from statehouse.integrations._base.large_values import ValueWriter
 from statehouse.integrations.claude import StatehouseSessionStore
-from statehouse.integrations.large_values import ValueWriter
 
 from statehouse import AsyncStatehouse, InvalidRequestError
 

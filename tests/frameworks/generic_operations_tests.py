@@ -15,7 +15,7 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, UserPromptPart
 from statehouse.cli.main import cli
 from statehouse.errors import LostValueError
-from statehouse.integrations import large_values
+from statehouse.integrations._base import large_values
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService

@@ -12,8 +12,8 @@ from google.adk.sessions.schemas import v0
 from google.adk.sessions.sqlite_session_service import SqliteSessionService
 from google.genai.types import Blob, Content, Part
 from sqlalchemy import create_engine
-from statehouse.integrations import google_adk_records
 from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.google_adk import records as google_adk_records
 from statehouse.integrations.importers.cli import main
 
 from statehouse import UnavailableError

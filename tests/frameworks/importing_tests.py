@@ -20,8 +20,8 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, Send, interrupt
+from statehouse.integrations._base.database import open_sqlite
 from statehouse.integrations.importers.cli import _copy_sessions, main
-from statehouse.integrations.importers.database import open_sqlite
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writer
 from statehouse.integrations.openai_agents import StatehouseSession
 

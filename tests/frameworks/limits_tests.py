@@ -11,13 +11,13 @@ from langchain_core.outputs import Generation
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import Agent
 from pydantic_ai.conversation import Conversation
-from statehouse._layouts.parts import PARTS
+from statehouse._values.parts import PARTS
+from statehouse.integrations._base.large_values import ValueWriter
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langchain import StatehouseByteStore, StatehouseCache
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.large_values import ValueWriter
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from agents import Agent, RunConfig, Runner, SQLiteSession
 from agents.memory import OpenAIResponsesCompactionSession, Session, SessionSettings
-from statehouse.integrations.large_values import ValueWriter
+from statehouse.integrations._base.large_values import ValueWriter
 from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse

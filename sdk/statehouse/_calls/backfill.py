@@ -8,16 +8,16 @@ from typing import Any, Final
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import reads
+from statehouse._calls.managed import check_unmanaged
 from statehouse._calls.transaction import BaseTransaction, committed
-from statehouse._layouts.names import RESERVED
-from statehouse._layouts.parts import is_reference
 from statehouse._search.embedder import Embedder
 from statehouse._session.session import Session
 from statehouse._values import codec
+from statehouse._values.names import RESERVED
+from statehouse._values.parts import is_reference
 from statehouse._wire import requests
 from statehouse.errors import ConflictError, TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TTL_US_MIN
-from statehouse.managed import check_unmanaged
 from statehouse.models.search import Backfill
 from statehouse.models.state import StateResult
 

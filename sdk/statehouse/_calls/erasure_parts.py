@@ -1,7 +1,7 @@
 """Finds the chunks (parts) of the large values that an erasure of a key or a prefix covers.
 
 An upload is the parts of one write, named by their common key prefix. Its marker record names the
-owner: the key that the value was written to. See `_layouts/parts.py`.
+owner: the key that the value was written to. See `_values/parts.py`.
 """
 
 from contextlib import aclosing
@@ -11,8 +11,8 @@ from typing import Any
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import reads, replay
-from statehouse._layouts import parts
 from statehouse._session.session import Session
+from statehouse._values import parts
 from statehouse._wire import requests
 from statehouse.models.events import ErasureChange
 from statehouse.models.state import Get, Scan

@@ -12,6 +12,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
 from statehouse._calls import history, reads, replay
+from statehouse._calls.managed import check_no_references, check_unmanaged
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._merge.ancestry import (
     Ancestor,
@@ -29,7 +30,6 @@ from statehouse._session.session import Session
 from statehouse._values.embedding import Embedded, Embedding
 from statehouse._wire import requests
 from statehouse.limits import GET_MANY_KEYS_MAX
-from statehouse.managed import check_no_references, check_unmanaged
 from statehouse.models.diff import ABSENT, Diff, value_or_absent
 from statehouse.models.events import ErasureChange
 from statehouse.models.history import Lineage

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import config, managed
+from statehouse import config
 from statehouse._calls import (
     cluster,
     erasure,
@@ -32,6 +32,7 @@ from statehouse._calls import (
     history,
     labels,
     leases,
+    managed,
     merging,
     reads,
     replay,
@@ -40,8 +41,15 @@ from statehouse._calls import (
     subscription,
 )
 from statehouse._calls.backfill import BackfillJob
+from statehouse._calls.managed import (
+    CHECKPOINTS,
+    PENDING_WRITES,
+    check_erasable,
+    check_erasable_before,
+    check_no_references,
+    check_unmanaged,
+)
 from statehouse._calls.transaction import BaseTransaction, committed
-from statehouse._conversations import attribution, decoders
 from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import BlockingSession, open_session
@@ -63,6 +71,8 @@ from statehouse._wire.requests import (
     checked_us,
     checked_wait_s,
 )
+from statehouse.conversations import attribution, decoders
+from statehouse.conversations.model import Conversation, DecodedCommit
 from statehouse.errors import (
     ConflictError,
     CursorMovedError,
@@ -71,16 +81,7 @@ from statehouse.errors import (
     PermissionDeniedError,
 )
 from statehouse.limits import METADATA_CAUSES_MAX
-from statehouse.managed import (
-    CHECKPOINTS,
-    PENDING_WRITES,
-    check_erasable,
-    check_erasable_before,
-    check_no_references,
-    check_unmanaged,
-)
 from statehouse.models.activity import Activity, RecentAgents, RecentRuns
-from statehouse.models.conversation import Conversation, DecodedCommit
 from statehouse.models.diff import Diff
 from statehouse.models.effects import BEGUN, Effect
 from statehouse.models.events import (

@@ -10,8 +10,8 @@ import click
 
 from statehouse._values.formatting import SUMMARY_WIDTH_MAX, format_ts, one_line
 from statehouse.cli.settings import Settings
+from statehouse.conversations.model import Conversation, DecodedCommit, Framework, Step
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.models.conversation import Conversation, DecodedCommit, Framework, Step
 from statehouse.models.diff import Diff
 from statehouse.models.events import ReplayEvent, format_metadata
 from statehouse.models.explanation import ExplainedCommit, Explanation
@@ -106,7 +106,7 @@ def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[st
 
 def _is_framework_key(agent: str, key: str, framework: Framework | None = None) -> bool:
     # Deferred, because it imports protobuf and gRPC, which --help does not need.
-    from statehouse._conversations.decoders import is_framework_key
+    from statehouse.conversations.decoders import is_framework_key
 
     return is_framework_key(agent, key, framework)
 

@@ -20,6 +20,7 @@ from typing import IO, Any, NamedTuple
 import click
 from statehouse_platform.files import allow_rename, sync, sync_directory
 
+from statehouse._calls.managed import check_unmanaged
 from statehouse.cli import history_file, output
 from statehouse.cli.settings import (
     Point,
@@ -30,7 +31,6 @@ from statehouse.cli.settings import (
     namespace_option,
     reason_option,
 )
-from statehouse.managed import check_unmanaged
 from statehouse.models.diff import same
 from statehouse.models.state import Snapshot, value_to_dict
 

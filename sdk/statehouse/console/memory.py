@@ -16,11 +16,11 @@ from statehouse import (
     Step,
     TrimmedError,
 )
-from statehouse._layouts import store
-from statehouse._layouts.langgraph import STORE_WRITES
 from statehouse.console import formatting
 from statehouse.console.queries import NamespaceView
 from statehouse.console.transcript import applied_at, last_text
+from statehouse.integrations.langgraph import store_layout as store
+from statehouse.integrations.langgraph.layout import STORE_WRITES
 
 PROMPT_LOOKBACK_STEPS: Final = 16
 """How far to look back from a write for the user's message that led to it."""

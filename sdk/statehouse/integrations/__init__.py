@@ -1,1 +1,1 @@
-"""Storage backends for agent frameworks, one module per framework."""
+"""Storage backends for agent frameworks, one package per framework."""

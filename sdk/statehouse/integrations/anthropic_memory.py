@@ -16,11 +16,11 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from statehouse._shared.extras import requires_extra
-from statehouse.integrations.batching import OPERATIONS_MAX
-from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
-from statehouse.integrations.deletion import finish_erasures, schedule_erasure
-from statehouse.integrations.large_values import ValueWriter, load_rows, transact
-from statehouse.integrations.sorted_index import Entry, Indexes, Source
+from statehouse.integrations._base.batching import OPERATIONS_MAX
+from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
+from statehouse.integrations._base.large_values import ValueWriter, load_rows, transact
+from statehouse.integrations._base.sorted_index import Entry, Indexes, Source
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError

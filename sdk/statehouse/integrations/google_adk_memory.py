@@ -14,13 +14,13 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from statehouse import AsyncTransaction, Backfill, Embedder, InvalidRequestError, StateResult
-from statehouse._layouts.names import agent_path, fit_name
 from statehouse._shared.extras import requires_extra
 from statehouse._values import codec
-from statehouse.integrations.batching import batches
-from statehouse.integrations.clients import ClientOrUrl, ClientOwner, Clients
-from statehouse.integrations.deletion import erase_values
-from statehouse.integrations.locations import one_location, url_of_service
+from statehouse._values.names import agent_path, fit_name
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations._base.locations import one_location, url_of_service
 from statehouse.models.state import At
 
 with requires_extra("google-adk"):

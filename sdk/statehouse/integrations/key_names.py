@@ -14,9 +14,9 @@ from secrets import token_bytes
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
-from statehouse._layouts.names import RESERVED
-from statehouse._layouts.parts import is_reference
-from statehouse.integrations.large_values import ValueWriter, transact
+from statehouse._values.names import RESERVED
+from statehouse._values.parts import is_reference
+from statehouse.integrations._base.large_values import ValueWriter, transact
 
 SECRET: Final = f"{RESERVED}secret"
 ENTRIES: Final = f"{RESERVED}entry/"

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from datetime import datetime
 
-from statehouse.models.conversation import Step
+from statehouse.conversations.model import Step
 from statehouse.models.events import Metadata, Read
 from statehouse.models.state import Model
 

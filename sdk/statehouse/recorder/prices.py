@@ -5,7 +5,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from statehouse import InvalidRequestError
-from statehouse.prices import estimate_cost
+from statehouse.conversations.prices import estimate_cost
 from statehouse.recorder.usage import Usage, tokens_of, usages_of
 
 Prices = Mapping[str, Mapping[str, float]]

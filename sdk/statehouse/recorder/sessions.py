@@ -22,7 +22,7 @@ from statehouse import (
     Statehouse,
     Transaction,
 )
-from statehouse._bridge import without_root_spans
+from statehouse.integrations._base.bridge import without_root_spans
 from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, Call
 from statehouse.recorder.connection import connect
 from statehouse.recorder.digests import new_salt

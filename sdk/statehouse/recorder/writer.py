@@ -28,7 +28,7 @@ from statehouse import (
     UnavailableError,
 )
 from statehouse._shared.deadline import Deadline
-from statehouse.integrations.batching import OPERATIONS_MAX
+from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.recorder.connection import connect
 
 LOG: Final = logging.getLogger("statehouse.recorder")

@@ -4,7 +4,7 @@ import asyncio
 from functools import wraps
 
 import pytest
-from statehouse.integrations.batching import CONCURRENT_CALLS_MAX, ConcurrentCalls
+from statehouse.integrations._base.batching import CONCURRENT_CALLS_MAX, ConcurrentCalls
 
 from statehouse import NoLeaderError
 

@@ -6,7 +6,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from statehouse.integrations.clients import Clients, HeadFile, verifying
+from statehouse.integrations._base.clients import Clients, HeadFile, verifying
 
 from statehouse import (
     AsyncStatehouse,

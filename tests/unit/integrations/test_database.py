@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from statehouse.integrations.importers.database import open_sqlite
+from statehouse.integrations._base.database import open_sqlite
 
 
 @pytest.mark.parametrize(("suffixes", "rows"), [([""], 1), (["", "-wal"], 2)])

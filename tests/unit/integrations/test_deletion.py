@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from statehouse.integrations.clients import Clients
-from statehouse.integrations.deletion import (
+from statehouse.integrations._base.clients import Clients
+from statehouse.integrations._base.deletion import (
     delete_agent,
     erase_values,
     finish_erasures,

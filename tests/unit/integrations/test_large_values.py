@@ -4,11 +4,11 @@ import subprocess
 from datetime import timedelta
 
 import pytest
-from statehouse._layouts.parts import PARTS, REFERENCE
+from statehouse._values.parts import PARTS, REFERENCE
 from statehouse.errors import LostValueError
-from statehouse.integrations import large_values
-from statehouse.integrations.clients import Clients
-from statehouse.integrations.large_values import ValueWriter, load_rows, sweep, transact
+from statehouse.integrations._base import large_values
+from statehouse.integrations._base.clients import Clients
+from statehouse.integrations._base.large_values import ValueWriter, load_rows, sweep, transact
 
 from statehouse import (
     ConflictError,

@@ -7,6 +7,11 @@ import sys
 import pytest
 
 
+def import_adapter(name):
+    package = importlib.import_module(name)
+    return getattr(package, package.__all__[-1])
+
+
 @pytest.mark.parametrize(
     ("module", "framework", "extra"),
     [
@@ -25,4 +30,4 @@ def test_error_names_the_extra(monkeypatch, module, framework, extra):
         monkeypatch.delitem(sys.modules, loaded)
     monkeypatch.setitem(sys.modules, framework, None)
     with pytest.raises(ModuleNotFoundError, match=re.escape(f'pip install "./sdk[{extra}]"')):
-        importlib.import_module(name)
+        import_adapter(name)

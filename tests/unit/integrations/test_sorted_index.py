@@ -5,9 +5,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
-from statehouse.integrations import sorted_index
-from statehouse.integrations.clients import Clients
-from statehouse.integrations.sorted_index import Entry, Indexes, Source
+from statehouse.integrations._base import sorted_index
+from statehouse.integrations._base.clients import Clients
+from statehouse.integrations._base.sorted_index import Entry, Indexes, Source
 from statehouse.testing import Server
 
 from statehouse import (

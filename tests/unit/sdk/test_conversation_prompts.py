@@ -1,7 +1,7 @@
 """Each provider's requests and responses decode to the same messages."""
 
 import pytest
-from statehouse._conversations.prompts import prompt_of, response_messages
+from statehouse.conversations.prompts import prompt_of, response_messages
 
 TOOL = {"name": "look", "description": "Look around."}
 OPENAI_FUNCTION = {"name": "look", "arguments": '{"at": 1}'}

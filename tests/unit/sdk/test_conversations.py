@@ -9,8 +9,8 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from statehouse._conversations.langgraph.serialization import loads, message_of, split_items
-from statehouse._conversations.source import Source
+from statehouse.conversations.source import Source
+from statehouse.integrations.langgraph.decoder.serialization import loads, message_of, split_items
 from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Statehouse

@@ -13,7 +13,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from statehouse._async.client import AsyncStatehouse
 from statehouse._session import tracing
 from statehouse.errors import ConflictError, OutcomeUnknownError
-from statehouse.integrations.clients import Clients
+from statehouse.integrations._base.clients import Clients
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 

@@ -6,12 +6,12 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse import NotFoundError
-from statehouse._conversations.content import MALFORMED_ERRORS, as_dict
-from statehouse._conversations.prompts import Prompt, prompt_of, response_messages
 from statehouse.console.pages.runs import parse_call
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
-from statehouse.models.conversation import Message
+from statehouse.conversations.content import MALFORMED_ERRORS, as_dict
+from statehouse.conversations.model import Message
+from statehouse.conversations.prompts import Prompt, prompt_of, response_messages
 from statehouse.recorder.calls import MODEL
 from statehouse.recorder.providers import items_of
 from statehouse.recorder.requests import restore

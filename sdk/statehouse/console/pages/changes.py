@@ -20,13 +20,13 @@ from statehouse import (
     StatehouseError,
     StateResult,
 )
+from statehouse._calls.managed import check_unmanaged
 from statehouse._values import codec
 from statehouse.console import formatting
 from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, read_form, wait_until_visible
 from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
-from statehouse.managed import check_unmanaged
 
 ERASE_WAIT_S: Final = 3.0
 Form = dict[str, str]

@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from statehouse import NotFoundError, ReplayEvent, StateResult, Step, TrimmedError
-from statehouse._conversations.decoders import is_framework_key
 from statehouse.console.memory import Access, Memory, accesses, read_memory
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
@@ -18,6 +17,7 @@ from statehouse.console.transcript import (
     nested_steps,
     read_transcript,
 )
+from statehouse.conversations.decoders import is_framework_key
 
 MEMORIES_SHOWN: Final = 8
 """Maximum number of reads, and of writes, that are shown with their values."""

@@ -17,9 +17,9 @@ from statehouse import (
     ReplayEvent,
     StateResult,
 )
-from statehouse._conversations.content import as_time
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations.content import as_time
 
 EVENTS_MAX: Final = 200
 LANES_MAX: Final = 12

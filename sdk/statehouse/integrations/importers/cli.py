@@ -14,9 +14,9 @@ import click
 from statehouse import AsyncStatehouse, StatehouseError
 from statehouse._shared.extras import MissingDependencyError
 from statehouse.errors import LostValueError
-from statehouse.integrations.clients import Clients
-from statehouse.integrations.importers.counts import Counts
-from statehouse.integrations.importers.database import Database, open_postgres, open_sqlite
+from statehouse.integrations._base.clients import Clients
+from statehouse.integrations._base.counts import Counts
+from statehouse.integrations._base.database import Database, open_postgres, open_sqlite
 
 POSTGRES_URL_PREFIXES = ("postgresql://", "postgres://")
 
@@ -159,8 +159,8 @@ def _report(noun: str, counts: Counts) -> bool:
 
 
 def _copy_threads(database: Database) -> Counts:
-    from statehouse.integrations.importers.langgraph import copy_thread
-    from statehouse.integrations.importers.langgraph_tables import SaverTables
+    from statehouse.integrations.langgraph.importer.tables import SaverTables
+    from statehouse.integrations.langgraph.importer.threads import copy_thread
 
     counts, source = Counts(), SaverTables(database)
     with closing(Clients()) as clients, _with_progress(source.threads()) as threads:
@@ -171,7 +171,7 @@ def _copy_threads(database: Database) -> Counts:
 
 
 def _copy_store(database: Database) -> Counts:
-    from statehouse.integrations.importers.langgraph_store import copy_item, item_rows
+    from statehouse.integrations.langgraph.importer.store import copy_item, item_rows
 
     counts = Counts()
     with (
@@ -185,7 +185,7 @@ def _copy_store(database: Database) -> Counts:
 
 
 async def _copy_sessions(database: Database, table: str) -> Counts:
-    from statehouse.integrations.importers.openai_agents import copy_session, session_ids
+    from statehouse.integrations.openai_agents.importer import copy_session, session_ids
 
     counts = Counts()
     # Two concurrent imports would both add the same items.
@@ -199,7 +199,8 @@ async def _copy_sessions(database: Database, table: str) -> Counts:
 
 async def _copy_adk_sessions(database: Database) -> tuple[Counts, Counts]:
     """Return the counts of shared state values and of sessions."""
-    from statehouse.integrations.importers import google_adk, google_adk_tables
+    from statehouse.integrations.google_adk import importer as google_adk
+    from statehouse.integrations.google_adk import importer_tables as google_adk_tables
 
     values, sessions = Counts(), Counts()
     async with AsyncStatehouse() as client:

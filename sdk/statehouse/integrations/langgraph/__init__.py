@@ -1,10 +1,16 @@
 """LangGraph persistence: a checkpointer for threads, and a store that threads share."""
 
-from statehouse._shared.extras import requires_extra
-from statehouse.errors import LostValueError
+from typing import TYPE_CHECKING
 
-with requires_extra("langgraph"):
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.exports import lazy_exports
+
+if TYPE_CHECKING:
     from statehouse.integrations.langgraph.saver import StatehouseSaver
     from statehouse.integrations.langgraph.store import StatehouseStore
+else:
+    __getattr__ = lazy_exports(
+        __name__, "langgraph", StatehouseSaver="saver", StatehouseStore="store"
+    )
 
 __all__ = ["LostValueError", "StatehouseSaver", "StatehouseStore"]

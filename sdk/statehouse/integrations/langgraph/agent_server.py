@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from statehouse._shared.threads import in_thread
-from statehouse.integrations.clients import ClientOrUrl
+from statehouse.integrations._base.clients import ClientOrUrl
 from statehouse.integrations.langgraph.saver import StatehouseSaver
 from statehouse.integrations.langgraph.store import StatehouseStore
 

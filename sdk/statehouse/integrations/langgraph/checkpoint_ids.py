@@ -12,7 +12,7 @@ from typing import Any, Final
 from langgraph.checkpoint.base import id as ids
 
 from statehouse import AsyncStatehouse, InvalidRequestError
-from statehouse._layouts.langgraph import GraphKeys
+from statehouse.integrations.langgraph.layout import GraphKeys
 
 OFFSET_MAX: Final = timedelta(days=1)
 """How far an id may be ahead of its commit. It covers a host with the wrong time zone."""

@@ -12,7 +12,10 @@ from statehouse import (
     StaleOwnerError,
     StatehouseError,
 )
-from statehouse._layouts.langgraph import (
+from statehouse.integrations._base.batching import OPERATIONS_MAX
+from statehouse.integrations._base.deletion import remove_if_empty
+from statehouse.integrations.langgraph.erasure import check_no_copies, copies_of, erase_deleted
+from statehouse.integrations.langgraph.layout import (
     CHANNELS,
     CHECKPOINTS,
     NEWEST,
@@ -21,9 +24,6 @@ from statehouse._layouts.langgraph import (
     GraphKeys,
     delta_channels,
 )
-from statehouse.integrations.batching import OPERATIONS_MAX
-from statehouse.integrations.deletion import remove_if_empty
-from statehouse.integrations.langgraph.erasure import check_no_copies, copies_of, erase_deleted
 from statehouse.integrations.langgraph.reader import ancestors
 from statehouse.integrations.langgraph.records import Codec
 

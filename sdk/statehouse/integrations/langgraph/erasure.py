@@ -20,7 +20,12 @@ from statehouse import (
     NotFoundError,
     TrimmedError,
 )
-from statehouse._layouts.langgraph import (
+from statehouse._values.names import name_or_segment
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.batching import batches, to_bytes
+from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations.langgraph import transcripts, writer
+from statehouse.integrations.langgraph.layout import (
     CHANNELS,
     CHECKPOINTS,
     NEWEST,
@@ -29,11 +34,6 @@ from statehouse._layouts.langgraph import (
     WRITES,
     GraphKeys,
 )
-from statehouse._layouts.names import name_or_segment
-from statehouse.errors import LostValueError
-from statehouse.integrations.batching import batches, to_bytes
-from statehouse.integrations.deletion import erase_values
-from statehouse.integrations.langgraph import transcripts, writer
 from statehouse.integrations.langgraph.reader import load_channel, read_channels
 from statehouse.integrations.langgraph.records import Codec, RawCodec
 from statehouse.integrations.langgraph.writer import GraphState

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from statehouse._layouts.langgraph import GraphKeys
+from statehouse.integrations.langgraph.layout import GraphKeys
 
 # Limits that leave space for chunks and deletes in a checkpoint's transaction.
 RESULTS_MAX: Final = 100

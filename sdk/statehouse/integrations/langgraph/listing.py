@@ -11,14 +11,14 @@ from typing import Any, ClassVar, Final
 from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Scan
-from statehouse._layouts.langgraph import CHECKPOINTS, LARGE_METADATA, GraphKeys, quoted
-from statehouse._layouts.names import fit_name
+from statehouse._values.names import fit_name
 from statehouse.errors import LostValueError
-from statehouse.integrations.batching import batches
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations._base.sorted_index import Entry, Indexes, Source, query_bytes
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, LARGE_METADATA, GraphKeys, quoted
 from statehouse.integrations.langgraph.reader import Match, load_channel
 from statehouse.integrations.langgraph.records import Codec
 from statehouse.integrations.langgraph.store_filters import field_at
-from statehouse.integrations.sorted_index import Entry, Indexes, Source, query_bytes
 
 _ROOT_CHECKPOINTS: Final = GraphKeys("", "").checkpoints
 _UNKNOWN_GROUP: Final = -1

@@ -7,8 +7,8 @@ from typing import Any, Final
 from langchain_core.runnables.config import var_child_runnable_config
 
 from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
-from statehouse._bridge import location_of
-from statehouse._layouts.langgraph import BACKGROUND_TASKS, GraphKeys
+from statehouse.integrations._base.bridge import location_of
+from statehouse.integrations.langgraph.layout import BACKGROUND_TASKS, GraphKeys
 from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs, Task
 
 _NAME_CHARS_MAX: Final = 256

@@ -7,8 +7,16 @@ from typing import Any, Final, NamedTuple
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, writes_sort_key
 
 from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
-from statehouse._layouts.chunks import CHUNK_BYTES_MAX, Layout, chunk_keys, chunk_prefixes, join
-from statehouse._layouts.langgraph import (
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations.langgraph.chunks import (
+    CHUNK_BYTES_MAX,
+    Layout,
+    chunk_keys,
+    chunk_prefixes,
+    join,
+)
+from statehouse.integrations.langgraph.layout import (
     LARGE_METADATA,
     WHOLE_CHECKPOINT,
     GraphKeys,
@@ -16,8 +24,6 @@ from statehouse._layouts.langgraph import (
     stored_writes,
     unpack_records,
 )
-from statehouse.errors import LostValueError
-from statehouse.integrations.batching import batches
 from statehouse.integrations.langgraph.records import Codec
 
 Write = tuple[str, str, Any]

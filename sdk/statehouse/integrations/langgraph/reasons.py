@@ -7,7 +7,7 @@ classes. Error messages and interrupts may contain user data, and stay in values
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from statehouse._layouts.langgraph import BRANCH, ERROR, INTERRUPT, SENDS, node_of_path
+from statehouse.integrations.langgraph.layout import BRANCH, ERROR, INTERRUPT, SENDS, node_of_path
 
 _REASON_CHARS_MAX: Final = 300
 

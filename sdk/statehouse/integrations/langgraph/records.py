@@ -14,9 +14,15 @@ import msgspec
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
 from statehouse import AsyncTransaction
-from statehouse._layouts.chunks import CHUNK_BYTES_MAX
-from statehouse._layouts.langgraph import PLAIN_JSON, SERIALIZED_LIST, Packed, Serialized, part_key
-from statehouse.integrations.batching import batches, to_bytes
+from statehouse.integrations._base.batching import batches, to_bytes
+from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX
+from statehouse.integrations.langgraph.layout import (
+    PLAIN_JSON,
+    SERIALIZED_LIST,
+    Packed,
+    Serialized,
+    part_key,
+)
 
 # A transaction is limited to 3 MiB. Leave headroom for keys, headers and the checkpoint's record.
 COMMIT_BYTES_MAX: Final = 2_900_000

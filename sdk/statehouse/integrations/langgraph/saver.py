@@ -32,12 +32,11 @@ from statehouse import (
     InvalidRequestError,
     Scan,
 )
-from statehouse._bridge import location_of, run_blocking
-from statehouse._layouts.chunks import chunk_prefixes
-from statehouse._layouts.langgraph import CHECKPOINTS, GraphKeys, Packed, delta_channels
-from statehouse._layouts.names import fit_name
+from statehouse._values.names import fit_name
 from statehouse.errors import LostValueError
-from statehouse.integrations.clients import ClientOrUrl, Clients, HeadFile
+from statehouse.integrations._base.bridge import location_of, run_blocking
+from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
+from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import (
     checkpoint_ids,
     deletion,
@@ -46,7 +45,9 @@ from statehouse.integrations.langgraph import (
     transcripts,
     writer,
 )
+from statehouse.integrations.langgraph.chunks import chunk_prefixes
 from statehouse.integrations.langgraph.group_commit import CheckpointCommit, GroupCommit, TaskResult
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, GraphKeys, Packed, delta_channels
 from statehouse.integrations.langgraph.listing import find
 from statehouse.integrations.langgraph.reader import (
     checkpoint_of,
@@ -61,7 +62,6 @@ from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.step_inputs import StepInputs
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
-from statehouse.integrations.sorted_index import Indexes
 
 Config = dict[str, Any]
 

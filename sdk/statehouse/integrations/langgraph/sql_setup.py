@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any, Self
 
-from statehouse.integrations.awaitables import OptionalCoroutine, completed
-from statehouse.integrations.clients import ClientOrUrl, ClientOwner
+from statehouse.integrations._base.awaitables import OptionalCoroutine, completed
+from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner
 
 
 class SqlReplacement(ClientOwner):

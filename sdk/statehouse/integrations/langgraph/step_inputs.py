@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from statehouse import AsyncTransaction, StateResult
-from statehouse._bridge import Location
-from statehouse._layouts.langgraph import STORE_WRITES, GraphKeys
+from statehouse.integrations._base.bridge import Location
+from statehouse.integrations.langgraph.layout import STORE_WRITES, GraphKeys
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 SIZE_MAX: Final = 100_000

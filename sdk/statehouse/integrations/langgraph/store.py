@@ -24,16 +24,16 @@ from langgraph.store.base import (
 )
 
 from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
-from statehouse.integrations.awaitables import AwaitableInt, FinishedFuture
-from statehouse.integrations.batching import ConcurrentCalls
-from statehouse.integrations.clients import ClientOrUrl, Clients
+from statehouse.integrations._base.awaitables import AwaitableInt, FinishedFuture
+from statehouse.integrations._base.batching import ConcurrentCalls
+from statehouse.integrations._base.clients import ClientOrUrl, Clients
+from statehouse.integrations._base.large_values import PART_BYTES_MAX
+from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, copy_result
-from statehouse.integrations.large_values import PART_BYTES_MAX
-from statehouse.integrations.sorted_index import Indexes
 
 _BACKFILL_BATCH_ITEMS: Final = 64
 

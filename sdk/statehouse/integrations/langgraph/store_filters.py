@@ -13,8 +13,8 @@ from typing import Any, Final
 from langgraph.store.base import MatchCondition
 
 from statehouse import InvalidRequestError
-from statehouse._layouts.store import Namespace
 from statehouse.integrations.langgraph.store_items import to_json
+from statehouse.integrations.langgraph.store_layout import Namespace
 
 Filter = Callable[[Mapping[str, Any]], bool]
 

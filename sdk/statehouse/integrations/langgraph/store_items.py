@@ -1,4 +1,4 @@
-"""The records of the store's items. See `_layouts.store` for the format."""
+"""The records of the store's items. See `store_layout` for the format."""
 
 import copy
 import dataclasses
@@ -12,19 +12,19 @@ from urllib.parse import unquote
 from langgraph.store.base import Item
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse._layouts.items import decoded
-from statehouse._layouts.parts import is_reference
-from statehouse._layouts.store import (
+from statehouse._search.text import text_of
+from statehouse._values import converter
+from statehouse._values.items import decoded
+from statehouse._values.parts import is_reference
+from statehouse.integrations._base.batching import encoded
+from statehouse.integrations._base.large_values import ValueWriter, load_rows
+from statehouse.integrations.langgraph.store_layout import (
     Namespace,
     has_names_in_record,
     is_item,
     item_address,
     item_names,
 )
-from statehouse._search.text import text_of
-from statehouse._values import converter
-from statehouse.integrations.batching import encoded
-from statehouse.integrations.large_values import ValueWriter, load_rows
 from statehouse.limits import TTL_US_MAX, TTL_US_MIN
 
 AnyItem = TypeVar("AnyItem", bound=Item)

@@ -10,8 +10,12 @@ from typing import Any, ClassVar, Final
 from langgraph.store.base import GetOp, ListNamespacesOp, PutOp, SearchOp
 
 from statehouse import AsyncStatehouse, Get, Preview, Scan, UpgradeNeededError
-from statehouse._layouts.names import RESERVED
-from statehouse._layouts.store import (
+from statehouse._values.names import RESERVED
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations._base.sorted_index import Entry, Indexes, Source, in_pages, query_bytes
+from statehouse.integrations.langgraph.store_filters import compile_filter, matches
+from statehouse.integrations.langgraph.store_items import StoredItem
+from statehouse.integrations.langgraph.store_layout import (
     AGENTS,
     Namespace,
     agent_of,
@@ -21,10 +25,6 @@ from statehouse._layouts.store import (
     item_names,
     key_prefix,
 )
-from statehouse.integrations.batching import batches
-from statehouse.integrations.langgraph.store_filters import compile_filter, matches
-from statehouse.integrations.langgraph.store_items import StoredItem
-from statehouse.integrations.sorted_index import Entry, Indexes, Source, in_pages, query_bytes
 
 _RESERVED_RANGE_END: Final = RESERVED.replace("/", "0")
 _RECENT_KEYS_MAX: Final = 256

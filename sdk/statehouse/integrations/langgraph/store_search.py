@@ -6,12 +6,12 @@ from typing import Any, NamedTuple
 from langgraph.store.base import SearchOp
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse._layouts.store import AGENTS, agent_of, key_prefix
+from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import store_reader
 from statehouse.integrations.langgraph.store_filters import compile_filter
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, searchable_text
-from statehouse.integrations.sorted_index import Indexes
+from statehouse.integrations.langgraph.store_layout import AGENTS, agent_of, key_prefix
 
 
 class Match(NamedTuple):

@@ -15,9 +15,9 @@ from statehouse import (
     PermissionDeniedError,
     TransactionAbortedError,
 )
-from statehouse._layouts.store import item_address
-from statehouse.integrations.batching import batches, encoded
-from statehouse.integrations.deletion import erase_values
+from statehouse.integrations._base.batching import batches, encoded
+from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations._base.large_values import ValueWriter, transact
 from statehouse.integrations.langgraph.provenance import CallingStep
 from statehouse.integrations.langgraph.store_items import (
     StoredItem,
@@ -25,7 +25,7 @@ from statehouse.integrations.langgraph.store_items import (
     server_ttl,
     to_json,
 )
-from statehouse.integrations.large_values import ValueWriter, transact
+from statehouse.integrations.langgraph.store_layout import item_address
 
 _ACTOR: Final = "langgraph"
 

@@ -3,7 +3,7 @@
 from typing import Final
 
 from statehouse import AsyncStatehouse, InvalidRequestError
-from statehouse._layouts.langgraph import GraphKeys
+from statehouse.integrations.langgraph.layout import GraphKeys
 
 RESERVED_PREFIXES: Final = ("claude/", "google-adk/", "langchain/", "openai-agents/", "store/")
 

@@ -17,9 +17,9 @@ from langgraph.checkpoint.serde.types import (
 )
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
-from statehouse._layouts.chunks import chunk_keys
-from statehouse._layouts.langgraph import GraphKeys, Packed, unpack_records
 from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph.chunks import chunk_keys
+from statehouse.integrations.langgraph.layout import GraphKeys, Packed, unpack_records
 from statehouse.integrations.langgraph.reader import read_channels
 from statehouse.integrations.langgraph.records import Codec
 

@@ -10,10 +10,16 @@ from secrets import token_hex
 from typing import Any, Final, Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
-from statehouse._layouts.chunks import Layout, split
-from statehouse._layouts.langgraph import LARGE_METADATA, WRITES, GraphKeys, Packed, delta_channels
-from statehouse.integrations.batching import to_bytes
+from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations.langgraph import transcripts
+from statehouse.integrations.langgraph.chunks import Layout, split
+from statehouse.integrations.langgraph.layout import (
+    LARGE_METADATA,
+    WRITES,
+    GraphKeys,
+    Packed,
+    delta_channels,
+)
 from statehouse.integrations.langgraph.records import (
     INLINE_BYTES_MAX,
     Codec,

@@ -26,9 +26,9 @@ from statehouse import (
     Scan,
     TooLargeError,
 )
-from statehouse.integrations.batching import OPERATIONS_MAX, batches
-from statehouse.integrations.clients import verifying
-from statehouse.integrations.deletion import finish_erasures, schedule_erasure
+from statehouse.integrations._base.batching import OPERATIONS_MAX, batches
+from statehouse.integrations._base.clients import verifying
+from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
 from statehouse.integrations.mcp_server.index import Lookup, NameIndex
 
 Result = TypeVar("Result")

@@ -31,10 +31,10 @@ from statehouse import (
     StateResult,
 )
 from statehouse._search.text import text_of
-from statehouse.integrations.clients import verifying
-from statehouse.integrations.deletion import PENDING, finish_erasures, schedule_erasure
+from statehouse.integrations._base.clients import verifying
+from statehouse.integrations._base.deletion import PENDING, finish_erasures, schedule_erasure
+from statehouse.integrations._base.sorted_index import Entry, Indexes, Source
 from statehouse.integrations.mcp_server.index import NameIndex
-from statehouse.integrations.sorted_index import Entry, Indexes, Source
 
 _FACT_PREFIX: Final = "fact/"
 _GENERATED_KEY: Final = re.compile(

@@ -1,0 +1,84 @@
+"""Values that exceed the server's limit: the key holds a reference, and other keys hold the parts.
+
+    <key>                                      {"$statehouse_parts": [token, count, is_json], ...}
+    .statehouse/part/<key>%%/<token>/<number>  the value's bytes
+    .statehouse/part/<key>%%/<token>/owner     <key>, in full
+
+Each write has a new random token, so parts are immutable and never shared. They are named after
+their key, so that an erasure finds the parts of all its versions without reading any of them.
+"""
+
+import json
+from collections.abc import Sequence
+from typing import Any, Final
+
+from statehouse._values.names import RESERVED, fit_name, fit_prefix
+from statehouse.errors import LostValueError
+from statehouse.models.state import StateResult
+
+PARTS: Final = f"{RESERVED}part/"
+REFERENCE: Final = "$statehouse_parts"
+OWNER: Final = "owner"
+
+_OWNER_KEY_BYTES_MAX: Final = 960
+
+
+def is_reference(value: Any) -> bool:
+    """Return whether a stored value refers to parts."""
+    return isinstance(value, dict) and REFERENCE in value
+
+
+def parts_of_key(key: str) -> str:
+    """Return the key prefix of the parts of all versions of a key."""
+    return f"{PARTS}{fit_name(key, _OWNER_KEY_BYTES_MAX)}%%/"
+
+
+def parts_of_prefix(prefix: str) -> str | None:
+    """Return the key prefix of the parts of all keys that start with `prefix`.
+
+    Returns None if `prefix` would be shortened or escaped, and so match other keys' parts too.
+    """
+    return PARTS + prefix if fit_prefix(prefix, _OWNER_KEY_BYTES_MAX) == prefix else None
+
+
+def parts_of_token(key: str, token: str) -> str:
+    """Return the key prefix of the parts of one write."""
+    return f"{parts_of_key(key)}{token}/"
+
+
+def parts_of_row(row: Any) -> str:
+    """Return the key prefix of the parts that a row refers to."""
+    return parts_of_token(row.key, row.value[REFERENCE][0])
+
+
+def upload_of(key: str) -> str:
+    """Return the key prefix shared by all parts of the same write."""
+    return key[: key.rindex("/") + 1]
+
+
+def refers_to(row: StateResult, upload: str) -> bool:
+    """Return whether a row refers to the parts with this key prefix."""
+    return is_reference(row.value) and parts_of_row(row) == upload
+
+
+def join(agent_id: str, row: Any, parts: Sequence[StateResult]) -> Any:
+    """Return the JSON value or bytes that a row refers to, given the rows under `parts_of_row`.
+
+    Raises:
+        LostValueError: A part was erased or deleted.
+    """
+    _, count, is_json = row.value[REFERENCE]
+    data = concatenate(
+        agent_id, row, [part for part in parts if not part.key.endswith(OWNER)], count
+    )
+    return json.loads(data) if is_json else data
+
+
+def concatenate(agent_id: str, row: StateResult, parts: Sequence[Any], count: int) -> bytes:
+    """Return the bytes of a row's parts. Raises LostValueError unless there are `count` of them."""
+    if len(parts) != count:
+        raise LostValueError(
+            f"key {row.key!r} of agent {agent_id!r} cannot be read: {len(parts)} of its"
+            f" {count} parts are left; erase that key too, to read the other items"
+        )
+    return b"".join(part.value for part in parts)

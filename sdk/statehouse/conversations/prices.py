@@ -1,0 +1,84 @@
+"""Estimates the cost of model calls from the list prices in genai-prices, without network access.
+
+Requires the `prices` extra. Without it, every cost is None.
+"""
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from functools import cache
+from typing import Any
+
+from statehouse.conversations.model import Message
+
+
+def estimate_cost(
+    model: str,
+    usage: Mapping[str, int],
+    *,
+    at: datetime | None = None,
+    url: str | None = None,
+    service_tier: str | None = None,
+) -> float | None:
+    """Estimate the cost of one model call.
+
+    Do not pass the sum of several calls: many models charge more per token for a long prompt.
+
+    Args:
+        model: The model's name, such as "gpt-5".
+        usage: Counts by their genai-prices names, as returned by `TokenUsage.to_dict()`.
+        at: When the call was made, since prices change. Defaults to now.
+        url: The URL that was called. If it is not that of a known provider, the provider is
+            inferred from the model's name.
+        service_tier: The tier that served the call, such as "flex".
+
+    Returns:
+        The cost in US dollars. None if the extra is not installed, the model is unknown, or the
+        counts are inconsistent.
+    """
+    library = _library()
+    if library is None:
+        return None
+    context = {"service_tier": service_tier} if service_tier else None
+    for provider_url in dict.fromkeys((url, None)):
+        try:
+            price = library.calc_price(
+                library.Usage(**usage),
+                model,
+                provider_api_url=provider_url,
+                genai_request_timestamp=at,
+                price_context=context,
+            )
+        except (LookupError, ValueError, ArithmeticError):
+            continue
+        return round(float(price.total_price), 9)
+    return None
+
+
+def cost_of_messages(messages: Iterable[Message], at: datetime | None = None) -> float | None:
+    """Estimate the cost of the model calls that wrote these messages.
+
+    Args:
+        messages: Messages of a conversation. Those without a `usage` are skipped.
+        at: When the calls were made. Defaults to now.
+
+    Returns:
+        The total in US dollars. None if no message has a usage, or if any price is unknown.
+    """
+    total = None
+    for message in messages:
+        if message.usage is None:
+            continue
+        cost = estimate_cost(message.model, message.usage.to_dict(), at=at)
+        if cost is None:
+            return None
+        total = round((total or 0) + cost, 9)
+    return total
+
+
+@cache
+def _library() -> Any:
+    try:
+        import genai_prices  # Optional, and slow to import.
+    except ModuleNotFoundError:
+        return None
+    return genai_prices

@@ -1,0 +1,250 @@
+"""The base of the decoders for frameworks that store a conversation as a list of JSON items."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from statehouse._values.items import decoded, is_large, join_parts, parts_prefix
+from statehouse._values.parts import is_reference, join, parts_of_row
+from statehouse.conversations.content import MALFORMED_ERRORS, plain, unreadable
+from statehouse.conversations.model import Conversation, Framework, Placeholder, ResumePoint, Step
+from statehouse.conversations.source import Rows, Source
+from statehouse.errors import LostValueError
+from statehouse.models.state import StateResult
+
+
+class Entry(NamedTuple):
+    """A stored item. It is a `Placeholder` if it cannot be read."""
+
+    row: StateResult
+    item: Any
+
+
+class SessionDecoder(ABC):
+    """Decodes each item into at most one step."""
+
+    framework: Framework
+
+    @abstractmethod
+    def owns(self, agent_id: str, key: str) -> bool:
+        """Return whether a key belongs to this integration."""
+
+    @abstractmethod
+    async def paths(self, source: Source) -> list[str]:
+        """Return the conversations in an agent."""
+
+    @abstractmethod
+    def items_prefix(self, path: str) -> str:
+        """Return the key prefix of a conversation's items."""
+
+    @abstractmethod
+    def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
+        """Fill in the step for an item, or return None if it is bookkeeping."""
+
+    @abstractmethod
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        """Return where to fork to resume after an entry. Its commit may include later entries."""
+
+    def path_of(self, key: str) -> str | None:
+        """Return the conversation of an item's key, or None for any other key."""
+        return "" if key.startswith(self.items_prefix("")) else None
+
+    async def resume_path(self, source: Source, key: str, commit_keys: Sequence[str]) -> str | None:
+        """Return the conversation to which the commit at `source` added an item, if known."""
+        return self.path_of(key)
+
+    def parts_prefix(self, key: str) -> str:
+        """Return the key prefix of the parts of large items, given an item's key."""
+        return "part/"
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Return the entries of a page, oldest first, and the cursor of the previous page."""
+        entries, has_earlier = await self.scan(source, self.items_prefix(path), limit, before)
+        return entries, entries[0].row.key if has_earlier else None
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """Add what is not stored in the items themselves."""
+        return conversation
+
+    async def read(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Read one page of a conversation."""
+        entries, earlier_cursor = await self.page(source, path, limit, before)
+        steps = _link_steps([self._step_of(source, path, entry, path) for entry in entries])
+        conversation = Conversation(
+            self.framework,
+            source.agent_id,
+            path,
+            source.commit_ts,
+            steps=tuple(steps),
+            messages=tuple(message for step in steps for message in step.messages),
+            interrupts=tuple(_pending_interrupts(steps)),
+            earlier=earlier_cursor,
+        )
+        return await self.complete(source, conversation, entries, paths)
+
+    async def steps(
+        self, source: Source, commits: Mapping[int, Sequence[str]]
+    ) -> dict[int, list[Step]]:
+        """Return the steps that each commit recorded, given the keys that it wrote."""
+        item_writes = [
+            (key, at)
+            for at, keys in commits.items()
+            for key in keys
+            if self.path_of(key) is not None
+        ]
+        rows = await source.versions([source.key(*item) for item in item_writes])
+        steps: list[Step | None] = []
+        for (key, at), row in zip(item_writes, rows, strict=True):
+            is_deleted = not isinstance(row, Placeholder) and not row.exists
+            if is_deleted:
+                (row,) = await source.get([source.key(key, at - 1)])
+            if isinstance(row, Placeholder):
+                entry = Entry(StateResult(None, 0, at, False, key), row)
+            else:
+                entry = Entry(replace(row, commit_ts=at), await self.item(source, row))
+            resume_path = await self.resume_path(replace(source, commit_ts=at), key, commits[at])
+            step = self._step_of(source, self.path_of(key) or "", entry, resume_path)
+            if step is not None and is_deleted:
+                step = Step(key, at, removed=step.messages, path=step.path)
+            steps.append(step)
+        by_commit: dict[int, list[Step]] = {}
+        for step in _link_steps(steps):
+            by_commit.setdefault(step.commit_ts, []).append(step)
+        return by_commit
+
+    async def scan(
+        self, source: Source, prefix: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], bool]:
+        """Return the last entries before a key, and whether there are earlier ones."""
+        page: dict[str, Any] = {
+            "limit": limit and limit + 1,
+            "reverse": True,
+            "after": before or "",
+        }
+        (rows,) = await source.read(source.prefix(prefix, **page))
+        boundary = rows.pop() if limit is not None and len(rows) > limit else None
+        entries = [Entry(row, await self.item(source, row)) for row in rows]
+        entries += [
+            Entry(row, Placeholder.of("erased"))
+            for row in await _erased_rows(source, prefix, boundary)
+            if before is None or row.key < before
+        ]
+        return sorted(entries, key=lambda entry: entry.row.key), boundary is not None
+
+    async def item(self, source: Source, row: StateResult) -> Any:
+        """Return the item in a row, which may be stored in parts."""
+        return (
+            await self._read_legacy_parts(source, row)
+            if is_large(row)
+            else await read_value(source, row)
+        )
+
+    async def _read_legacy_parts(self, source: Source, row: StateResult) -> Any:
+        """Return a large item that an earlier release wrote."""
+        try:
+            prefix = parts_prefix(self.parts_prefix(row.key), row)
+            (parts,) = await source.scan([source.prefix(prefix, row.served_at)])
+            if isinstance(parts, Placeholder):
+                return parts
+            return plain(join_parts(source.agent_id, row, parts))
+        except LostValueError:
+            return Placeholder.of("erased")
+        except MALFORMED_ERRORS:
+            return Placeholder.of("malformed")
+
+    def _step_of(
+        self, source: Source, path: str, entry: Entry, resume_path: str | None
+    ) -> Step | None:
+        row, item = entry
+        resume = (
+            None if resume_path is None else self.resume_point(source.agent_id, resume_path, entry)
+        )
+        base_step = Step(
+            row.key,
+            row.commit_ts,
+            started_at=row.committed_at,
+            ended_at=row.committed_at,
+            path=path,
+            resume=resume,
+        )
+        if isinstance(item, dict):
+            step = self.step(item, base_step)
+        else:
+            placeholder = item if isinstance(item, Placeholder) else Placeholder.of("malformed")
+            step = replace(base_step, messages=(unreadable(placeholder),))
+        if step is None:
+            return None
+        origin: dict[str, Any] = {"commit_ts": row.commit_ts, "step_id": step.id}
+        return replace(
+            step, messages=tuple(replace(message, **origin) for message in step.messages)
+        )
+
+
+async def read_value(source: Source, row: StateResult) -> Any:
+    """Return the JSON value in a row, which may refer to parts."""
+    try:
+        if not is_reference(row.value):
+            return plain(decoded(row.value))
+        (parts,) = await source.scan([source.prefix(parts_of_row(row), row.served_at)])
+        if isinstance(parts, Placeholder):
+            return parts
+        return plain(decoded(join(source.agent_id, row, parts)))
+    except LostValueError:
+        return Placeholder.of("erased")
+    except MALFORMED_ERRORS:
+        return Placeholder.of("malformed")
+
+
+async def _erased_rows(source: Source, prefix: str, boundary: StateResult | None) -> Rows:
+    """Return the erased rows after the row `boundary`. Scans skip them, so read the events."""
+    events = await source.events(prefix, boundary.commit_ts if boundary else None)
+    events_by_key = {
+        operation.key: event
+        for event in events
+        for operation in event.operations
+        if operation.erased and (boundary is None or operation.key > boundary.key)
+    }
+    rows = await source.erased(await source.records([source.key(key) for key in events_by_key]))
+    origins = [events_by_key[row.key] for row in rows]
+    return [
+        replace(row, commit_ts=event.commit_ts, committed_at=event.committed_at)
+        for row, event in zip(rows, origins, strict=True)
+    ]
+
+
+def _link_steps(decoded_steps: list[Step | None]) -> list[Step]:
+    """Name each tool result after its call, and mark where runs start."""
+    steps: list[Step] = []
+    tools: dict[str, str] = {}
+    for step in filter(None, decoded_steps):
+        tools |= {call.id: call.name for message in step.messages for call in message.tool_calls}
+        messages = tuple(
+            replace(message, name=tools.get(message.tool_call_id, ""))
+            if message.role == "tool" and not message.name
+            else message
+            for message in step.messages
+        )
+        if steps and step.run_id and steps[-1].run_id:
+            # An input always starts a run, even if the id is unchanged because the run was resumed.
+            starts_run = step.run_id != steps[-1].run_id or step.name == "input"
+        else:
+            starts_run = step.name == "input" and not (steps and steps[-1].name == "input")
+        steps.append(replace(step, messages=messages, starts_run=starts_run))
+    return steps
+
+
+def _pending_interrupts(steps: list[Step]) -> list[Any]:
+    """Return the interrupts that no later input responds to."""
+    pending: dict[str, Any] = {}
+    for step in steps:
+        for message in step.messages if step.name == "input" else ():
+            pending.pop(message.tool_call_id, None)
+        pending |= {interrupt.id: interrupt for interrupt in step.interrupts}
+    return list(pending.values())

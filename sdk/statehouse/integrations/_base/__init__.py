@@ -1,0 +1,1 @@
+"""What the integrations share: clients, batching, deletion, large values and listings."""

@@ -1,0 +1,158 @@
+"""The decoder for sessions of the Claude Agent SDK, whose entries are Claude Code's transcript."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from statehouse._values.names import name_or_segment
+from statehouse.conversations.content import (
+    as_dict,
+    as_text,
+    as_time,
+    count_of,
+    reasoning_of,
+    role_of,
+    text_of,
+    tool_calls_of,
+    tool_results_of,
+    usage_of,
+)
+from statehouse.conversations.model import Conversation, Framework, Message, ResumePoint, Step
+from statehouse.conversations.sessions import Entry, SessionDecoder
+from statehouse.conversations.source import Source
+from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
+
+_AGENT_PREFIX: Final = "claude/"
+_SUBPATH_PREFIX: Final = "subpath/"
+
+
+class ClaudeDecoder(SessionDecoder):
+    """Decodes a session of `StatehouseSessionStore`. A path is a subagent's subpath."""
+
+    framework: Framework = "claude-agent-sdk"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        is_session_key = key == "summary" or key.startswith(
+            ("entry/", "uuid/", "part/", _SUBPATH_PREFIX)
+        )
+        return is_session_key and agent_id.startswith(_AGENT_PREFIX)
+
+    async def paths(self, source: Source) -> list[str]:
+        if not source.agent_id.startswith(_AGENT_PREFIX):
+            return []
+        main = [""] if await source.has_or_had("summary") else []
+        (rows,) = await source.read(source.prefix(_SUBPATH_PREFIX))
+        return main + list(map(claude_subpath_of, rows))
+
+    def items_prefix(self, path: str) -> str:
+        return f"entry/{claude_subpath(path)}/"
+
+    def path_of(self, key: str) -> str | None:
+        return name_or_segment(key.split("/")[1]) if key.startswith("entry/") else None
+
+    def parts_prefix(self, key: str) -> str:
+        return f"part/{key.split('/')[1]}/"
+
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        prefix = f"{agent_id.rpartition('/')[0]}/"
+        # A subagent's entries are not in the session's own transcript.
+        uuid = "" if path else as_text(as_dict(entry.item).get("uuid"))
+        code = (
+            "query(prompt=new_input, options=ClaudeAgentOptions(session_store=store, resume=",
+            f", resume_session_at={uuid!r}))" if uuid else "))",
+        )
+        return ResumePoint(
+            entry.row.commit_ts, agent_prefix=prefix, code_parts=code, requires_uuid=True
+        )
+
+    def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
+        match item:
+            # A prompt that arrives during a run reaches the model as an attachment.
+            case {"attachment": {"type": "queued_command", "prompt": prompt} as attachment}:
+                is_generated = attachment.get("commandMode", "prompt") != "prompt"
+                item = item | {
+                    "type": "user",
+                    "message": {"content": prompt},
+                    "isMeta": is_generated or attachment.get("isMeta"),
+                }
+        if item.get("type") not in ("user", "assistant"):
+            return None
+        messages, time = _messages_of(item), as_time(item.get("timestamp")) or base_step.ended_at
+        error = text_of(as_dict(item.get("message")).get("content"))
+        has_failed = bool(item.get("isApiErrorMessage"))
+        return replace(
+            base_step,
+            name="input" if any(message.role == "user" for message in messages) else "",
+            status="failed" if has_failed else "completed",
+            started_at=time,
+            ended_at=time,
+            messages=tuple(messages),
+            error=error if has_failed else "",
+        )
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Leave out the branches that were abandoned by resuming at an earlier message."""
+        entries, earlier_cursor = await super().page(source, path, limit, before)
+        positions: dict[str, int] = {}
+        parent_positions: list[int] = []
+        has_reply = False
+        for position, (_, stored) in enumerate(entries):
+            item = as_dict(stored)
+            # Parallel tool results are siblings, so only a prompt starts a branch.
+            content = as_dict(item.get("message")).get("content")
+            is_prompt = item.get("type") == "user" and not tool_results_of(content)
+            parent = as_text(item.get("parentUuid")) if is_prompt else ""
+            if parent and parent not in positions and earlier_cursor and has_reply:
+                return await self.page(source, path, None, before)
+            parent_positions.append(positions.get(parent, position - 1) if parent else position - 1)
+            positions[as_text(item.get("uuid"))] = position
+            has_reply = has_reply or item.get("type") == "assistant"
+        branch, position = [], len(entries) - 1
+        while position >= 0:
+            branch.append(entries[position])
+            position = parent_positions[position]
+        return branch[::-1], earlier_cursor
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """Add each subagent's transcript to the step that has its result."""
+        subagent_ids = {
+            row.key: as_dict(as_dict(item).get("toolUseResult")).get("agentId")
+            for row, item in entries
+        }
+        steps = []
+        for step in conversation.steps:
+            path = f"subagents/agent-{subagent_ids[step.id]}"
+            if path in paths:
+                # Pass no paths, so that subagents that refer to each other cannot recurse forever.
+                step = replace(step, subgraphs=(await self.read(source, [], path, None, None),))
+            steps.append(step)
+        return replace(conversation, steps=tuple(steps))
+
+
+def _messages_of(entry: dict[str, Any]) -> list[Message]:
+    body = as_dict(entry.get("message"))
+    content, usage = body.get("content"), as_dict(body.get("usage"))
+    results = tool_results_of(content)
+    cache_token_counts = [
+        count_of(usage.get(f"cache_{use}_input_tokens")) for use in ("read", "creation")
+    ]
+    is_generated = entry.get("isMeta") or entry.get("isCompactSummary")
+    message = Message(
+        "system" if is_generated else role_of(entry["type"]),
+        text_of(content),
+        # The entries of one response share its id, and each repeats its usage.
+        id=as_text(body.get("id") or entry.get("uuid")),
+        tool_calls=tuple(tool_calls_of(content)),
+        is_error=bool(entry.get("isApiErrorMessage")),
+        reasoning=reasoning_of(content),
+        model=as_text(body.get("model")),
+        usage=usage_of(
+            count_of(usage.get("input_tokens")) + sum(cache_token_counts),
+            usage.get("output_tokens"),
+            *cache_token_counts,
+        ),
+    )
+    return results if results and not message.text else [*results, message]

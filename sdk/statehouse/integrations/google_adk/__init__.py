@@ -1,0 +1,12 @@
+"""Services for Google's Agent Development Kit (ADK)."""
+
+from typing import TYPE_CHECKING
+
+from statehouse.integrations._base.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from statehouse.integrations.google_adk.sessions import StatehouseSessionService
+else:
+    __getattr__ = lazy_exports(__name__, "google-adk", StatehouseSessionService="sessions")
+
+__all__ = ["StatehouseSessionService"]

@@ -1,0 +1,191 @@
+"""The decoder for sessions of Google's Agent Development Kit."""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+from urllib.parse import unquote
+
+from statehouse.conversations.content import (
+    as_dict,
+    as_list,
+    as_text,
+    as_time,
+    count_of,
+    tool_call,
+    usage_of,
+)
+from statehouse.conversations.model import (
+    Conversation,
+    Framework,
+    Interrupt,
+    Message,
+    ResumePoint,
+    Step,
+)
+from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
+from statehouse.conversations.source import Source
+from statehouse.errors import PermissionDeniedError
+from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_of
+
+_AGENT_PREFIX: Final = "google-adk/"
+_COMPACTION: Final = "compaction"
+_TRANSCRIPTIONS: Final = ("input_transcription", "output_transcription")
+
+
+class GoogleAdkDecoder(SessionDecoder):
+    """Decodes a session of `StatehouseSessionService`."""
+
+    framework: Framework = "google-adk"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        is_session_key = key == "session" or key.startswith(
+            ("event/", "part/", "stored/", ADK_STATE)
+        )
+        return is_session_key and _is_session(agent_id)
+
+    async def paths(self, source: Source) -> list[str]:
+        return [""] if _is_session(source.agent_id) and await source.has_or_had("session") else []
+
+    def items_prefix(self, path: str) -> str:
+        return "event/"
+
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        prefix = agent_id.rpartition("/")[0]
+        user = unquote(prefix.rpartition("/")[2])
+        code = f"runner.run_async(user_id={user!r}, session_id=", ", new_message=new_input)"
+        return ResumePoint(
+            entry.row.commit_ts, agent_prefix=f"{prefix}/", code_parts=code, escapes_name=True
+        )
+
+    def step(self, item: dict[str, Any], base_step: Step) -> Step:
+        author, messages = as_text(item.get("author")), _messages_of(item)
+        pending_call_ids = as_list(item.get("long_running_tool_ids"))
+        calls = [
+            call
+            for message in messages
+            for call in message.tool_calls
+            if call.id in pending_call_ids
+        ]
+        error = ": ".join(
+            filter(None, map(as_text, map(item.get, ("error_code", "error_message"))))
+        )
+        actions = as_dict(item.get("actions"))
+        name = "input" if author == "user" else author
+        # ADK names the user as the author of a summary.
+        if compaction := as_dict(actions.get(_COMPACTION)):
+            name = _COMPACTION
+            summary = _parts_text(_parts_of(compaction.get("compacted_content")))
+            messages.append(Message("system", summary, id=as_text(item.get("id"))))
+        time = as_time(item.get("timestamp")) or base_step.ended_at
+        return replace(
+            base_step,
+            name=name,
+            status="failed" if error else "interrupted" if calls else "completed",
+            started_at=time,
+            ended_at=time,
+            messages=tuple(messages),
+            updates=as_dict(actions.get("state_delta")),
+            error=error,
+            interrupts=tuple(Interrupt(call.id, call.to_dict()) for call in calls),
+            run_id=as_text(item.get("invocation_id")),
+        )
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Leave out the events that were rewound."""
+        entries, earlier_cursor = await super().page(source, path, limit, before)
+        branch: list[Entry] = []
+        for entry in entries:
+            target = as_dict(as_dict(entry.item).get("actions")).get("rewind_before_invocation_id")
+            runs = [as_dict(item).get("invocation_id") for _, item in branch] if target else []
+            if target in runs:
+                del branch[runs.index(target) :]
+            elif target and earlier_cursor:
+                return await self.page(source, path, None, before)
+            branch.append(entry)
+        return branch, earlier_cursor
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """Add the state of the session, and of its user and app if the caller may read them."""
+        user = source.agent_id.rpartition("/")[0]
+        scopes = {"": source.agent_id, "user:": user, "app:": user.rpartition("/")[0]}
+        state: dict[str, Any] = {}
+        for scope, agent_id in scopes.items():
+            with suppress(PermissionDeniedError):
+                scope_source = replace(source, agent_id=agent_id)
+                (rows,) = await scope_source.scan([scope_source.prefix(ADK_STATE)])
+                for row in as_list(rows):
+                    entry = adk_state_of(row.key, await read_value(scope_source, row))
+                    state |= {scope + name: value for name, value in entry.items()}
+        return replace(conversation, state=state)
+
+
+def _is_session(agent_id: str) -> bool:
+    return agent_id.startswith(_AGENT_PREFIX) and agent_id.count("/") == 3
+
+
+def _messages_of(event: dict[str, Any]) -> list[Message]:
+    """Return an event's tool results, then its other content as one message."""
+    parts = _parts_of(event.get("content"))
+    messages = [
+        Message(
+            "tool",
+            as_text(result.get("response")),
+            name=as_text(result.get("name")),
+            tool_call_id=as_text(result.get("id")),
+            is_error=bool(as_dict(result.get("response")).get("error")),
+        )
+        for part in parts
+        if (result := as_dict(part.get("function_response")))
+    ]
+    calls = [as_dict(part["function_call"]) for part in parts if "function_call" in part]
+    # A live session stores speech as transcriptions, and a workflow's node its result as `output`.
+    parts += [as_dict(event.get(name)) for name in _TRANSCRIPTIONS]
+    text = _parts_text(parts) or as_text(event.get("output"))
+    reasoning = "\n".join(_text_of(part) for part in parts if part.get("thought"))
+    if not (text or reasoning or calls):
+        return messages
+    author, usage = as_text(event.get("author")), as_dict(event.get("usage_metadata"))
+    output = count_of(usage.get("candidates_token_count")) + count_of(
+        usage.get("thoughts_token_count")
+    )
+    message = Message(
+        "user" if author == "user" else "assistant",
+        text,
+        id=as_text(event.get("id")),
+        name="" if author == "user" else author,
+        tool_calls=tuple(tool_call(*map(call.get, ("id", "name", "args"))) for call in calls),
+        reasoning=reasoning,
+        model=as_text(event.get("model_version")),
+        usage=usage_of(
+            usage.get("prompt_token_count"), output, usage.get("cached_content_token_count")
+        ),
+    )
+    return [*messages, message]
+
+
+def _parts_of(content: Any) -> list[dict[str, Any]]:
+    return [as_dict(part) for part in as_list(as_dict(content).get("parts"))]
+
+
+def _parts_text(parts: list[dict[str, Any]]) -> str:
+    return "\n".join(filter(None, (_text_of(part) for part in parts if not part.get("thought"))))
+
+
+def _text_of(part: dict[str, Any]) -> str:
+    """Return a part's text or code. Any other content, except tool use, is named in brackets."""
+    match part:
+        case (
+            {"text": text}
+            | {"executable_code": {"code": text}}
+            | {"code_execution_result": {"output": text}}
+        ) if text:
+            return as_text(text)
+    return " ".join(
+        f"[{name}]"
+        for name, value in part.items()
+        if isinstance(value, dict) and not name.startswith("function_") and "metadata" not in name
+    )

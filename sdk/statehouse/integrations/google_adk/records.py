@@ -1,0 +1,133 @@
+"""The records of ADK sessions, which the session service and the importer write.
+
+A session's agent is named `google-adk/<app>/<user>/<session>`. User-scoped state is stored in
+`google-adk/<app>/<user>`, and app-scoped state in `google-adk/<app>`. The keys:
+
+    session            the time of the last event; null before the first
+    state/<key>        a state value, in the agent of its scope
+    event/<order>      an event
+    part/<name>/<n>    parts of a large event that an earlier release wrote
+    stored/<hash>      deduplicates events, by a hash of their id and time. The value has a hash of
+                       the event, and the revision that it was appended to.
+
+A session's revision is the commit_ts of its `session` key, which every event rewrites. A `Session`
+object carries the revision that it was read at, in the attribute that ADK's database service uses.
+"""
+
+import hashlib
+import json
+from typing import Any, Final
+
+from statehouse import AsyncStatehouse, Get, Scan, StateResult
+from statehouse._shared.extras import requires_extra
+from statehouse._values.items import decoded
+from statehouse._values.names import agent_path
+from statehouse.integrations._base.agent_names import store_names
+from statehouse.integrations._base.batching import encoded
+from statehouse.integrations._base.large_values import ValueWriter, load_rows
+from statehouse.integrations.google_adk.layout import adk_state_entry, adk_state_of
+
+with requires_extra("google-adk"):
+    from google.adk.errors.already_exists_error import AlreadyExistsError
+    from google.adk.events.event import Event
+    from google.adk.sessions import Session, State
+    from google.adk.sessions._session_util import make_json_safe_state
+
+ACTOR: Final = "google-adk"
+ROOT: Final = "google-adk"
+AGENT_PATH_DEPTH: Final = 3
+
+
+def agent_of(*names: str) -> str:
+    """Return the agent of an app, of its user, or of that user's session."""
+    return agent_path(ROOT, names, AGENT_PATH_DEPTH)
+
+
+async def create(writer: ValueWriter, session: Session) -> None:
+    """Write a session without events. Raises AlreadyExistsError if its id is in use."""
+    names = session.app_name, session.user_id, session.id
+    agent_id = agent_of(*names)
+    session_record, *leftovers = await writer.tx.read(
+        Get(agent_id, "session"),
+        Scan(agent_id, "event/", limit=1),
+        Scan(agent_id, "state/", limit=1),
+    )
+    if session_record.exists:
+        raise AlreadyExistsError(f"Session with id {session.id} already exists.")
+    # A new session must not adopt what a partial erasure left of an earlier one.
+    if any(leftovers):
+        raise AlreadyExistsError(
+            f"Session with id {session.id} was partly erased. Delete it to reuse its id."
+        )
+    writer.tx.write(agent_id, "session", None)
+    store_names(writer.tx, agent_id, names)
+    await write_state(writer, session, json_safe_state(session.state))
+
+
+def json_safe_state(state: dict[str, Any]) -> dict[str, Any]:
+    """Convert state to JSON as ADK's own services do, without its `temp:` keys."""
+    items = {key: value for key, value in state.items() if not key.startswith(State.TEMP_PREFIX)}
+    storable: dict[str, Any] = make_json_safe_state(items)
+    return storable
+
+
+def digest(value: Any) -> str:
+    """Hash a JSON value, whatever the order of its fields."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
+
+
+def as_json(event: Event) -> dict[str, Any]:
+    """Serialize an event for storage, without its `temp:` state."""
+    fields: dict[str, Any] = event.model_dump(mode="json", exclude_none=True)
+    delta = fields.get("actions", {}).get("state_delta", {})
+    for key in [key for key in delta if key.startswith(State.TEMP_PREFIX)]:
+        del delta[key]
+    return fields
+
+
+async def write_state(writer: ValueWriter, session: Session, state: dict[str, Any]) -> None:
+    """Write each value to the agent of its scope."""
+    app_agent, user_agent = (
+        agent_of(session.app_name),
+        agent_of(session.app_name, session.user_id),
+    )
+    session_agent = agent_of(session.app_name, session.user_id, session.id)
+    written_keys = []
+    for key, value in state.items():
+        if key.startswith(State.APP_PREFIX):
+            agent_id, name = app_agent, key.removeprefix(State.APP_PREFIX)
+        elif key.startswith(State.USER_PREFIX):
+            agent_id, name = user_agent, key.removeprefix(State.USER_PREFIX)
+        else:
+            agent_id, name = session_agent, key
+        stored_key, stored = adk_state_entry(name, value)
+        writer.put(agent_id, stored_key, encoded(stored)[0])
+        written_keys.append((agent_id, stored_key))
+    await writer.release_keys(written_keys)
+
+
+async def load_state(
+    client: AsyncStatehouse, agent_id: str, rows: list[StateResult]
+) -> dict[str, Any]:
+    """Decode an agent's state rows. The names have no scope prefix."""
+    return {
+        name: value
+        for row in await load_rows(client, agent_id, rows)
+        for name, value in adk_state_of(row.key, decoded(row.value)).items()
+    }
+
+
+def dedup_key(event: dict[str, Any]) -> str:
+    """Return the key that says whether an event is stored."""
+    return f"stored/{digest([event['id'], event['timestamp']])}"
+
+
+async def write_event(
+    writer: ValueWriter, agent_id: str, event: dict[str, Any], revision: int
+) -> None:
+    """Append an event to a session that is at this revision. Its state changes are not written."""
+    await writer.append(agent_id, "event/", [encoded(event)[0]])
+    writer.tx.write(
+        agent_id, dedup_key(event), {"digest": digest(event), "revision": str(revision)}
+    )
+    writer.tx.write(agent_id, "session", event["timestamp"])

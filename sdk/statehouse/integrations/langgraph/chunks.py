@@ -1,0 +1,135 @@
+"""Splits serialized values into chunks, so that only the new part of a growing value is written.
+
+Appending to a list appends to its serialized form. The earlier chunks stay the same; only the
+length header changes, and it is stored separately.
+"""
+
+from hashlib import blake2b
+from itertools import groupby
+from typing import Any, Final, NamedTuple
+
+from statehouse._values.names import SUFFIX_BYTES, fit_name
+from statehouse.limits import NAME_BYTES_MAX
+
+CHUNK_BYTES_MAX: Final = 960_000
+"""A value is limited to 1 MiB, and three chunks of this size fit in one transaction."""
+
+CHUNK_BYTES_MIN: Final = 2048
+"""A shorter last chunk is merged with the data that follows it, to keep reads fast."""
+
+_NUMBER_TYPE_BYTES: Final = frozenset(range(0xCA, 0xD4))
+"""The first bytes of msgpack's multi-byte numbers."""
+
+_HEADER_SIZES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | {
+    0xDC: 3,
+    0xDD: 5,
+    0xDE: 3,
+    0xDF: 5,
+    **dict.fromkeys(range(0x80, 0xC0), 1),
+}
+"""The header size of msgpack's arrays, maps, strings and binaries, by first byte."""
+
+
+class Chunk(NamedTuple):
+    """A non-empty chunk of a value."""
+
+    suffix: str
+    """The suffix of its key, if it was written before the commit that references it."""
+    size_bytes: int
+    digest: bytes
+
+
+class Layout(NamedTuple):
+    """The layout of a serialized value, without the bytes of its chunks."""
+
+    kind: str
+    header: bytes
+    """The bytes before the first chunk."""
+    chunks: tuple[Chunk, ...]
+
+    def keys(self, channel: str) -> list[str]:
+        """Return the keys of its chunks, in order."""
+        return [_chunk_key(channel, index, chunk.suffix) for index, chunk in enumerate(self.chunks)]
+
+    def descriptor(self) -> list[Any]:
+        """Return the JSON form that is stored in the checkpoint's record."""
+        suffixes = groupby(chunk.suffix for chunk in self.chunks)
+        return [
+            self.kind,
+            self.header.hex(),
+            [[suffix, len(list(group))] for suffix, group in suffixes],
+        ]
+
+
+def split(
+    kind: str, data: bytes, before: Layout | None, suffix: str = ""
+) -> tuple[Layout, list[bytes]]:
+    """Split a value. Return its layout, and the bytes of the new chunks, which are the last ones.
+
+    `before` is the channel's current layout. `suffix` is appended to the keys of new chunks.
+    """
+    if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBER_TYPE_BYTES):
+        # Numbers and empty values are inlined. Other values go in chunks, which can be erased.
+        return Layout(kind, data, ()), []
+    length_bytes = _HEADER_SIZES.get(data[0], 0) if kind == "msgpack" else 0
+    rest, offset = memoryview(data)[length_bytes:], 0
+    chunks: list[Chunk] = []
+    for chunk in () if before is None else before.chunks:
+        if _digest(rest[offset : offset + chunk.size_bytes]) != chunk.digest:
+            break
+        chunks.append(chunk)
+        offset += chunk.size_bytes
+    if chunks and offset < len(rest) and chunks[-1].size_bytes < CHUNK_BYTES_MIN:
+        offset -= chunks.pop().size_bytes
+    starts = range(offset, len(rest), CHUNK_BYTES_MAX)
+    new_chunks = [bytes(rest[start : start + CHUNK_BYTES_MAX]) for start in starts]
+    chunks += [Chunk(suffix, len(part), _digest(part)) for part in new_chunks]
+    return Layout(kind, data[:length_bytes], tuple(chunks)), new_chunks
+
+
+def chunk_count(descriptor: list[Any]) -> int:
+    """Return the number of a value's chunks, given its descriptor."""
+    return sum(count for _, count in descriptor[2])
+
+
+def chunk_keys(channel: str, descriptor: list[Any], start: int = 0) -> list[str]:
+    """Return the keys of a value's chunks from an index on, given its descriptor."""
+    keys, first = list[str](), 0
+    for suffix, count in descriptor[2]:
+        keys += [
+            _chunk_key(channel, index, suffix) for index in range(max(first, start), first + count)
+        ]
+        first += count
+    return keys
+
+
+def chunk_prefixes(channel: str) -> set[str]:
+    """Return the key prefixes that a channel's chunks can have."""
+    return {f"{channel}/", f"{_shortened_channel(channel)}/"}
+
+
+def _chunk_key(channel: str, index: int, suffix: str) -> str:
+    """Return a chunk's key, shortening the channel's name if the key would be too long."""
+    name = f"/{index:06}{suffix}"
+    return (
+        channel if len(channel) + len(name) <= NAME_BYTES_MAX else _shortened_channel(channel)
+    ) + name
+
+
+def _shortened_channel(channel: str) -> str:
+    graph, _, name = channel.rpartition("/")
+    return f"{graph}/{fit_name(name, SUFFIX_BYTES)}"
+
+
+def join(descriptor: list[Any], keys: list[str], parts: list[bytes]) -> tuple[Layout, bytes]:
+    """Reverse `split`: return a value's layout and bytes, given its chunks."""
+    kind, header = descriptor[0], bytes.fromhex(descriptor[1])
+    chunks = [
+        Chunk(key.rpartition("/")[2][6:], len(part), _digest(part))
+        for key, part in zip(keys, parts, strict=True)
+    ]
+    return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])
+
+
+def _digest(data: bytes | memoryview) -> bytes:
+    return blake2b(data, digest_size=16).digest()

@@ -1,0 +1,291 @@
+"""Finds how a message list changed between two checkpoints, reading as little of it as possible.
+
+A list is stored in one of three ways: as a complete value split into chunks; as a pointer into a
+transcript; or, for a `DeltaChannel`, as periodic snapshots plus the writes after each.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import Any, Final
+
+from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, unreadable
+from statehouse.conversations.model import Message, Placeholder
+from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX, chunk_count
+from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
+from statehouse.integrations.langgraph.decoder.serialization import (
+    TRANSCRIPT,
+    is_removal,
+    loads,
+    message_of,
+    overwrite_of,
+    split_items,
+    written_items,
+)
+from statehouse.integrations.langgraph.layout import WHOLE_CHECKPOINT, unpack_records
+
+_REMOVE_ALL: Final = "__remove_all__"
+_ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
+"""How the header of a msgpack array begins, in hex."""
+
+Edge = tuple[Checkpoint | None, Checkpoint]
+"""A checkpoint's parent, and the checkpoint."""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """The messages `old` at the end of a list were replaced by `new`. They may overlap."""
+
+    old: list[Message] = field(default_factory=list)
+    new: list[Message] = field(default_factory=list)
+    is_reset: bool = False
+    """Whether the old list is unknown, and `new` is the whole new one."""
+
+
+class MessageChannel:
+    """The channel that holds a graph's messages."""
+
+    def __init__(self, reader: GraphReader, name: str) -> None:
+        self.name = name
+        self._reader = reader
+        self._decoded_messages: dict[bytes, Message] = {}
+        self._known_ids: set[str] = set()
+        """The ids of the messages seen so far. A later write with such an id is an edit."""
+
+    async def changes(self, edges: Sequence[Edge]) -> list[Change]:
+        """Return the change between each checkpoint and its parent."""
+        changed_checkpoints = [
+            item for edge in edges if self._has_changed(*edge) for item in edge if item
+        ]
+        await self._reader.chunks(
+            [
+                (key, checkpoint.commit_ts)
+                for checkpoint in changed_checkpoints
+                if self.name in checkpoint.descriptors
+                for key in self._reader.chunk_keys(
+                    checkpoint, self.name, max(self._chunk_count(checkpoint) - 3, 0)
+                )
+            ]
+        )
+        changes = []
+        for edge in edges:
+            changes.append(await self._change(*edge) if self._has_changed(*edge) else Change())
+            self._known_ids.update(message.id for message in changes[-1].new)
+        return changes
+
+    async def pending_change(self, checkpoint: Checkpoint, task: Task) -> Change:
+        """Return the change that a task's writes will make once a checkpoint applies them."""
+        writes, items = task.values(self.name), task.messages(self.name)
+        # A subgraph returns all messages, not only the new ones.
+        needs_list = len(items) > 1 or any(map(is_removal, items))
+        needs_list = needs_list or any(overwrite_of(value) is not None for value in writes)
+        old = await self._all_messages(checkpoint) if needs_list else []
+        by_id = {message.id or object(): message for message in old}
+        _apply_writes(by_id, [task], self.name)
+        return Change(old, list(by_id.values()))
+
+    def _has_changed(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
+        version = child.versions.get(self.name)
+        return parent is None or version is None or version != parent.versions.get(self.name)
+
+    async def _change(self, parent: Checkpoint | None, child: Checkpoint) -> Change:
+        if placeholder := child.loss or await self._trimmed_placeholder(child):
+            return Change([], [unreadable(placeholder, child.id)], is_reset=True)
+        if parent is not None and (parent.loss or await self._trimmed_placeholder(parent)):
+            return Change([], await self._all_messages(child), is_reset=True)
+        change = None
+        if parent is not None:
+            if self.name in child.deltas:
+                change = await self._delta_change(parent)
+            elif self._is_array(parent) and self._is_array(child):
+                change = await self._chunk_change(parent, child)
+            else:
+                change = await self._transcript_change(parent, child)
+        return change or Change(await self._all_messages(parent), await self._all_messages(child))
+
+    async def _trimmed_placeholder(self, checkpoint: Checkpoint) -> Placeholder | None:
+        """Return a placeholder if retention removed the end of a checkpoint's list."""
+        if self.name not in checkpoint.descriptors:
+            return None
+        for chunk in await self._chunks(checkpoint, max(self._chunk_count(checkpoint) - 1, 0)):
+            if isinstance(chunk, Placeholder) and chunk.reason == "trimmed":
+                return chunk
+        return None
+
+    async def _all_messages(self, checkpoint: Checkpoint | None) -> list[Message]:
+        """Return all messages of a checkpoint."""
+        if checkpoint is None:
+            return []
+        if self.name in checkpoint.deltas:
+            return await self._rebuild(checkpoint)
+        (value,) = await self._reader.values([(checkpoint, self.name)])
+        if isinstance(value, Placeholder):
+            return [unreadable(value, f"{checkpoint.versions.get(self.name, checkpoint.id)}")]
+        if pointer := _transcript_pointer(value):
+            return await self._transcript(*pointer, after=0, at=checkpoint.commit_ts)
+        items = value if isinstance(value, list) else written_items(value)
+        return [message_of(item) for item in items]
+
+    # -- Chunks
+
+    def _is_array(self, checkpoint: Checkpoint) -> bool:
+        kind, header, _ = checkpoint.descriptors.get(self.name, ("", "", ()))
+        return bool(kind == "msgpack" and header.startswith(_ARRAY_HEADER_PREFIXES))
+
+    def _chunk_count(self, checkpoint: Checkpoint) -> int:
+        return chunk_count(checkpoint.descriptors[self.name])
+
+    async def _chunk_change(self, parent: Checkpoint, child: Checkpoint) -> Change:
+        """Decode only the chunks after the last one that both lists share.
+
+        Changing a chunk rewrites all later ones, so the chunks before a shared one are shared too.
+        Chunk boundaries fall between two items, except after a chunk of the maximum size.
+        """
+        end, width = min(self._chunk_count(parent), self._chunk_count(child)), 2
+        while True:
+            start = max(end - width, 0)
+            old, new = await self._chunks(parent, start), await self._chunks(child, start)
+            shared_chunk_ends = [
+                index + 1
+                for index, (before, after) in enumerate(zip(old, new, strict=False))
+                if not isinstance(before, Placeholder)
+                and not isinstance(after, Placeholder)
+                and (before.key, before.commit_ts) == (after.key, after.commit_ts)
+                and len(before.value) != CHUNK_BYTES_MAX
+            ]
+            if shared_chunk_ends or not start:
+                shared_count = max(shared_chunk_ends, default=0)
+                return Change(
+                    self._items(old[shared_count:], parent), self._items(new[shared_count:], child)
+                )
+            width *= 8
+
+    async def _chunks(self, checkpoint: Checkpoint, start: int) -> list[Any]:
+        keys = self._reader.chunk_keys(checkpoint, self.name, start)
+        return await self._reader.chunks([(key, checkpoint.commit_ts) for key in keys])
+
+    def _items(self, chunks: list[Any], checkpoint: Checkpoint) -> list[Message]:
+        """Decode chunks that begin between two items, as far as they are readable."""
+        readable = list(takewhile(lambda chunk: not isinstance(chunk, Placeholder), chunks))
+        placeholder = chunks[len(readable)] if len(readable) < len(chunks) else None
+        messages = []
+        try:
+            for item in split_items(b"".join(chunk.value for chunk in readable)):
+                if item not in self._decoded_messages:
+                    self._decoded_messages[item] = message_of(loads("msgpack", item))
+                messages.append(self._decoded_messages[item])
+        except IndexError:
+            placeholder = placeholder or Placeholder.of("malformed")
+        return messages + ([unreadable(placeholder, checkpoint.id)] if placeholder else [])
+
+    # -- Transcripts
+
+    async def _transcript_change(self, parent: Checkpoint, child: Checkpoint) -> Change | None:
+        if self._is_array(parent) or self._is_array(child):
+            return None
+        if WHOLE_CHECKPOINT in child.descriptors:
+            return None
+        values = await self._reader.values([(parent, self.name), (child, self.name)])
+        old, new = map(_transcript_pointer, values)
+        if not (old and new and old[0] == new[0] and old[1] <= new[1]):
+            return None
+        return Change([], await self._transcript(*new, after=old[1], at=child.commit_ts))
+
+    async def _transcript(self, name: str, head: int, *, after: int, at: int) -> list[Message]:
+        """Return the entries after a position up to `head`, including inherited ones."""
+        source, entries, visited, last = self._reader.source, dict[int, Message](), set(), head
+        while last > after and name not in visited:
+            visited.add(name)
+            key = self._reader.keys.transcript(name)
+            # Each checkpoint starts a new key, named by the position of its first entry.
+            page = {"after": f"{key}/{after:010}~"}
+            (rows,) = await source.scan([source.prefix(f"{key}/", at, **page)])
+            if isinstance(rows, Placeholder):
+                return [unreadable(rows, f"{name}/{head}")]
+            entries |= {number: item for number, item in _entries(rows) if after < number <= last}
+            if len(entries) == head - after:
+                break
+            (record,) = await source.get([source.key(key, at)])
+            match None if isinstance(record, Placeholder) else record.value:
+                case {"fork": [str(name), int(position)]}:
+                    last = min(last, position)
+        messages, previous = [], after
+        for number in [*sorted(entries), head + 1]:
+            if number > previous + 1:
+                messages.append(unreadable(Placeholder.of("erased"), f"entry {previous + 1}"))
+            messages += [entries[number]] if number in entries else []
+            previous = number
+        return messages
+
+    # -- Delta channels
+
+    async def _delta_change(self, parent: Checkpoint) -> Change | None:
+        """Return the change if the writes only append, which needs no earlier messages."""
+        (tasks,) = await self._reader.tasks([parent])
+        writes = [value for task in tasks for value in task.values(self.name)]
+        items = [item for value in writes for item in written_items(value)]
+        if any(overwrite_of(value) is not None for value in writes) or any(map(is_removal, items)):
+            return None
+        messages = [message_of(item) for item in items]
+        ids = [message.id for message in messages if message.id]
+        is_new = self._known_ids.isdisjoint(ids) and len(set(ids)) == len(ids)
+        return Change([], messages) if is_new else None
+
+    async def _rebuild(self, checkpoint: Checkpoint) -> list[Message]:
+        """Apply the writes since the last snapshot as `add_messages` would."""
+        count = 64
+        while True:
+            chain = await self._reader.ancestry(checkpoint, count)
+            snapshots = [index for index, item in enumerate(chain) if self.name not in item.deltas]
+            if snapshots or len(chain) < count:
+                break
+            count *= 8
+        chain = chain[max(snapshots, default=0) :]
+        messages = await self._all_messages(chain[0]) if snapshots else []
+        if chain[0].loss:
+            messages = [unreadable(chain[0].loss, chain[0].id)]
+        by_id = {message.id or object(): message for message in messages}
+        for tasks in await self._reader.tasks(chain[:-1]):
+            _apply_writes(by_id, tasks, self.name)
+        return list(by_id.values())
+
+
+def _apply_writes(by_id: dict[Any, Message], tasks: Sequence[Task], channel: str) -> None:
+    """Apply the writes of tasks to messages, as `add_messages` would."""
+    for value in (value for task in tasks for value in task.values(channel)):
+        if overwrite_of(value) is not None:
+            by_id.clear()
+        for item in written_items(value):
+            message = message_of(item)
+            if not is_removal(item):
+                by_id[message.id or object()] = message
+            elif message.id == _REMOVE_ALL:
+                by_id.clear()
+            else:
+                by_id.pop(message.id, None)
+
+
+def _transcript_pointer(value: Any) -> tuple[str, int] | None:
+    match as_dict(value).get(TRANSCRIPT):
+        case [str(name), int(head)]:
+            return name, head
+    return None
+
+
+def _entries(rows: list[Any]) -> list[tuple[int, Message]]:
+    """Decode the entries of a transcript, with their positions. Unreadable ones are left out."""
+    entries: list[tuple[int, Message]] = []
+    parts = [row for row in rows if "." in row.key.rpartition("/")[2]]
+    for row in rows:
+        try:
+            for packed in unpack_records("", [row, *parts])[0]:
+                ids, values = packed.header["ids"], loads(packed.header["kind"], packed.data)
+                if isinstance(values, Placeholder):
+                    messages = [unreadable(values, str(message_id)) for message_id in ids]
+                else:
+                    messages = [message_of(value) for value in values]
+                entries += enumerate(messages, int(packed.key.rpartition("/")[2]))
+        except (LostValueError, *MALFORMED_ERRORS):
+            continue
+    return entries

@@ -1,0 +1,482 @@
+"""Turns a graph's checkpoints and task results into steps."""
+
+import json
+import re
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any, Final
+
+from statehouse.conversations.content import as_dict, as_list, as_text, unreadable
+from statehouse.conversations.model import (
+    EARLIER,
+    INPUT,
+    Interrupt,
+    Message,
+    Placeholder,
+    ResumePoint,
+    Status,
+    Step,
+)
+from statehouse.integrations.langgraph.decoder.changes import Change, Edge, MessageChannel
+from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
+from statehouse.integrations.langgraph.decoder.serialization import message_of
+from statehouse.integrations.langgraph.layout import (
+    ERROR,
+    INTERRUPT,
+    RESUME,
+    SENDS,
+    START,
+    node_of_path,
+)
+
+_NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
+_SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
+_CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
+_STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": "update_state", "fork": "fork"}
+
+
+@dataclass(slots=True)
+class Transition:
+    """What happened between a checkpoint and its child, or after the latest checkpoint."""
+
+    parent: Checkpoint | None
+    child: Checkpoint | None
+    tasks: list[Task]
+    sends: list[Any]
+    """The parent's `Send`s, each of which starts a task."""
+    change: Change = field(default_factory=Change)
+    updates: dict[str, Any] = field(default_factory=dict)
+    """The changed state, unless the tasks account for all of it."""
+    pending: dict[str, Change] = field(default_factory=dict)
+    """Without a child, the change that each step will make, by its id."""
+
+    @property
+    def send_nodes(self) -> list[str]:
+        """The node of each `Send`."""
+        return [as_text(as_dict(send).get("node")) for send in self.sends]
+
+    @property
+    def has_stopped_task(self) -> bool:
+        """Whether the last stored attempt of any task failed or was interrupted."""
+        completed = {task.id for task in self.tasks if _status(task) == "completed"}
+        return any(task.id not in completed for task in self.tasks)
+
+    @property
+    def has_all_results(self) -> bool:
+        """Whether the tasks made the whole change. `durability="exit"` stores few of them."""
+        parent, child = self.parent, self.child
+        spans_steps = parent is not None and child is not None and child.step > parent.step + 1
+        return bool(self.tasks) and not (spans_steps or self.has_stopped_task)
+
+
+async def read_transitions(
+    reader: GraphReader, channel: MessageChannel, edges: Sequence[Edge]
+) -> list[Transition]:
+    """Read what happened between each checkpoint and its parent."""
+    parents = [parent for parent, _ in edges if parent]
+    await reader.tasks(parents)
+    await reader.values([(parent, SENDS) for parent in parents if SENDS in parent.descriptors])
+    await reader.load_next_nodes([*parents, *(child for _, child in edges)])
+    transitions = []
+    for (parent, child), change in zip(edges, await channel.changes(edges), strict=True):
+        transition = await _read_tasks(reader, parent) if parent else Transition(None, None, [], [])
+        transition.child, transition.change = child, change
+        if child.source != "loop":
+            # Results that this child did not use belong to another branch.
+            stopped_tasks = [task for task in transition.tasks if _status(task) != "completed"]
+            transition.tasks = [] if child.source == "fork" else stopped_tasks
+        if not transition.has_all_results:
+            transition.updates = await _changed_state(reader, transition, child, channel.name)
+        transitions.append(transition)
+    return transitions
+
+
+async def read_pending(
+    reader: GraphReader, channel: MessageChannel, checkpoint: Checkpoint
+) -> Transition:
+    """Read the results of the tasks that a checkpoint started, before another applies them."""
+    await reader.load_next_nodes([checkpoint])
+    transition = await _read_tasks(reader, checkpoint)
+    for task in transition.tasks:
+        transition.pending[_step_id(task)] = await channel.pending_change(checkpoint, task)
+    return transition
+
+
+async def _read_tasks(reader: GraphReader, checkpoint: Checkpoint) -> Transition:
+    (tasks,) = await reader.tasks([checkpoint])
+    (sends,) = await reader.values([(checkpoint, SENDS)])
+    tasks = [task for task in tasks if any(name != RESUME for name, _ in task.writes)]
+    tasks = [task for task in tasks if not _is_exit_record(task, checkpoint)]
+    return Transition(checkpoint, None, tasks, as_list(sends))
+
+
+def _is_exit_record(task: Task, checkpoint: Checkpoint) -> bool:
+    """Return whether a task only carries the delta writes of a run with `durability="exit"`.
+
+    LangGraph stores those with the checkpoint before the run, under ids that sort by superstep.
+    """
+    first_steps = (f"{checkpoint.step + offset:08d}-" for offset in (1, 2))
+    return task.id != _NULL_TASK_ID and task.id.startswith(("ffffffff-", *first_steps))
+
+
+async def _changed_state(
+    reader: GraphReader, transition: Transition, child: Checkpoint, messages_channel: str
+) -> dict[str, Any]:
+    parent = transition.parent
+    before = parent.versions if parent else {}
+    names = [
+        name
+        for name, version in child.versions.items()
+        if version != before.get(name) and name != messages_channel
+    ]
+    state = await read_state(reader, child, names)
+    (tasks,) = await reader.tasks([parent]) if parent else [[]]
+    others = [task for task in tasks if task not in transition.tasks]
+    for name in child.deltas.intersection(state):
+        # A delta channel has no stored value, so show what was written to it.
+        if writes := [value for task in others for value in task.values(name)]:
+            state[name] = writes[0] if len(writes) == 1 else writes
+        elif transition.tasks:
+            del state[name]
+    return state
+
+
+async def read_state(
+    reader: GraphReader, checkpoint: Checkpoint, channels: Iterable[str]
+) -> dict[str, Any]:
+    """Return the values of those of these channels that hold state."""
+    deltas = checkpoint.deltas
+    with_values = deltas.union(checkpoint.stored_channels)
+    names = [name for name in channels if name in with_values and checkpoint.is_state(name)]
+    values = await reader.values([(checkpoint, name) for name in names])
+    placeholder = Placeholder.of("unsupported", "rebuilt by the application's reducer")
+    return {
+        name: placeholder if name in deltas else value
+        for name, value in zip(names, values, strict=True)
+    }
+
+
+class StepBuilder:
+    """Builds the steps of consecutive transitions, and tracks which step added each message."""
+
+    def __init__(self, path: str, channel: str) -> None:
+        self._path = path
+        self._channel = channel
+        self._tail: list[Message | None] = []
+        """The end of the message list. None is a message from before the first transition."""
+        self._starts_run = False
+        self._has_steps = False
+
+    @property
+    def messages(self) -> tuple[Message, ...]:
+        """The messages that the steps so far added and did not remove."""
+        return tuple(message for message in self._tail if message is not None)
+
+    def steps(self, transition: Transition) -> list[Step]:
+        """Return the steps of the next transition."""
+        parent, child = transition.parent, transition.child
+        steps = self._task_steps(transition)
+        if child is None:
+            return steps + self._pending_steps(transition, steps)
+        # `earlier` collects the messages that may predate this transition, and `final` the changes
+        # that no task made.
+        earlier = Step(f"{child.id}/earlier", child.commit_ts, EARLIER, path=self._path)
+        if parent is not None and parent.loss and not self._has_steps:
+            earlier = replace(earlier, messages=(unreadable(parent.loss),))
+        final = self._checkpoint_step(transition, child)
+        earlier, *steps, final = self._attribute(transition, child, [earlier, *steps, final])
+        if child.source in ("update", "fork") or final.messages or final.removed or final.updates:
+            steps.append(replace(final, starts_run=final.starts_run or self._starts_run))
+            self._starts_run = child.source == "update"
+        elif child.source == "input":
+            # The input reaches the state in the next step.
+            self._starts_run = True
+        self._has_steps = True
+        return [earlier, *steps] if earlier.messages else steps
+
+    def _task_steps(self, transition: Transition) -> list[Step]:
+        """Return a step for each attempt, in commit order. A repeated task starts a new run."""
+        parent, child = transition.parent, transition.child
+        if parent is None:
+            return []
+        steps: list[Step] = []
+        attempted: set[str] = set()
+        started_at = parent.created_at
+        starts_run = self._starts_run or parent.source == "input"
+        was_stopped = any(_status(task) != "completed" for task in transition.tasks)
+        if child and not was_stopped and parent.source != "fork" and _was_resumed(parent, child):
+            starts_run, started_at = True, None
+        for task in sorted(transition.tasks, key=lambda task: task.commit_ts):
+            if task.id in attempted:
+                # The time of the resuming call is not stored, and waiting is not part of a run.
+                starts_run, started_at, attempted = True, None, set()
+            attempted.add(task.id)
+            started_at = started_at or task.ended_at or _ended_at(task, child)
+            step = self._task_step(transition, parent, task)
+            steps.append(replace(step, started_at=started_at, starts_run=starts_run))
+            starts_run = False
+        self._starts_run = starts_run
+        return steps
+
+    def _task_step(self, transition: Transition, parent: Checkpoint, task: Task) -> Step:
+        status, child = _status(task), transition.child
+        updates = {
+            name: value
+            for name, value in task.writes
+            if name != self._channel
+            and (child or parent).is_state(name)
+            and not _is_node_write(parent, name, value)
+        }
+        if status == "completed" and child is not None:
+            resume = self._resume_point(child.commit_ts, child, reruns=True)
+        else:
+            resume = self._resume_point(max(task.commit_ts, parent.commit_ts), parent, status)
+        return Step(
+            id=_step_id(task),
+            commit_ts=task.commit_ts,
+            name=_name_of(task, transition),
+            status=status,
+            ended_at=_ended_at(task, child),
+            updates=updates,
+            error="".join(as_text(error) or "unknown error" for error in task.values(ERROR)),
+            interrupts=tuple(
+                item for value in task.values(INTERRUPT) for item in _interrupts(value)
+            ),
+            path=self._path,
+            run_id=as_text((child or parent).metadata.get("run_id")),
+            resume=resume,
+        )
+
+    def _checkpoint_step(self, transition: Transition, child: Checkpoint) -> Step:
+        """Return the step for whatever a checkpoint changed that no task accounts for."""
+        parent, source = transition.parent, as_text(child.source)
+        if child.loss:
+            return Step(child.id, child.commit_ts, path=self._path)
+        nodes = [] if transition.has_all_results else _nodes_run(parent, child)
+        if source == "loop" and not transition.has_all_results:
+            nodes = list(dict.fromkeys([*transition.send_nodes, *nodes]))
+        # With LangGraph's `durability="exit"`, a run stores only one checkpoint.
+        is_whole_run = parent is None or START in nodes
+        name = ", ".join(node for node in nodes if node != START) or (INPUT if nodes else "")
+        starts_run = is_whole_run or transition.has_stopped_task or source in _STEP_NAMES_BY_SOURCE
+        return Step(
+            id=child.id,
+            commit_ts=child.commit_ts,
+            name=_STEP_NAMES_BY_SOURCE.get(source, name),
+            started_at=parent.created_at if parent and not starts_run else child.created_at,
+            ended_at=child.created_at,
+            updates=transition.updates,
+            path=self._path,
+            starts_run=starts_run,
+            run_id=as_text(child.metadata.get("run_id")),
+            resume=self._resume_point(child.commit_ts, child, reruns=True),
+        )
+
+    def _attribute(
+        self, transition: Transition, child: Checkpoint, steps: list[Step]
+    ) -> list[Step]:
+        """Apply a change, and give each message to the step that wrote it.
+
+        If the parent's messages are unreadable, messages that may predate this transition go to the
+        first step. Any other message that no task wrote goes to the last step.
+        """
+        old, new = transition.change.old, transition.change.new
+        if transition.change.is_reset:
+            self._tail = []
+        self._tail = [None] * (len(old) - len(self._tail)) + self._tail
+        start = len(self._tail) - len(old)
+        old_by_fingerprint: dict[str, deque[tuple[Message, Message | None]]] = defaultdict(deque)
+        for message, attributed in zip(old, self._tail[start:], strict=True):
+            old_by_fingerprint[_fingerprint(message)].append((message, attributed))
+        del self._tail[start:]
+        authors = _Authors(transition.tasks, self._channel)
+        is_parent_unreadable = transition.change.is_reset or any(map(_is_unreadable, old))
+        writer = authors.sole_writer or steps[-1].id
+        added, removed = defaultdict(list), defaultdict(list)
+        for message in new:
+            # A message that was written without an id gets one in a DeltaChannel's next snapshot.
+            matches = old_by_fingerprint.get(_fingerprint(message)) or old_by_fingerprint.get(
+                _fingerprint(message, "")
+            )
+            if matches:
+                self._tail.append(matches.popleft()[1])
+                continue
+            is_earlier = is_parent_unreadable and not _is_unreadable(message)
+            step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
+            added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
+            self._tail.append(added[step_id][-1])
+        for message, attributed in (
+            match for matches in old_by_fingerprint.values() for match in matches
+        ):
+            if not (_is_unreadable(message) or any(map(_is_unreadable, new[-1:]))):
+                removed[authors.of(message) or writer].append(attributed or message)
+        return [
+            replace(
+                step,
+                messages=step.messages + tuple(added[step.id]),
+                removed=tuple(removed[step.id]),
+            )
+            for step in steps
+        ]
+
+    def _pending_steps(self, transition: Transition, steps: list[Step]) -> list[Step]:
+        """Add finished tasks' messages to `steps`, and return the tasks without a result."""
+        for index, step in enumerate(steps):
+            change = transition.pending[step.id]
+            old, new = set(map(_fingerprint, change.old)), set(map(_fingerprint, change.new))
+            added = [
+                replace(message, commit_ts=step.commit_ts, step_id=step.id)
+                for message in change.new
+                if _fingerprint(message) not in old
+            ]
+            removed = [message for message in change.old if _fingerprint(message) not in new]
+            steps[index] = replace(step, messages=tuple(added), removed=tuple(removed))
+        parent = transition.parent
+        if parent is None:
+            return []
+        names = [INPUT if node == START else node for node in parent.next_nodes]
+        names += transition.send_nodes
+        for name in {task.id: _name_of(task, transition) for task in transition.tasks}.values():
+            if name in names:
+                names.remove(name)
+        return [
+            Step(
+                id=f"{parent.id}/{index}",
+                commit_ts=parent.commit_ts,
+                name=name,
+                status="pending",
+                started_at=steps[-1].started_at if steps else parent.created_at,
+                path=self._path,
+                starts_run=name == INPUT,
+                resume=self._resume_point(parent.commit_ts, parent),
+            )
+            for index, name in enumerate(names)
+        ]
+
+    def _resume_point(
+        self,
+        commit_ts: int,
+        checkpoint: Checkpoint,
+        status: Status = "completed",
+        *,
+        reruns: bool = False,
+    ) -> ResumePoint:
+        """Return how to continue from a checkpoint.
+
+        With LangGraph's `durability="async"`, the results of the next nodes can be committed before
+        the checkpoint, so a fork inherits them. LangGraph reuses those results unless the call
+        passes the checkpoint's id.
+        """
+        _, sends_header, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
+        # The header is in hex, and 0x90 is an empty array in msgpack.
+        has_work = self._path or checkpoint.next_nodes or sends_header not in ("", "90")
+        if status == "interrupted":
+            argument = "Command(resume=...)"
+        else:
+            argument = "None" if has_work or status == "failed" else "new_input"
+        passes_checkpoint_id = reruns and has_work and not self._path
+        option = f', "checkpoint_id": {json.dumps(checkpoint.id)}' if passes_checkpoint_id else ""
+        code = f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', option + "}})"
+        return ResumePoint(commit_ts, checkpoint.id, code_parts=code)
+
+
+class _Authors:
+    """Finds the task that wrote a message, by id or else by content: reducers may add ids."""
+
+    def __init__(self, tasks: Sequence[Task], channel: str) -> None:
+        self._by_id: dict[str, str] = {}
+        self._by_content: dict[tuple[str, str], deque[str]] = defaultdict(deque)
+        writers = [task for task in tasks if task.values(channel)]
+        self.sole_writer = _step_id(writers[0]) if len(writers) == 1 else None
+        for task in writers:
+            for message in map(message_of, task.messages(channel)):
+                self._by_id[message.id] = _step_id(task)
+                self._by_content[message.role, message.text].append(_step_id(task))
+
+    def of(self, message: Message) -> str | None:
+        """Return the id of the step, if any task wrote the message."""
+        if message.id and message.id in self._by_id:
+            return self._by_id[message.id]
+        candidates = self._by_content.get((message.role, message.text))
+        return candidates.popleft() if candidates else None
+
+
+def _is_unreadable(message: Message) -> bool:
+    return isinstance(message.text, Placeholder)
+
+
+def _fingerprint(message: Message, message_id: str | None = None) -> str:
+    message_id = message.id if message_id is None else message_id
+    content = message.text, message.reasoning, message.tool_calls, message.tool_call_id
+    return repr((message_id, message.role, message.name, message.is_error, content))
+
+
+def _step_id(task: Task) -> str:
+    return f"{task.id}@{task.commit_ts}"
+
+
+def _status(task: Task) -> Status:
+    if task.values(ERROR):
+        return "failed"
+    return "interrupted" if task.values(INTERRUPT) else "completed"
+
+
+def _ended_at(task: Task, child: Checkpoint | None) -> datetime | None:
+    """Return the earliest time by which a task is known to have ended."""
+    is_applied = child is not None and child.source == "loop" and _status(task) == "completed"
+    times = task.ended_at, child.created_at if child and is_applied else None
+    return min(filter(None, times), default=None)
+
+
+def _is_node_write(checkpoint: Checkpoint, channel: str, value: Any) -> bool:
+    """Return whether a write is a node's name, which old formats stored in the node's channel."""
+    return checkpoint.has_node_channels and value == channel
+
+
+def _name_of(task: Task, transition: Transition) -> str:
+    name = node_of_path(task.path) or task.node
+    if (match := _SEND_PATH.match(task.path)) and int(match[1]) < len(transition.sends):
+        name = as_text(as_dict(transition.sends[int(match[1])]).get("node"))
+    elif task.path.startswith(_CALL_PATH_PREFIX):
+        name = "task"
+    elif task.id == _NULL_TASK_ID:
+        name = INPUT
+    elif not task.path and not name:
+        name = _infer_node(task, transition)
+    return INPUT if name == START else name
+
+
+def _infer_node(task: Task, transition: Transition) -> str:
+    """Return the node of a task that was stored without a path, or "" if several are possible."""
+    parent, child = transition.parent, transition.child
+    if parent is None:
+        return ""
+    names = [name for name, value in task.writes if _is_node_write(parent, name, value)]
+    if not names:
+        has_run = child is not None and child.source == "loop"
+        names = _nodes_run(parent, child) if child and has_run else parent.next_nodes
+        names = names + transition.send_nodes
+    return names[0] if len(set(names)) == 1 else ""
+
+
+def _nodes_run(parent: Checkpoint | None, child: Checkpoint) -> list[str]:
+    before = parent.versions_seen if parent else {}
+    return [
+        node
+        for node, seen in child.versions_seen.items()
+        if seen and seen != before.get(node) and node not in (INTERRUPT, "__input__")
+    ]
+
+
+def _was_resumed(parent: Checkpoint, child: Checkpoint) -> bool:
+    return child.versions_seen.get(INTERRUPT) != parent.versions_seen.get(INTERRUPT)
+
+
+def _interrupts(value: Any) -> list[Interrupt]:
+    items = value if isinstance(value, list) else [value]
+    return [
+        Interrupt(as_text(as_dict(item).get("id")), as_dict(item).get("value", item))
+        for item in items
+    ]

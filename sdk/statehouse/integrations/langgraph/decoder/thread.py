@@ -1,0 +1,295 @@
+"""Reads a LangGraph thread as a conversation."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import Any, Final
+
+from statehouse._values.names import is_shortened, name_or_segment
+from statehouse.conversations.model import Conversation, Framework, Message, Placeholder, Step
+from statehouse.conversations.source import Source
+from statehouse.integrations.langgraph.decoder.changes import Edge, MessageChannel
+from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader
+from statehouse.integrations.langgraph.decoder.serialization import is_message_list
+from statehouse.integrations.langgraph.decoder.steps import (
+    StepBuilder,
+    read_pending,
+    read_state,
+    read_transitions,
+)
+from statehouse.integrations.langgraph.layout import (
+    CHECKPOINTS,
+    NEWEST,
+    THREAD_KEYS,
+    WRITES,
+    GraphKeys,
+)
+
+_MESSAGES_CHANNEL: Final = "messages"
+_PREFETCH_CHECKPOINTS: Final = 200
+_PREFETCH_SUBGRAPH_CHECKPOINTS: Final = 10
+_SUBGRAPH_DEPTH_MAX: Final = 16
+
+_Subgraphs = dict[tuple[str, str], list[str]]
+"""The paths of subgraphs, by their parent's path and the task or node that runs them."""
+
+
+class LangGraphDecoder:
+    """Decodes the threads of `StatehouseSaver`. A path is a checkpoint namespace."""
+
+    framework: Framework = "langgraph"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        """Return whether a key belongs to this integration."""
+        return key.startswith(THREAD_KEYS)
+
+    async def paths(self, source: Source) -> list[str]:
+        """Return the graphs in a thread."""
+        rows, root = await source.read(source.prefix(NEWEST), source.key(NEWEST))
+        return ([""] if await source.erased([root]) else []) + [
+            await _path_of(source, row.key[len(NEWEST) :]) for row in rows
+        ]
+
+    async def read(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Read one page of a graph, with its subgraphs."""
+        return await _ThreadReader(source, _subgraphs_of(paths)).read(path, limit, before)
+
+    async def steps(
+        self, source: Source, commits: Mapping[int, Sequence[str]]
+    ) -> dict[int, list[Step]]:
+        """Return the steps that each commit recorded or applied, given the keys that it wrote."""
+        checkpoints: dict[str, dict[int, str]] = defaultdict(dict)
+        writes: dict[str, dict[int, str]] = defaultdict(dict)
+        for commit_ts, keys in commits.items():
+            for key in keys:
+                if key.startswith(CHECKPOINTS):
+                    graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, key)
+                    checkpoints[graph.ns][commit_ts] = checkpoint_id
+                elif key.startswith(WRITES) and key.count("/") == 5:
+                    path, checkpoint_id = map(name_or_segment, key.split("/")[2:4])
+                    writes[path][commit_ts] = checkpoint_id
+        steps: dict[int, list[Step]] = {}
+        for path in checkpoints.keys() | writes.keys():
+            steps |= await _steps_by_commit(
+                GraphReader(source, path), checkpoints[path], writes[path]
+            )
+        return steps
+
+
+class _ThreadReader:
+    """Reads the graphs of one thread."""
+
+    def __init__(self, source: Source, subgraphs: _Subgraphs) -> None:
+        self._source = source
+        self._subgraphs = subgraphs
+
+    async def read(
+        self, path: str, limit: int | None, before: str | None, since: int = 0
+    ) -> Conversation:
+        """Read the page that ends at the checkpoint `before`, with only commits after `since`."""
+        source, reader = self._source, GraphReader(self._source, path)
+        conversation = Conversation("langgraph", source.agent_id, path, source.commit_ts)
+        count = None if limit is None else limit + 1
+        prefetch_count = _PREFETCH_SUBGRAPH_CHECKPOINTS if since else count or _PREFETCH_CHECKPOINTS
+        head = await reader.latest(1 if before else prefetch_count)
+        if before:
+            (head,) = await reader.checkpoints([(before, source.commit_ts)])
+        if head is None:
+            return conversation
+        edges, earlier = _page(await reader.ancestry(head, count, since), limit, since)
+        if not edges:
+            return conversation
+        name, state = await _state(
+            reader, next((c for _, c in reversed(edges) if not c.loss), head)
+        )
+        channel = MessageChannel(reader, name)
+        transitions = await read_transitions(reader, channel, edges)
+        if not before and not head.loss:
+            transitions.append(await read_pending(reader, channel, head))
+        builder, steps = StepBuilder(path, name), list[Step]()
+        pending: list[Step] = []
+        for transition in transitions:
+            batch = builder.steps(transition)
+            start = transition.parent.commit_ts if transition.parent else 0
+            steps += [await self._with_subgraphs(step, batch, start, limit) for step in batch]
+            pending = [] if transition.child else batch
+        latest = {step.id.partition("@")[0]: step for step in pending}.values()
+        return replace(
+            conversation,
+            steps=tuple(steps),
+            messages=_with_pending(builder.messages, pending),
+            state=state,
+            interrupts=tuple(interrupt for step in latest for interrupt in step.interrupts),
+            earlier=earlier,
+        )
+
+    async def _with_subgraphs(
+        self, step: Step, siblings: list[Step], start: int, limit: int | None
+    ) -> Step:
+        """Add the subgraphs of a step, each with the part that ran during this attempt."""
+        if not self._subgraphs or step.path.count("|") >= _SUBGRAPH_DEPTH_MAX:
+            return step
+        task_id = step.id.partition("@")[0]
+        stateful_paths = self._subgraphs.get((step.path, step.name), [])
+        paths = self._subgraphs.get((step.path, task_id), []) + stateful_paths
+        attempts = [other.commit_ts for other in siblings if other.id.startswith(f"{task_id}@")]
+        if step.status == "pending":
+            paths += await self._running_subgraphs(step, siblings)
+        subgraphs = []
+        for path in paths:
+            # Only a subgraph that keeps its state between calls has steps of other tasks.
+            since = start if path in stateful_paths else 0
+            is_last = step.commit_ts == max(attempts, default=step.commit_ts)
+            is_current = step.status == "pending" or (is_last and not since)
+            at = self._source.commit_ts if is_current else step.commit_ts
+            nested = _ThreadReader(replace(self._source, commit_ts=at), self._subgraphs)
+            subgraph = await nested.read(path, limit, None, since)
+            previous = max((ts for ts in attempts if ts < step.commit_ts), default=0)
+            steps = tuple(inner for inner in subgraph.steps if inner.commit_ts > previous)
+            subgraphs += [replace(subgraph, steps=steps)] if steps else []
+        return replace(step, subgraphs=tuple(subgraphs))
+
+    async def _running_subgraphs(self, step: Step, siblings: list[Step]) -> list[str]:
+        """Return the subgraphs of a running task. Its id is stored only in their paths."""
+        pending_steps = [
+            other for other in siblings if (other.name, other.status) == (step.name, "pending")
+        ]
+        if step is not pending_steps[0]:
+            return []
+        finished_task_ids = {other.id.partition("@")[0] for other in siblings}
+        prefix = f"{step.path}|{step.name}:".removeprefix("|")
+        paths = [
+            path
+            for (outer, task_id), paths in self._subgraphs.items()
+            for path in paths
+            if outer == step.path and task_id not in finished_task_ids and path.startswith(prefix)
+        ]
+        keys = [GraphKeys(self._source.agent_id, path).newest for path in paths]
+        rows = await self._source.get([self._source.key(key) for key in keys])
+        return [
+            path
+            for path, row in zip(paths, rows, strict=True)
+            if not isinstance(row, Placeholder) and row.commit_ts > step.commit_ts
+        ]
+
+
+def _subgraphs_of(paths: list[str]) -> _Subgraphs:
+    subgraphs: _Subgraphs = {}
+    for path in filter(None, paths):
+        # A path ends in "node:task" or "node". Further subgraphs of a task have a suffix "|1".
+        parts = path.split("|")
+        *outer, task = parts[:-1] if parts[-1].isdigit() and len(parts) > 1 else parts
+        subgraphs.setdefault(("|".join(outer), task.rpartition(":")[2]), []).append(path)
+    return subgraphs
+
+
+async def _path_of(source: Source, segment: str) -> str:
+    """Return the checkpoint namespace of a key segment. If it is shortened, read the full name."""
+    if is_shortened(segment):
+        checkpoints = GraphKeys(source.agent_id, segment).checkpoints
+        (rows,) = await source.read(source.prefix(checkpoints, limit=1, reverse=True))
+        match rows and rows[0].value:
+            case {"names": [_, str(path)]}:
+                return path
+    return name_or_segment(segment)
+
+
+def _page(chain: list[Checkpoint], limit: int | None, since: int) -> tuple[list[Edge], str | None]:
+    """Return the transitions of a page, and the checkpoint that ends the previous page."""
+    edges: list[Edge] = [(None, chain[0])] if len(chain) == 1 or not chain[0].loss else []
+    edges += pairwise(chain)
+    if since:
+        edges = [edge for edge in edges if edge[1].commit_ts > since]
+    if limit is None or len(edges) <= limit:
+        return edges, None
+    edges = edges[-limit:]
+    # Begin with a whole run if possible.
+    first = next((index for index, edge in enumerate(edges) if edge[1].source == "input"), 0)
+    parent = edges[first][0]
+    return edges[first:], parent.id if parent else None
+
+
+async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict[str, Any]]:
+    """Return the name of the message channel, and the values of the other channels."""
+    channels = dict.fromkeys([*checkpoint.versions, *checkpoint.stored_channels])
+    names = [name for name in channels if name != _MESSAGES_CHANNEL]
+    state = await read_state(reader, checkpoint, names)
+    if _MESSAGES_CHANNEL in channels:
+        return _MESSAGES_CHANNEL, state
+    name = next(
+        (name for name, value in state.items() if is_message_list(value)), _MESSAGES_CHANNEL
+    )
+    state.pop(name, None)
+    return name, state
+
+
+def _with_pending(messages: tuple[Message, ...], steps: list[Step]) -> tuple[Message, ...]:
+    """Apply the changes of tasks that finished after the latest checkpoint, as `get_state` does."""
+    added = [message for step in steps for message in step.messages]
+    edits = {message.id: message for message in added if message.id}
+    removals = {
+        message.id for step in steps for message in step.removed if message.id
+    } - edits.keys()
+    merged = [edits.pop(message.id, message) for message in messages if message.id not in removals]
+    return (*merged, *(message for message in added if not message.id or message.id in edits))
+
+
+async def _steps_by_commit(
+    reader: GraphReader, checkpoints: dict[int, str], writes: dict[int, str]
+) -> dict[int, list[Step]]:
+    """Decode the commits of one graph, given the checkpoint or task results that each wrote."""
+    now = reader.source.commit_ts
+    children = await reader.checkpoints(
+        [(checkpoint_id, at) for at, checkpoint_id in checkpoints.items()]
+    )
+    # A commit that deleted a checkpoint has no steps.
+    by_commit = {
+        at: replace(child, commit_ts=at)
+        for at, child in zip(checkpoints, children, strict=True)
+        if child.commit_ts == at or (child.loss and child.loss.reason == "erased")
+    }
+    references = [(child.parent_id, at) for at, child in by_commit.items() if child.parent_id]
+    parents = {parent.id: parent for parent in await reader.checkpoints(references)}
+    # A task's result can be committed before its checkpoint, or after the next one.
+    task_checkpoints = await reader.checkpoints(
+        [(checkpoint_id, now) for checkpoint_id in writes.values()]
+    )
+    references += [(checkpoint_id, at) for at, checkpoint_id in writes.items()]
+    await reader.load_tasks(
+        [
+            *references,
+            *{checkpoint_id: (checkpoint_id, now) for checkpoint_id, _ in references}.values(),
+        ]
+    )
+    candidates = [item for item in (*by_commit.values(), *task_checkpoints) if not item.loss]
+    channel_name = (await _state(reader, candidates[-1]))[0] if candidates else _MESSAGES_CHANNEL
+    edges = [(parents.get(child.parent_id or ""), child) for child in by_commit.values()]
+    channel = MessageChannel(reader, channel_name)
+    transitions = await read_transitions(reader, channel, edges)
+    steps = {
+        at: [
+            step
+            for step in StepBuilder(reader.keys.ns, channel_name).steps(transition)
+            if step.status == "completed"
+        ]
+        for at, transition in zip(by_commit, transitions, strict=True)
+    }
+    steps_by_task_commit = {step.commit_ts: [step] for group in steps.values() for step in group}
+    for at, checkpoint in zip(writes, task_checkpoints, strict=True):
+        if at in by_commit:
+            continue  # The results were committed with the checkpoint that applied them.
+        steps[at] = steps_by_task_commit.get(at, [])
+        if not steps[at]:
+            pending = await read_pending(reader, channel, checkpoint)
+            # Writes outside any node, as by `update_state`, are shown with the next checkpoint.
+            steps[at] = [
+                step
+                for step in StepBuilder(reader.keys.ns, channel_name).steps(pending)
+                if step.commit_ts == at
+                and step.status != "pending"
+                and (step.name or step.status != "completed")
+            ]
+    return steps

@@ -1,0 +1,1 @@
+"""Copies the tables of LangGraph's SQLite and PostgreSQL savers and stores."""

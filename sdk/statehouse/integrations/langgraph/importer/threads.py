@@ -1,0 +1,169 @@
+"""Copies the threads of LangGraph's official savers, and compares each copy with its source."""
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from typing import Any, Final
+
+from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
+from statehouse._values.names import fit_name
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.counts import Counts
+from statehouse.integrations.langgraph import writer
+from statehouse.integrations.langgraph.importer.tables import SaverTables
+from statehouse.integrations.langgraph.importer.tasks import nodes_by_task
+from statehouse.integrations.langgraph.layout import (
+    CHECKPOINTS,
+    ERROR,
+    IMPORTED_NODE,
+    INTERRUPT,
+    GraphKeys,
+    StoredWrite,
+    quoted,
+    stored_writes,
+    unpack_records,
+)
+from statehouse.integrations.langgraph.reader import read_channels
+from statehouse.integrations.langgraph.records import RawCodec
+from statehouse.integrations.langgraph.thread_ids import check_thread_id
+
+_CODEC: Final = RawCodec()
+
+
+async def copy_thread(
+    client: AsyncStatehouse, source: SaverTables, thread: str, counts: Counts
+) -> None:
+    """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
+    await check_thread_id(client, fit_name(thread))
+    ids = [
+        (GraphKeys(thread, ns), checkpoint_id)
+        for ns, checkpoint_id in source.checkpoint_ids(thread)
+    ]
+    copier = _ThreadCopier(client, source, (await _was_continued(client, source, thread, ids)))
+    skipped = 0
+    for graph, checkpoint_id in ids:
+        try:
+            skipped += not (await copier.copy(graph, checkpoint_id, counts))
+        except (ValueError, LostValueError) as error:
+            counts.skipped.append(f"thread {thread}: checkpoint {checkpoint_id}: {error}")
+    if skipped:
+        counts.skipped.append(
+            f"thread {thread}: it was continued in Statehouse, so {skipped} checkpoints were not"
+            " copied"
+        )
+
+
+async def _was_continued(
+    client: AsyncStatehouse, source: SaverTables, thread: str, ids: list[tuple[GraphKeys, str]]
+) -> bool:
+    """Whether the thread in Statehouse has checkpoints or newer writes that the source lacks."""
+    keys = await client.list_keys(fit_name(thread), prefix=CHECKPOINTS)
+    stored_ids = [GraphKeys.of_checkpoint(thread, key) for key in keys]
+    if not set(ids).issuperset(stored_ids):
+        return True
+    for graph, newest_id in dict(stored_ids).items():
+        writes = await _stored_writes(client, graph, newest_id)
+        if _positions(writes) - _positions(source.writes(graph, newest_id)):
+            return True
+    return False
+
+
+class _ThreadCopier:
+    """Copies the checkpoints of one thread, oldest first."""
+
+    def __init__(self, client: AsyncStatehouse, source: SaverTables, is_continued: bool) -> None:
+        self._client = client
+        self._source = source
+        self._is_continued = is_continued
+        self._states: dict[GraphKeys, writer.GraphState] = {}
+
+    async def copy(self, graph: GraphKeys, checkpoint_id: str, counts: Counts) -> bool:
+        """Copy a checkpoint and its writes. Return False if the thread must not be written.
+
+        Raises:
+            ValueError: The source is corrupt, exceeds a limit, or differs from its copy.
+        """
+        checkpoint = self._source.checkpoint(graph, checkpoint_id)
+        writes = self._source.writes(graph, checkpoint_id)
+        is_missing = checkpoint is not None and not (await self._is_stored(graph, checkpoint))
+        existing_writes = await _stored_writes(self._client, graph, checkpoint_id)
+        if self._is_continued:
+            # Resuming a thread replaces its interrupts and errors, so only positions are compared.
+            is_complete = not is_missing and _positions(writes) <= _positions(existing_writes)
+            counts.present += is_complete and checkpoint is not None
+            return is_complete
+        if checkpoint is not None and is_missing:
+            await self._put(graph, checkpoint)
+        if existing_writes != writes:
+            lacks_paths = checkpoint is not None and not all(write.path for write in writes)
+            nodes = nodes_by_task(graph.ns, checkpoint) if checkpoint and lacks_paths else {}
+            await self._put_writes(graph, checkpoint_id, writes, nodes)
+        if checkpoint is not None:
+            counts.new += is_missing or existing_writes != writes
+            counts.present += not is_missing and existing_writes == writes
+        return True
+
+    async def _is_stored(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> bool:
+        """Whether Statehouse has the checkpoint; ValueError if it has it with other content."""
+        key = graph.checkpoint(checkpoint.content["id"])
+        record: Any = await self._client.get_state(graph.thread, key)
+        if not record.exists:
+            return False
+        rows = await self._client.scan_prefix(graph.thread, graph.channels, at=record.commit_ts)
+        channels = read_channels(_CODEC, graph, record, rows)
+        values = {name: value for name, (_, value) in channels.items()}
+        fields = {name: field for name, field in record.value.items() if name != "names"}
+        is_equal = fields | {"values": {}} == checkpoint.record(_CODEC, {})
+        if not is_equal or values != checkpoint.content["channel_values"]:
+            advice = "; to replace it, delete the thread there and import again"
+            raise ValueError(
+                f"Statehouse has it with different bytes{'' if self._is_continued else advice}"
+            )
+        return True
+
+    async def _put(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> None:
+        # `delete_for_runs` finds checkpoints by the run id of their commits.
+        begin = partial(self._begin, run_id=str(checkpoint.metadata.get("run_id") or ""))
+        while True:
+            state = self._states.pop(graph, None)
+            with suppress(ConflictError):
+                _, self._states[graph] = await writer.put(
+                    self._client, _CODEC, begin, graph, state, checkpoint
+                )
+                break
+        if not (await self._is_stored(graph, checkpoint)):
+            raise ValueError("it was deleted during the import")
+
+    async def _put_writes(
+        self, graph: GraphKeys, checkpoint_id: str, writes: list[StoredWrite], nodes: dict[str, str]
+    ) -> None:
+        for (path, task, _), group in groupby(sorted(writes, key=_attempt_of), key=_attempt_of):
+            prefix = f"{graph.writes(checkpoint_id)}{quoted(task)}/"
+            numbered = [(write.idx, write.channel, write.value) for write in group]
+            packed = [
+                replace(record, header=record.header | {IMPORTED_NODE: nodes.get(task, "")})
+                for record in writer.pack_writes(_CODEC, prefix, numbered, path)
+            ]
+            await writer.put_writes(self._begin, graph.thread, packed)
+        if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
+            raise ValueError("Statehouse has different pending writes for it")
+
+    def _begin(self, **metadata: Any) -> AsyncTransaction:
+        return self._client.begin_transaction(actor="langgraph", reason="import", **metadata)
+
+
+async def _stored_writes(
+    client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str
+) -> list[StoredWrite]:
+    rows = await client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
+    return sorted(stored_writes(unpack_records(graph.thread, rows)[0]))
+
+
+def _attempt_of(write: StoredWrite) -> tuple[str, str, bool]:
+    """Order a task's errors and interrupts before its result, which a later attempt wrote."""
+    return write.path, write.task, write.channel not in (ERROR, INTERRUPT)
+
+
+def _positions(writes: list[StoredWrite]) -> set[tuple[str, int]]:
+    return {(write.task, write.idx) for write in writes}

@@ -1,0 +1,287 @@
+"""The keys of a LangGraph thread, and the records that hold its serialized values."""
+
+import json
+from base64 import urlsafe_b64encode
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from hashlib import sha256
+from typing import Any, Final, NamedTuple, Self
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from statehouse._values.names import (
+    SUFFIX_BYTES,
+    fit_name,
+    fit_segment,
+    is_shortened,
+    name_or_segment,
+)
+from statehouse.errors import LostValueError
+from statehouse.limits import NAME_BYTES_MAX
+
+STORE_WRITES: Final = "store_writes"
+"""In a step's `extra` metadata: the commit_ts of its store writes, separated by spaces."""
+BACKGROUND_TASKS: Final = "after_tasks"
+"""In the `extra` metadata of a store write that outlived its task: the ids of that task and of
+those that ran its subgraph, separated by spaces."""
+THREAD_KEYS: Final = "langgraph/"
+CHECKPOINTS: Final = "langgraph/checkpoint/"
+CHANNELS: Final = "langgraph/channel/"
+WRITES: Final = "langgraph/write/"
+NEWEST: Final = "langgraph/newest/"
+TRANSCRIPTS: Final = "langgraph/transcript/"
+
+# The channels of a task's control writes.
+ERROR: Final = "__error__"
+INTERRUPT: Final = "__interrupt__"
+RESUME: Final = "__resume__"
+
+BRANCH: Final = "branch:to:"
+"""The prefix of the channels that trigger a node."""
+
+START: Final = "__start__"
+"""The node that applies a run's input, and the channel that triggers it."""
+
+IMPORTED_NODE: Final = "imported"
+"""In the header of an imported write: its task's node, or "" if that is unknown."""
+
+SENDS: Final = "__pregel_tasks"
+"""The channel of pending `Send`s."""
+
+WHOLE_CHECKPOINT: Final = "__statehouse_checkpoint__"
+"""The only channel of an imported checkpoint that could not be split, such as an encrypted one."""
+
+LARGE_METADATA: Final = "__statehouse_metadata__"
+"""The channel of the metadata fields that do not fit in a checkpoint's record."""
+
+_NS_BYTES_MAX: Final = 924
+"""The longest quoted checkpoint namespace that leaves room for the key of a pending write."""
+
+_CHANNEL_BYTES_MAX: Final = NAME_BYTES_MAX - len("/000000")
+
+# Kinds of imported values that the source did not pass through the application's serializer.
+PLAIN_JSON: Final = "statehouse-json"
+SERIALIZED_LIST: Final = "statehouse-list"
+
+
+@lru_cache(maxsize=4096)
+def quoted(name: str) -> str:
+    """Escape a name for use as one key segment."""
+    return quote(name, safe=":|~ ")
+
+
+@dataclass(frozen=True, slots=True)
+class GraphKeys:
+    """The keys of one graph in a thread; `ns` is "" for the outer graph, else names a subgraph.
+
+    The thread id and `ns` may also be given in the shortened form used in agent ids and keys.
+    """
+
+    thread_id: str = field(compare=False)
+    ns: str = field(compare=False)
+    thread: str = field(init=False)
+    """The agent id."""
+    segment: str = field(init=False)
+    """How `ns` appears in keys."""
+
+    def __post_init__(self) -> None:
+        is_segment = is_shortened(self.ns) and "/" not in self.ns
+        segment = self.ns if is_segment else fit_segment(quoted(self.ns), _NS_BYTES_MAX)
+        object.__setattr__(self, "thread", fit_name(self.thread_id))
+        object.__setattr__(self, "segment", segment)
+
+    @property
+    def shortened_names(self) -> list[str] | None:
+        """The "names" field of a checkpoint's record, if its agent id or key is shortened."""
+        is_unshortened = self.thread == self.thread_id and not is_shortened(self.segment)
+        return None if is_unshortened else [self.thread_id, self.ns]
+
+    def named(self, names: list[str] | None) -> Self:
+        """Return the same graph with the unshortened names from a checkpoint's record.
+
+        A copied thread keeps its own id, although its records name the original.
+        """
+        thread_id, ns = names or (self.thread_id, self.ns)
+        return type(self)(thread_id if fit_name(thread_id) == self.thread else self.thread_id, ns)
+
+    @classmethod
+    def of(cls, config: dict[str, Any]) -> Self:
+        """Return the graph that a LangGraph config refers to."""
+        names = config["configurable"]
+        return cls(str(names["thread_id"]), names.get("checkpoint_ns") or "")
+
+    @classmethod
+    def of_checkpoint(cls, thread: str, key: str) -> tuple[Self, str]:
+        """Parse a checkpoint's key into its graph and id."""
+        ns, _, checkpoint_id = key.removeprefix(CHECKPOINTS).partition("/")
+        return cls(thread, name_or_segment(ns)), unquote(checkpoint_id)
+
+    @property
+    def checkpoints(self) -> str:
+        """The key prefix of its checkpoints."""
+        return f"{CHECKPOINTS}{self.segment}/"
+
+    @property
+    def channels(self) -> str:
+        """The key prefix of its channels."""
+        return f"{CHANNELS}{self.segment}/"
+
+    @property
+    def all_writes(self) -> str:
+        """The key prefix of the pending writes of all its checkpoints."""
+        return f"{WRITES}{self.segment}/"
+
+    @property
+    def newest(self) -> str:
+        """The key of the latest checkpoint's id. Every commit that changes a channel writes it."""
+        return f"{NEWEST}{self.segment}"
+
+    def channel(self, name: str) -> str:
+        """Return the key prefix of a channel's chunks, without the trailing slash."""
+        prefix = f"{self.channels}{quoted(name)}"
+        if len(prefix) <= _CHANNEL_BYTES_MAX:
+            return prefix
+        return self.channels + fit_name(quoted(name), SUFFIX_BYTES)
+
+    def checkpoint(self, checkpoint_id: str) -> str:
+        """Return the key of a checkpoint."""
+        return f"{self.checkpoints}{quoted(checkpoint_id)}"
+
+    def writes(self, checkpoint_id: str) -> str:
+        """Return the key prefix of a checkpoint's pending writes."""
+        return f"{self.all_writes}{quoted(checkpoint_id)}/"
+
+    def task_writes(self, checkpoint_id: str, task_id: str) -> str:
+        """Return the key prefix of one task's pending writes."""
+        return f"{self.writes(checkpoint_id)}{quoted(task_id)}/"
+
+    def transcript(self, transcript_id: str) -> str:
+        """Return the key of a transcript."""
+        return f"{TRANSCRIPTS}{self.segment}/{quoted(transcript_id)}"
+
+    def config(self, checkpoint_id: str) -> dict[str, Any]:
+        """Return the LangGraph config for one of its checkpoints."""
+        names = {"thread_id": self.thread_id, "checkpoint_ns": self.ns}
+        return {"configurable": names | {"checkpoint_id": checkpoint_id}}
+
+
+def delta_channels(metadata: Mapping[str, Any]) -> Iterable[str]:
+    """Return the channels that LangGraph rebuilds from an earlier value and the writes since."""
+    channels: Iterable[str] = metadata.get("counters_since_delta_snapshot", ())
+    return channels
+
+
+class Serialized(NamedTuple):
+    """A value as a serializer's `dumps_typed` returns it."""
+
+    kind: str
+    data: bytes
+
+    @classmethod
+    def of_json(cls, value: Any) -> Self:
+        """A JSON value, readable whichever serializer the application uses."""
+        return cls(PLAIN_JSON, json.dumps(value).encode())
+
+    @classmethod
+    def of_list(cls, items: Iterable[Self]) -> Self:
+        """A list of values, built without deserializing them."""
+        return cls(SERIALIZED_LIST, msgspec.msgpack.encode([tuple(item) for item in items]))
+
+
+@dataclass(frozen=True, slots=True)
+class Packed:
+    """A serialized value with its key and a JSON header."""
+
+    key: str
+    header: dict[str, Any]
+    data: bytes
+
+
+def part_key(record_key: str, token: str, number: int) -> str:
+    """Return the key of a part of a record's value."""
+    key = f"{record_key}.{token}.{number:05}"
+    if len(key) <= NAME_BYTES_MAX or not key.startswith(WRITES):
+        return key
+    # The longest namespaces leave nine bytes after a task's key prefix.
+    digest = urlsafe_b64encode(sha256(key.encode()).digest()[:6]).decode()
+    return f"{record_key.rpartition('/')[0]}/.{digest}"
+
+
+def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list[str]]:
+    """Reassemble values from rows, in commit order. Also return the keys of orphaned parts."""
+    records, parts = [], dict[str, bytes]()
+    for row in sorted(rows, key=lambda row: row.commit_ts):
+        if "." in row.key.rpartition("/")[2]:
+            parts[row.key] = row.value
+        else:
+            records.append(row)
+    packed = []
+    for row in records:
+        header_json, _, data = row.value.partition(b"\n")
+        header = json.loads(header_json)
+        if "parts" in header:
+            token, count = header["parts"]
+            keys = [part_key(row.key, token, number) for number in range(min(count, len(parts)))]
+            if len(keys) < count or any(key not in parts for key in keys):
+                raise LostValueError(f"thread {thread}: parts of {row.key} were erased or trimmed")
+            data = b"".join(parts.pop(key) for key in keys)
+        packed.append(Packed(row.key, header, data))
+    # Never report a part with a hashed key as orphaned: its record may be about to commit.
+    return packed, [key for key in parts if not key.rpartition("/")[2].startswith(".")]
+
+
+class StoredWrite(NamedTuple):
+    """A pending write with its position: `idx` is negative for errors and interrupts."""
+
+    path: str
+    task: str
+    idx: int
+    channel: str
+    value: Serialized
+
+
+def stored_writes(records: Iterable[Packed]) -> list[StoredWrite]:
+    """Extract the pending writes from one checkpoint's records, without deserializing them."""
+    writes: dict[tuple[str, int], StoredWrite] = {}
+    for record in records:
+        task, number = record.key.rsplit("/", 2)[1:]
+        for idx, channel, kind, data in _unpack_writes(record, number):
+            value = Serialized(kind, data)
+            write = StoredWrite(record.header["path"], unquote(task), idx, channel, value)
+            # If a write is stored twice, the first wins.
+            writes.setdefault((task, idx), write)
+    return list(writes.values())
+
+
+def _unpack_writes(packed: Packed, number: str) -> Iterator[tuple[int, str, str, bytes]]:
+    """Yield the index, channel, type and bytes of each write in a record."""
+    if not number.startswith("+"):
+        yield int(number), packed.header["channel"], packed.header["kind"], packed.data
+        return
+    index, _, data = packed.data.partition(b"\n")
+    offset = 0
+    for idx, channel, kind, size_bytes in json.loads(index):
+        yield idx, channel, kind, data[offset : offset + size_bytes]
+        offset += size_bytes
+
+
+class Join(NamedTuple):
+    """An edge that starts a node after all of several others."""
+
+    sources: list[str]
+    node: str
+
+
+def join_of(channel: str) -> Join | None:
+    """Return the edge of a channel such as `join:a+b:c`, or None for any other channel."""
+    match channel.split(":"):
+        case ["join", sources, node]:
+            return Join(sources.split("+"), node)
+    return None
+
+
+def node_of_path(task_path: str) -> str:
+    """Return the node in a task's path, or "" if the task was not started by an edge."""
+    return task_path.partition("~__pregel_pull, ")[2] if "__pregel_push" not in task_path else ""

@@ -1,0 +1,247 @@
+"""Sessions for the OpenAI Agents SDK, with one agent per session.
+
+The agent is named `openai-agents/<session id>`. Its keys are `item/<order>`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Self, TypeVar
+
+from statehouse import StateResult
+from statehouse._shared.extras import requires_extra
+from statehouse._values.items import is_large, parts_prefix
+from statehouse._values.names import fit_name
+from statehouse.integrations._base.batching import OPERATIONS_MAX, encoded
+from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
+from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
+from statehouse.integrations._base.locations import one_location
+
+with requires_extra("openai-agents"):
+    from agents import TResponseInputItem
+    from agents.memory import (
+        SessionSettings,
+        await_session_mutation,
+        coerce_session_settings,
+        resolve_session_limit,
+    )
+
+Result = TypeVar("Result")
+
+_ACTOR: Final = "openai-agents"
+_ITEM_PREFIX: Final = "item/"
+_LEGACY_PARTS_PREFIX: Final = "part/"
+_REPLACED_ITEMS_MAX: Final = 500
+"""Each item needs a delete and a write, and a transaction allows 1,024 operations."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """The last items of a session, in the form that the SDK's compaction expects."""
+
+    items: list[TResponseInputItem]
+    complete: bool
+    """Whether these are all the items."""
+    replace_suffix: Callable[[int, list[TResponseInputItem]], Awaitable[bool]]
+    """Replaces the items from an index onwards, unless the session has changed."""
+
+
+class StatehouseSession(ClientOwner):
+    """A `Session` for `Runner.run(..., session=...)`.
+
+    Every method can raise the client's errors. If a task is cancelled during a write, the write
+    finishes before the cancellation propagates.
+
+    Args:
+        session_id: The session. Its agent is `openai-agents/<session id>`.
+        client: A client or a URL. A client that you pass in is never closed. With a URL, each
+            session opens its own connections, so share a client between many sessions.
+        session_settings: Its `limit` is the default for `get_items`.
+        erase_on_delete: Whether `clear_session`, `pop_item` and compaction also erase the items
+            that they remove from history, and from forks of the session.
+        db_path: Another name for `client`, as in `SQLiteSession`.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
+    """
+
+    def __init__(
+        self,
+        session_id: str,
+        client: ClientOrUrl = None,
+        session_settings: SessionSettings | dict[str, Any] | None = None,
+        *,
+        erase_on_delete: bool = False,
+        db_path: ClientOrUrl = None,
+        **options: Any,
+    ) -> None:
+        self.session_id = session_id
+        self.session_settings = coerce_session_settings(session_settings or {})
+        self._clients = Clients(one_location(client=client, db_path=db_path), **options)
+        self._agent_id = fit_name(f"openai-agents/{session_id}")
+        self._erase_on_delete = erase_on_delete
+
+    @classmethod
+    def from_url(
+        cls,
+        session_id: str,
+        *,
+        url: ClientOrUrl,
+        create_tables: bool = False,
+        engine_kwargs: Any = None,
+        **options: Any,
+    ) -> Self:
+        """Create a session, with the arguments of `SQLAlchemySession.from_url`.
+
+        Args:
+            session_id: The session.
+            url: A Statehouse URL or a data directory.
+            create_tables: Ignored: there are no tables to create.
+            engine_kwargs: Ignored: there is no SQL engine to configure.
+            **options: The other arguments of the constructor.
+
+        Returns:
+            The session.
+        """
+        return cls(session_id, url, **options)
+
+    async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
+        """Read the session's items.
+
+        Args:
+            limit: Return only this many of the latest items.
+
+        Returns:
+            The items, oldest first.
+
+        Raises:
+            LostValueError: Part of a large item was erased.
+        """
+        limit = resolve_session_limit(limit, self.session_settings)
+        if limit is None:
+            rows = await self._client.scan_prefix(self._agent_id, _ITEM_PREFIX)
+        elif limit > 0:
+            rows = await self._client.scan_prefix(
+                self._agent_id, _ITEM_PREFIX, limit=limit, reverse=True
+            )
+            rows.reverse()
+        else:
+            rows = []
+        return await load_items(self._client, self._agent_id, rows)
+
+    async def add_items(self, items: list[TResponseInputItem]) -> None:
+        """Append items atomically.
+
+        Args:
+            items: The items. More than 1,000 are committed in batches of 1,000.
+        """
+
+        async def add() -> None:
+            for start in range(0, len(items), OPERATIONS_MAX):
+                batch = items[start : start + OPERATIONS_MAX]
+                write = partial(self._add, items=batch)
+                await transact(self._client, write, actor=_ACTOR)
+
+        await await_session_mutation(add())
+
+    async def pop_item(self) -> TResponseInputItem | None:
+        """Remove the last item.
+
+        Returns:
+            The item, or None if the session is empty.
+        """
+        return await await_session_mutation(self._delete(self._pop, "item popped"))
+
+    async def clear_session(self) -> None:
+        """Remove all items in one commit."""
+        removal = delete_agent(
+            self._client,
+            self._agent_id,
+            erase=self._erase_on_delete,
+            actor=_ACTOR,
+            reason="session cleared",
+        )
+        await await_session_mutation(removal)
+
+    # Without these two, OpenAIResponsesCompactionSession clears the session before it adds to it.
+
+    async def _get_compaction_snapshot(self, limit: int, **_: Any) -> _Snapshot | None:
+        # A subclass may keep items in another form.
+        if limit > _REPLACED_ITEMS_MAX or type(self) is not StatehouseSession:
+            return None
+        rows = await self._client.scan_prefix(
+            self._agent_id, _ITEM_PREFIX, limit=limit + 1, reverse=True
+        )
+        last = rows[:limit][::-1]
+        items = await load_items(self._client, self._agent_id, last)
+
+        async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
+            replace = partial(self._replace, rows=last[start:], items=output)
+            return await self._delete(replace, "session compacted")
+
+        return _Snapshot(items, len(rows) <= limit, replace_suffix)
+
+    async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
+        snapshot = await self._get_compaction_snapshot(_REPLACED_ITEMS_MAX)
+        return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
+
+    async def _add(self, writer: ValueWriter, items: list[TResponseInputItem]) -> None:
+        await writer.append(self._agent_id, _ITEM_PREFIX, [encoded(item)[0] for item in items])
+
+    async def _delete(
+        self, change: Callable[[ValueWriter], Awaitable[Result]], reason: str
+    ) -> Result:
+        """Commit a transaction that deletes items, then run the erasures that it scheduled."""
+        result = await transact(self._client, change, actor=_ACTOR, reason=reason)
+        if self._erase_on_delete:
+            await finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason)
+        return result
+
+    async def _replace(
+        self,
+        writer: ValueWriter,
+        rows: list[StateResult],
+        items: list[TResponseInputItem],
+    ) -> bool:
+        """Replace the items of these rows. Return False if they are no longer the last ones."""
+        last = await writer.tx.scan_prefix(
+            self._agent_id, _ITEM_PREFIX, limit=len(rows), reverse=True
+        )
+        if not rows or _versions(last[::-1]) != _versions(rows):
+            writer.tx.abort()
+            return False
+        await self._delete_last(writer, rows)
+        await self._add(writer, items)
+        return True
+
+    async def _pop(self, writer: ValueWriter) -> Any:
+        last = await writer.tx.scan_prefix(self._agent_id, _ITEM_PREFIX, limit=1, reverse=True)
+        if not last:
+            writer.tx.abort()
+            return None
+        (item,) = await load_items(self._client, self._agent_id, last)
+        await self._delete_last(writer, last)
+        return item
+
+    async def _delete_last(self, writer: ValueWriter, rows: list[StateResult]) -> None:
+        """Delete the last items of the session."""
+        writer.release(self._agent_id, rows)
+        for row in rows:
+            writer.tx.delete(self._agent_id, row.key)
+        if not self._erase_on_delete:
+            return
+        parts = _parts_of(rows)
+        if parts:
+            # Earlier releases let equal items share their parts.
+            parts -= _parts_of(await writer.tx.scan_prefix(self._agent_id, _ITEM_PREFIX))
+        keys = [row.key for row in rows]
+        schedule_erasure(writer.tx, self._agent_id, keys=keys, prefixes=sorted(parts))
+
+
+def _parts_of(rows: list[StateResult]) -> set[str]:
+    return {parts_prefix(_LEGACY_PARTS_PREFIX, row) for row in rows if is_large(row)}
+
+
+def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:
+    return [(row.key, row.commit_ts) for row in rows]

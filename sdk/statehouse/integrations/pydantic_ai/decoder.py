@@ -1,0 +1,214 @@
+"""The decoder for conversation stores of Pydantic AI."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+from statehouse._values.names import is_shortened
+from statehouse.conversations.content import (
+    as_dict,
+    as_list,
+    as_text,
+    as_time,
+    role_of,
+    summary_of,
+    text_of,
+    tool_call,
+    usage_of,
+)
+from statehouse.conversations.model import (
+    Conversation,
+    Framework,
+    Interrupt,
+    Message,
+    Placeholder,
+    ResumePoint,
+    Step,
+)
+from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
+from statehouse.conversations.source import Source
+from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_record_key
+from statehouse.models.state import StateResult
+
+_ENTRY_KEY: Final = re.compile(r"line/[^/]+/\d{12}")
+_HOSTED_TOOL_RESULT: Final = "builtin-tool-return"
+_STORE_KEY: Final = re.compile(
+    rf"{_ENTRY_KEY.pattern}|entry/[0-9a-f-]{{36}}|part/[0-9a-f]{{64}}/\d{{5}}|record/[^/]+"
+)
+
+
+class PydanticAIDecoder(SessionDecoder):
+    """Decodes a `StatehouseConversationStore`. A path is a conversation's id."""
+
+    framework: Framework = "pydantic-ai"
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        return _STORE_KEY.fullmatch(key) is not None
+
+    async def paths(self, source: Source) -> list[str]:
+        # The agent can have any name, so it is recognized by its content.
+        (first,) = await source.read(source.prefix(PYDANTIC_RECORDS, limit=1))
+        if not first or not {"head_id", "revision"} <= as_dict(first[0].value).keys():
+            return []
+        return [await _conversation_id(source, key) for key in await source.keys(PYDANTIC_RECORDS)]
+
+    def items_prefix(self, path: str) -> str:
+        return f"line/{quote(path, safe='')}/"
+
+    def path_of(self, key: str) -> str | None:
+        # Conversations share entries, so an entry does not belong to any one of them.
+        return "" if _ENTRY_KEY.fullmatch(key) else None
+
+    async def resume_path(self, source: Source, key: str, commit_keys: Sequence[str]) -> str | None:
+        # A save of many entries takes several commits, and only the last one writes the record.
+        records = [key for key in commit_keys if key.startswith(PYDANTIC_RECORDS)]
+        return (await _conversation_id(source, records[0]) or None) if len(records) == 1 else None
+
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        entry_id = as_text(as_dict(entry.item).get("id"))
+        load = f")\nconversation = await store.load({path!r})"
+        branch = (
+            f"\nconversation = await store.branch({path!r}, from_entry={entry_id!r},"
+            " expected_revision=conversation.revision)"
+        )
+        code = "store = StatehouseConversationStore(client, ", load + (branch if entry_id else "")
+        return ResumePoint(entry.row.commit_ts, code_parts=code)
+
+    def step(self, item: dict[str, Any], base_step: Step) -> Step:
+        body = as_dict(item.get("message"))
+        parts = [as_dict(part) for part in as_list(body.get("parts"))]
+        if body.get("kind") == "response":
+            results = [part for part in parts if part.get("part_kind") == _HOSTED_TOOL_RESULT]
+            others = [part for part in parts if part not in results]
+            messages = [_response(body, others), *map(_request_part, results)]
+        else:
+            messages = [_request_part(part) for part in parts]
+        # Requests of earlier releases have times only in their parts.
+        times = (as_time(fields.get("timestamp")) for fields in (body, *reversed(parts)))
+        time = next(filter(None, times), base_step.ended_at)
+        has_failed = body.get("finish_reason") == "error"
+        return replace(
+            base_step,
+            name="input" if any(message.role == "user" for message in messages) else "",
+            status="failed" if has_failed else "completed",
+            started_at=time,
+            ended_at=time,
+            messages=tuple(messages),
+            error="the model reported an error" if has_failed else "",
+            run_id=as_text(body.get("run_id")),
+        )
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Follow the entries from the head backwards, one `line/` (branch segment) at a time."""
+        head_id = before or as_text((await _record(source, path)).get("head_id"))
+        entries: list[Entry] = []
+        visited: set[str] = set()
+        while head_id and head_id not in visited and (limit is None or len(entries) < limit):
+            visited.add(head_id)
+            line = await self._read_branch_segment(source, head_id, limit and limit - len(entries))
+            entries = line + entries
+            head_id = as_text(as_dict(line[0].item).get("parent_id"))
+        return entries, head_id if head_id and head_id not in visited else None
+
+    async def _read_branch_segment(
+        self, source: Source, head_id: str, limit: int | None
+    ) -> list[Entry]:
+        """Return the entries of a branch segment up to this one."""
+        key = f"entry/{quote(head_id, safe='')}"
+        (location,) = await source.get([source.key(key)])
+        match None if isinstance(location, Placeholder) else location.value:
+            case [str(line), int(position)] if position >= 0:
+                prefix = self.items_prefix(line)
+                entries, _ = await self.scan(source, prefix, limit, f"{prefix}{position + 1:012}")
+                if entries:
+                    return entries
+        placeholder = location if isinstance(location, Placeholder) else Placeholder.of("malformed")
+        return [Entry(StateResult(None, 0, source.commit_ts, False, key), placeholder)]
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """Add the record's title and metadata, and the tool calls that wait for a response."""
+        record, steps = await _record(source, conversation.path), conversation.steps
+        state = {name: record[name] for name in ("title", "metadata") if record.get(name)}
+        deferred = as_dict(record.get("deferred_tool_requests"))
+        parts = as_list(deferred.get("approvals")) + as_list(deferred.get("calls"))
+        calls = [_tool_call(as_dict(part)) for part in parts]
+        interrupts = tuple(Interrupt(call.id, call.to_dict()) for call in calls)
+        if not (
+            interrupts and steps and as_dict(entries[-1].item).get("id") == record.get("head_id")
+        ):
+            return replace(conversation, state=state)
+        last = replace(steps[-1], status="interrupted", interrupts=interrupts)
+        return replace(conversation, state=state, steps=(*steps[:-1], last), interrupts=interrupts)
+
+
+async def _record(source: Source, path: str) -> dict[str, Any]:
+    (row,) = await source.read(source.key(pydantic_record_key(path)))
+    return as_dict(await read_value(source, row))
+
+
+async def _conversation_id(source: Source, key: str) -> str:
+    if not is_shortened(key):
+        return unquote(key.removeprefix(PYDANTIC_RECORDS))
+    (row,) = await source.versions([source.key(key)])
+    if isinstance(row, Placeholder):
+        return ""
+    return as_text(as_dict(await read_value(source, row)).get("conversation_id"))
+
+
+def _tool_call(part: dict[str, Any]) -> Any:
+    return tool_call(*map(part.get, ("tool_call_id", "tool_name", "args")))
+
+
+def _response(body: dict[str, Any], parts: list[dict[str, Any]]) -> Message:
+    texts, thoughts, calls = [], [], []
+    for part in parts:
+        kind = as_text(part.get("part_kind"))
+        if kind.endswith("tool-call"):
+            calls.append(_tool_call(part))
+        elif kind == "thinking":
+            thoughts.append(as_text(part.get("content")))
+        else:
+            texts.append(_text_of(part))
+    usage = as_dict(body.get("usage"))
+    names = ("input_tokens", "output_tokens", "cache_read_tokens", "cache_write_tokens")
+    return Message(
+        "assistant",
+        "\n".join(texts),
+        tool_calls=tuple(calls),
+        reasoning="\n".join(thoughts),
+        model=as_text(body.get("model_name")),
+        usage=usage_of(*map(usage.get, names)),
+    )
+
+
+def _text_of(part: dict[str, Any]) -> str:
+    """Return a part's text, or else its kind in brackets."""
+    match part:
+        case {"part_kind": "compaction"}:
+            return summary_of(part.get("content"))
+        case {"transcript": str(text)} | {"content": str(text)}:
+            return text
+    return f"[{as_text(part.get('part_kind'))}]"
+
+
+def _request_part(part: dict[str, Any]) -> Message:
+    kind, content = as_text(part.get("part_kind")), part.get("content")
+    if kind in ("user-prompt", "system-prompt"):
+        return Message("user" if kind == "user-prompt" else "system", text_of(content))
+    if kind == "speech":
+        return Message(role_of(part.get("speaker")), _text_of(part))
+    if kind not in ("tool-return", _HOSTED_TOOL_RESULT, "retry-prompt", "retry-feedback"):
+        return Message("unknown", _text_of(part))
+    return Message(
+        "tool" if part.get("tool_name") else "system",
+        as_text(content),
+        name=as_text(part.get("tool_name")),
+        tool_call_id=as_text(part.get("tool_call_id")),
+        is_error=kind.startswith("retry-") or part.get("outcome") in ("failed", "denied"),
+    )
