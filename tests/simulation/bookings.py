@@ -31,7 +31,7 @@ class Bookings:
     """All booking clients."""
 
     def __init__(self, world: World) -> None:
-        count = _BOOKERS if world.options.bookings else 0
+        count = _BOOKERS if world.options.has("bookings") else 0
         self._bookers = [_Booker(world, number) for number in range(count)]
 
     def begin(self) -> None:

@@ -217,7 +217,7 @@ class Clients:
         node.wake(self._world.now)
 
     def _pick_reader(self, default: SimulatedNode) -> SimulatedNode:
-        if not self._world.options.follower_reads:
+        if not self._world.options.has("follower-reads"):
             return default
         return self._world.random.choice(
             [node for node in self._world.nodes.values() if node.is_up]

@@ -222,7 +222,10 @@ class Convergence:
         last_index = leader.raft.log.last_index
         if leader.machine.head.erasures:
             return False
-        if self._world.options.upgrades and leader.raft.configuration().level != LATEST_LEVEL:
+        if (
+            self._world.options.has("upgrades")
+            and leader.raft.configuration().level != LATEST_LEVEL
+        ):
             return False
         for member in leader.raft.configuration().members:
             node = self._world.node_of(member)
@@ -256,8 +259,9 @@ class Convergence:
         self._world.count("event: committed")
         self._world.report.counts["event: committed"] = len(events)
         history = sorted(self._world.history, key=lambda operation: operation.called_at_ns)
-        if self._world.options.holders:
+        if self._world.options.has("holders"):
             LeaseChecker(self._world).check()
+        if self._world.options.has("holders", "bookings", "erasers", "retention"):
             history = [*commits_of_others(events), *history]
         validate(history)
         for problem in order.check(history, events):

@@ -27,6 +27,7 @@ class SimulatedDisk:
     def __init__(self, world: Environment, node: Node) -> None:
         self.files = SimulatedFiles(DATA.parent)
         self.files.on_sync = lambda: self._add_sync_delay(node)
+        self.files.on_fault = world.cover
         self.disk_id = world.next_disk_id()
         """Identifies the disk in violations and votes. Unlike the UUID, a copy has its own."""
         store = world.new_store(self.disk_id, self.files, node)
@@ -36,6 +37,8 @@ class SimulatedDisk:
         """The UUID of its identity, once it has one."""
         self.detected_by: set[str] = set()
         """The UUIDs of the members that can tell that this disk is a copy."""
+        self.is_rolled_back = False
+        """It is an older copy that has taken the place of its original."""
         self.is_rejected = False
         """Startup was rejected, so no process is started with this disk again."""
         self._node = node
@@ -94,9 +97,10 @@ class SimulatedDisk:
             ("log", self.files.used_bytes(DATA / "journal"), log_bytes),
         ]
 
-    @staticmethod
-    def _add_sync_delay(node: Node) -> None:
+    def _add_sync_delay(self, node: Node) -> None:
         node.lag_s += node.sync_s
+        if node.sync_s > self._options.sync_s:
+            self._world.cover("sync delayed")
 
 
 class CountingJournal(Journal):

@@ -22,6 +22,8 @@ from tests.simulation.node import SimulatedNode
 from tests.simulation.world import World
 
 _CLIENTS = 2
+_FULL_RATE_S = 40.0
+"""Longer runs erase less often, because each erasure rewrites the log and costs CPU time."""
 _EMPTY_COMMAND = codec.encode_submission(Submission(0, 0, b""))
 
 
@@ -29,7 +31,7 @@ class Erasers:
     """All erasing clients."""
 
     def __init__(self, world: World) -> None:
-        count = _CLIENTS if world.options.erasers else 0
+        count = _CLIENTS if world.options.has("erasers", "retention") else 0
         self._world = world
         self._clients = [_Eraser(world, number) for number in range(count)]
 
@@ -63,7 +65,9 @@ class _Eraser:
         """The commit_ts at which each secret was written."""
 
     def schedule(self) -> None:
-        self._world.at(self._world.now + self._random.uniform(0.05, 0.4), self._act)
+        world = self._world
+        slowdown = 1.0 if world.is_healed else max(1.0, world.options.faulty_s / _FULL_RATE_S)
+        world.at(world.now + slowdown * self._random.uniform(0.05, 0.4), self._act)
 
     def _act(self) -> None:
         nodes = self._world.nodes.values()
@@ -81,7 +85,7 @@ class _Eraser:
     def _submit(self, leader: SimulatedNode) -> None:
         self._sequence += 1
         kind = self._random.choices(("write", "erase", "remove"), (8, 2, 1))[0]
-        if self._world.options.retention and self._sequence % 10 == 1:
+        if self._world.options.has("retention") and self._sequence % 10 == 1:
             kind = "rule"
         elif self._sequence % 10 == 2:
             kind = "user"

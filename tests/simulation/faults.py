@@ -64,18 +64,18 @@ class Faults:
     # -- Processes
 
     def _kill(self) -> None:
-        self._on_random_node(lambda node: self._stop_and_restart(node, node.kill))
+        self._on_random_node(lambda node: self._stop([node], SimulatedNode.kill, "node killed"))
 
     def _kill_all(self) -> None:
-        for node in self._targets.up():
-            self._stop_and_restart(node, node.kill)
+        self._stop(self._targets.up(), SimulatedNode.kill, "all nodes killed")
 
     def _power_loss(self) -> None:
-        self._on_random_node(lambda node: self._stop_and_restart(node, node.lose_power))
+        self._on_random_node(
+            lambda node: self._stop([node], SimulatedNode.lose_power, "node lost power")
+        )
 
     def _power_loss_everywhere(self) -> None:
-        for node in self._targets.up():
-            self._stop_and_restart(node, node.lose_power)
+        self._stop(self._targets.up(), SimulatedNode.lose_power, "all nodes lost power")
 
     def _pause(self) -> None:
         self._on_random_node(lambda node: node.pause(self._random_end_time()))
@@ -85,6 +85,7 @@ class Faults:
 
         def jump(node: SimulatedNode) -> None:
             node.clock_ahead_us += int(self._random.uniform(-2.0, 2.5) * _HOUR_US)
+            self._world.cover("clock jumped")
 
         self._on_random_node(jump)
 
@@ -137,7 +138,7 @@ class Faults:
 
             self._world.at(self._random_end_time(), recover)
 
-        if self._world.options.maintenance and (leader := self._targets.leader()):
+        if self._world.options.has("maintenance") and (leader := self._targets.leader()):
             slow(leader)
         else:
             self._on_random_node(slow)
@@ -149,9 +150,15 @@ class Faults:
         if node is not None:
             action(node)
 
-    def _stop_and_restart(self, node: SimulatedNode, stop: Callable[[], None]) -> None:
-        stop()
-        self._world.restart_later(node)
+    def _stop(
+        self, nodes: list[SimulatedNode], stop: Callable[[SimulatedNode], None], effect: str
+    ) -> None:
+        """Stop the nodes, and restart each after a while."""
+        for node in nodes:
+            stop(node)
+            self._world.restart_later(node)
+        if nodes:
+            self._world.cover(effect)
 
     def _random_end_time(self) -> float:
         return self._world.now + self._random.uniform(0.1, self._world.options.fault_s)

@@ -84,6 +84,8 @@ class SimulatedFiles:
         """Operations so far; the next one has this number plus one."""
         self.on_sync: Callable[[], None] = lambda: None
         """Called on every sync, so that the simulation can account for its duration."""
+        self.on_fault: Callable[[str], None] = lambda effect: None
+        """Called when an injected fault takes effect, with a description of that."""
         self.is_full = False
         """If set, writes and creations fail with ENOSPC."""
         self.available_bytes = 2**40
@@ -301,6 +303,7 @@ class SimulatedFiles:
         self._step()
         fault, self._sync_fault = self._sync_fault, None
         if fault is not None:
+            self.on_fault("sync failed")
             raise fault
 
     def _next_fault(self, *, grows: bool = False) -> BaseException | None:
@@ -310,7 +313,11 @@ class SimulatedFiles:
         fault = self._faults.pop(self.operation_count, None) if self._faults else None
         if fault is not None:
             self._stopped = isinstance(fault, Crash)
+            self.on_fault(
+                "disk operation interrupted" if self._stopped else "disk operation failed"
+            )
         elif grows and self.is_full:
+            self.on_fault("write failed on a full disk")
             return OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return fault
 

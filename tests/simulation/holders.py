@@ -41,7 +41,7 @@ class LeaseHolders:
     """All lease holders of one cluster."""
 
     def __init__(self, world: World) -> None:
-        count = _HOLDERS if world.options.holders else 0
+        count = _HOLDERS if world.options.has("holders") else 0
         self.all = [Holder(world, number) for number in range(count)]
 
     def begin(self) -> None:

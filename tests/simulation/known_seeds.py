@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PATH = Path(__file__).resolve().parents[1] / "data" / "seeds.toml"
-FORMAT = 3
+FORMAT = 4
 """Increment this when a change makes existing seeds produce different runs."""
 
 
@@ -14,6 +14,7 @@ class KnownSeed:
     """A seed that reports `found` with `mutant` applied, or did so before commit `fixed_by`."""
 
     number: int
+    workloads: list[str]
     found: str
     mutant: str = ""
     fixed_by: str = ""
@@ -27,7 +28,6 @@ def known_seeds() -> list[KnownSeed]:
     return [KnownSeed(**seed) for seed in content["seed"]]
 
 
-def seed_of(mutant: str) -> int:
-    """Return the first seed to try for a mutant; 0 if a scenario catches it."""
-    seeds = (seed.number for seed in known_seeds() if seed.mutant and seed.mutant == mutant)
-    return next(seeds, 0)
+def seed_of(mutant: str) -> KnownSeed | None:
+    """Return the seed that catches a mutant, if it has one."""
+    return next((seed for seed in known_seeds() if seed.mutant and seed.mutant == mutant), None)

@@ -22,6 +22,7 @@ from tests.simulation.world import World
 _MEMBERS_MAX = 6
 _LEARNER_TIMEOUT_S = 6.0
 _COPIES_MAX = 2
+_ROLLBACK_POLL_S = 0.2
 
 
 class MemberFaults:
@@ -57,8 +58,8 @@ class MemberFaults:
             "reattach a removed disk": self._reattach_removed_disk,
         }
 
-    def _add(self, *, seeded: bool) -> None:
-        """Add a member. If `seeded`, it first catches up as a learner."""
+    def _add(self, *, seeded: bool, effect: str = "learner became a member") -> None:
+        """Add a member. If `seeded`, it first catches up as a learner, and then covers `effect`."""
         leader = self._targets.leader()
         if leader is None or leader.raft is None or self._learner_name is not None:
             return
@@ -72,9 +73,11 @@ class MemberFaults:
         if seeded:
             self._learner_name = node.name
             request = self._clients.change(leader, "learner")
-            leader.requests.append(lambda raft: self._start_learner(leader, raft, node, request))
+            leader.requests.append(
+                lambda raft: self._start_learner(leader, raft, node, request, effect)
+            )
         else:
-            self._change(leader, Change.ADD, node.member)
+            self._change(leader, Change.ADD, node.member, self._on_success("empty node added"))
 
     def _pick_waiting_node(self, configuration: Configuration) -> SimulatedNode | None:
         """Return a node with an empty disk that has not been added yet, if any."""
@@ -110,7 +113,12 @@ class MemberFaults:
         return node
 
     def _start_learner(
-        self, leader: SimulatedNode, raft: RaftNode, node: SimulatedNode, request: Request
+        self,
+        leader: SimulatedNode,
+        raft: RaftNode,
+        node: SimulatedNode,
+        request: Request,
+        effect: str,
     ) -> None:
         """Add a learner and promote it once it has nearly caught up, as learner.py does."""
         del self._clients.open[request]
@@ -122,11 +130,11 @@ class MemberFaults:
         deadline = self._world.now + _LEARNER_TIMEOUT_S
         self._world.at(
             self._world.now + 0.05,
-            lambda: self._poll_learner(leader, raft, node.member, deadline),
+            lambda: self._poll_learner(leader, raft, node.member, deadline, effect),
         )
 
     def _poll_learner(
-        self, leader: SimulatedNode, raft: RaftNode, member: Member, deadline: float
+        self, leader: SimulatedNode, raft: RaftNode, member: Member, deadline: float, effect: str
     ) -> None:
         if leader.raft is not raft or member.name not in raft.learners():
             self._learner_name = None
@@ -136,7 +144,7 @@ class MemberFaults:
             self._learner_name = None
 
             def on_outcome(outcome: Outcome) -> None:
-                self._world.cover("add failed" if outcome.error else "learner became a member")
+                self._world.cover("add failed" if outcome.error else effect)
                 raft.drop_learner(member.name)
 
             self._change(leader, Change.ADD, member, on_outcome)
@@ -146,7 +154,8 @@ class MemberFaults:
             raft.drop_learner(member.name)
         else:
             self._world.at(
-                self._world.now + 0.05, lambda: self._poll_learner(leader, raft, member, deadline)
+                self._world.now + 0.05,
+                lambda: self._poll_learner(leader, raft, member, deadline, effect),
             )
 
     def _remove(self) -> None:
@@ -157,7 +166,8 @@ class MemberFaults:
         configuration = leader.raft.configuration()
         names = self._lost_names(configuration) or sorted(configuration.names)
         if len(configuration.members) > 1:
-            self._change(leader, Change.REMOVE, Member(self._random.choice(names), "", "", ""))
+            member = Member(self._random.choice(names), "", "", "")
+            self._change(leader, Change.REMOVE, member, self._on_success("member removed"))
 
     def _lost_names(self, configuration: Configuration) -> list[str]:
         lost = self._world.lost_uuids
@@ -227,7 +237,7 @@ class MemberFaults:
         self._world.restart_later(node)
 
     def _roll_back_disk(self) -> None:
-        """On one call, copy a stopped member's disk. On a later one, roll back to that copy."""
+        """Copy a stopped member's disk, and roll back to the copy once others can detect that."""
         leader = self._targets.leader()
         if leader is None or leader.raft is None or self._world.options.rocksdb:
             return
@@ -238,18 +248,32 @@ class MemberFaults:
                 copied_configuration = node.components.raft.configuration()
                 self._disk_copy = node, node.disk.copy_to(node), copied_configuration
                 self._world.restart_later(node)
+                self._poll_rollback()
+        else:
+            self._try_rollback(leader.raft)
+
+    def _poll_rollback(self) -> None:
+        # Only a leader that is ready will do. `Targets.leader` would consume random numbers.
+        rafts = [node.raft for node in self._targets.up() if node.raft and node.raft.is_ready()]
+        if self._disk_copy is None or self._world.is_healed:
             return
+        self._world.at(self._world.now + _ROLLBACK_POLL_S, self._poll_rollback)
+        if rafts:
+            self._try_rollback(max(rafts, key=RaftNode.term))
+
+    def _try_rollback(self, raft: RaftNode) -> None:
         node, copy, copied_configuration = self._disk_copy
-        members = leader.raft.configuration().members
+        members = raft.configuration().members
         if node.uuid != copy.uuid:
             self._disk_copy = None
         elif _needs_current_member(
             copied_configuration, members, node
-        ) and self._all_can_detect_rollback(leader.raft, node, copy):
+        ) and self._all_can_detect_rollback(raft, node, copy):
             self._disk_copy = None
             self._world.cover("disk rolled back")
             self._world.lost_uuids.add(node.uuid)
             copy.detected_by = {member.uuid for member in members}
+            copy.is_rolled_back = True
             node.lose_power()
             node.disk = copy
             self._world.restart_later(node)
@@ -344,8 +368,7 @@ class MemberFaults:
             # The old member restarts and must discover that it was removed.
             self._world.restart_later(old_node)
             if outcome.error is None:
-                self._world.cover("member replaced")
-                self._add(seeded=True)
+                self._add(seeded=True, effect="member replaced")
 
         self._change(leader, Change.REMOVE, Member(member.name, "", "", ""), on_outcome)
 
@@ -386,8 +409,14 @@ class MemberFaults:
         leader = self._targets.leader()
         if leader is None or leader.raft is None:
             return
+        open_count = len(self._clients.open)
         for _ in range(2):
             self._random.choice((self._remove, lambda: self._add(seeded=False)))()
+        if len(self._clients.open) == open_count + 2:
+            self._world.cover("two changes pending")
+
+    def _on_success(self, effect: str) -> Callable[[Outcome], None]:
+        return lambda outcome: None if outcome.error else self._world.cover(effect)
 
     def _change(
         self,
@@ -407,7 +436,9 @@ class MemberFaults:
         recent = list(self._world.checker.terms.values())[-4:]
         recent_leaders = [name for name in names if name in recent]
         target = self._random.choice([None, *names, *recent_leaders, *recent_leaders])
-        request = self._clients.change(leader, "transfer")
+        request = self._clients.change(
+            leader, "transfer", self._on_success("leadership transferred")
+        )
         leader.requests.append(lambda raft: raft.transfer(target, request))
 
 

@@ -107,6 +107,10 @@ class Network:
         """Whether traffic between two hosts is blocked or clogged in either direction."""
         return not {(a, b), (b, a)}.isdisjoint(self.blocked | self.clogged)
 
+    def has_connection(self, pairs: Iterable[Pair]) -> bool:
+        """Whether any of the pairs has an established connection."""
+        return not {c.pair for c in self._connections if c.is_accepted}.isdisjoint(pairs)
+
     # -- Called by links
 
     def dial_soon(self, link: Link) -> None:

@@ -1,6 +1,6 @@
 """Network faults, with one method for each kind."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from tests.simulation.network import Pair
 from tests.simulation.targets import Targets
@@ -33,7 +33,8 @@ class NetworkFaults:
     def _partition(self) -> None:
         hosts = self._targets.hosts
         one_side = {host for host in hosts if self._random.random() < 0.5}
-        self._block({(a, b) for a in hosts for b in hosts if (a in one_side) != (b in one_side)})
+        pairs = {(a, b) for a in hosts for b in hosts if (a in one_side) != (b in one_side)}
+        self._block(pairs, "connection partitioned")
 
     def _one_way(self) -> None:
         """Let one node, often the leader, only send or only receive."""
@@ -43,7 +44,8 @@ class NetworkFaults:
         others = [host for host in self._targets.hosts if host != node.host]
         can_send = self._random.random() < 0.5
         self._block_all(
-            {(other, node.host) if can_send else (node.host, other) for other in others}
+            {(other, node.host) if can_send else (node.host, other) for other in others},
+            "connection blocked one way",
         )
 
     def _isolated_leader(self) -> None:
@@ -51,7 +53,7 @@ class NetworkFaults:
         if leader is not None:
             others = set(self._world.nodes) - {leader.host}
             outbound = {(leader.host, other) for other in others}
-            self._block(outbound | {(b, a) for a, b in outbound})
+            self._block(outbound | {(b, a) for a, b in outbound}, "leader isolated")
 
     def _cut_off_leader(self) -> None:
         """Cut off the leader and one follower, so that it appends entries it may not commit."""
@@ -66,17 +68,19 @@ class NetworkFaults:
                 for a in (leader.host, *hosts)
                 for b in (leader.host, *hosts)
                 if (a in leader_side) != (b in leader_side)
-            }
+            },
+            "leader cut off",
         )
 
-    def _block(self, pairs: set[Pair]) -> None:
+    def _block(self, pairs: set[Pair], effect: str) -> None:
         """Block the pairs, or sometimes only some of them."""
         if self._random.random() < 0.3:
             fraction = self._random.choice((0.5, 0.9))
             pairs = {pair for pair in sorted(pairs) if self._random.random() < fraction}
-        self._block_all(pairs)
+        self._block_all(pairs, effect)
 
-    def _block_all(self, pairs: set[Pair]) -> None:
+    def _block_all(self, pairs: set[Pair], effect: str) -> None:
+        self._cover_if_connected(pairs, effect)
         self._network.block(pairs)
         self._world.at(self._random_end_time(), lambda: self._network.unblock(pairs))
 
@@ -84,12 +88,14 @@ class NetworkFaults:
 
     def _clog(self) -> None:
         pairs = self._random_pairs(0.4)
+        self._cover_if_connected(pairs, "connection clogged")
         self._network.clog(pairs)
         self._world.at(self._random_end_time(), lambda: self._network.unclog(pairs))
 
     def _slow_links(self) -> None:
         pairs = self._random_pairs(0.5)
         max_delay_s = self._random.choice((0.05, 0.2, 0.8))
+        self._cover_if_connected(pairs, "connection slowed")
         self._network.slow_s.update(dict.fromkeys(pairs, max_delay_s))
 
         def recover() -> None:
@@ -112,6 +118,7 @@ class NetworkFaults:
     def _flap(self, pairs: set[Pair], until: float) -> None:
         if self._world.is_healed or self._world.now > until:
             return
+        self._cover_if_connected(pairs, "connection flapped")
         self._network.block(pairs)
         for pair in sorted(pairs):
             self._network.break_connection(pair)
@@ -121,6 +128,7 @@ class NetworkFaults:
 
     def _broken_connections(self) -> None:
         for pair in self._random_pairs(0.3):
+            self._cover_if_connected([pair], "connection broken")
             self._network.break_connection(pair)
 
     def _overtaking_connections(self) -> None:
@@ -136,6 +144,10 @@ class NetworkFaults:
         )
 
     # -- Targets and durations
+
+    def _cover_if_connected(self, pairs: Iterable[Pair], effect: str) -> None:
+        if self._network.has_connection(pairs):
+            self._world.cover(effect)
 
     def _random_pairs(self, fraction: float) -> list[Pair]:
         hosts = self._targets.hosts

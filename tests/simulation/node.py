@@ -102,7 +102,7 @@ class SimulatedNode:
         """Whether there is enough disk space for client writes."""
         self.sync_s = world.options.sync_s
         """The duration of a sync on this disk."""
-        self.level = FEATURE_LEVEL if world.options.retention else LEVEL_MIN
+        self.level = LEVEL_MIN if world.options.has("old-release") else FEATURE_LEVEL
         """The highest feature level that its release supports."""
         self._level_needed = LEVEL_MIN
         self.lag_s = 0.0
@@ -205,7 +205,7 @@ class SimulatedNode:
             seen=identity.peers,
         )
         admission.me = msgspec.structs.replace(
-            admission.me, serves_read_index=world.options.follower_reads
+            admission.me, serves_read_index=world.options.has("follower-reads")
         )
         self.links = SimulatedLinks(self, world.network, admission)
         randomness = Random(f"{world.options.seed} {self.host} {self.incarnation}")
@@ -251,7 +251,7 @@ class SimulatedNode:
             report=self.report,
         )
         self.raft = raft
-        self.expiry = SimulatedExpiry(self) if self._world.options.holders else None
+        self.expiry = SimulatedExpiry(self) if self._world.options.has("holders") else None
 
     def _reset_process_state(self) -> None:
         """Reset the state that does not survive a restart."""
@@ -263,7 +263,7 @@ class SimulatedNode:
 
     def _choose_release(self) -> None:
         """Randomly upgrade or downgrade the node's release."""
-        if not self._world.options.upgrades:
+        if not self._world.options.has("upgrades"):
             return
         if self._world.is_healed:
             self.level = LATEST_LEVEL
@@ -324,12 +324,13 @@ class SimulatedNode:
         self.crash_in_install = ""
         self.free_disk()
         self.sync_s = self._world.options.sync_s
-        if self._world.options.upgrades and self.is_up:
+        if self._world.options.has("upgrades") and self.is_up:
             self.kill()
         self.start()
 
     def pause(self, until: float) -> None:
         """Suspend the process, like SIGSTOP."""
+        self._world.cover("process paused")
         self._busy_until = max(self._busy_until, until)
 
     # -- Used by service.py
@@ -376,7 +377,7 @@ class SimulatedNode:
         world, raft, lag_s, random = self._world, self.raft, self.lag_s, self._disk_random
         self.awaits_disk, is_polling = True, True
         polls, interval_s = random.randint(0, 4), 0.005 + self.sync_s
-        if world.options.maintenance and self.sync_s > world.options.sync_s:
+        if world.options.has("maintenance") and self.sync_s > world.options.sync_s:
             # Poll often enough to see that followers finish early.
             polls, interval_s = 16, self.sync_s / 8
         for _ in range(polls):
@@ -410,7 +411,8 @@ class SimulatedNode:
             self._require_upgrade()
             return
         except StaleDataDirectoryError:
-            self._world.cover("rolled-back disk rejected")
+            disk_kind = "rolled-back" if self.disk.is_rolled_back else "copied"
+            self._world.cover(f"{disk_kind} disk rejected")
             self._world.checker.rolled_back(self.label, is_copy=bool(self.disk.detected_by))
             self.disk.is_rejected = True
             self.kill()

@@ -1,11 +1,13 @@
 """The parameters that a seed determines: cluster size, limits, network and fault rates.
 
-Every run has its own mix, so that many runs cover combinations that handwritten tests would miss.
+Every run has its own mix of faults and workloads, so that many runs cover combinations that
+handwritten tests would miss.
 Most runs are short and intense. Some are long, like real operation: they have hundreds of log
 compactions, and client sessions that expire because a clock jumped by hours.
 """
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -25,7 +27,7 @@ QUICK = Timing(
 
 FASTEST = replace(QUICK, heartbeat_s=0.03, election_min_s=0.15, election_max_s=0.2)
 
-COMMON_FAULTS = (
+_COMMON_FAULTS = (
     "kill",
     "kill all",
     "power loss",
@@ -58,45 +60,40 @@ COMMON_FAULTS = (
     "start a copy",
     "two changes at once",
     "transfer",
-    "reattach a removed disk",
 )
-"""The faults that can occur in every range of seeds."""
+"""The faults that occur with any workloads."""
 
-FAULTS = (*COMMON_FAULTS, "move a member")
-"""Members move only in seeds from MAINTENANCE_FROM."""
+FAULTS = (*_COMMON_FAULTS, "reattach a removed disk", "move a member")
+
+WORKLOADS = {
+    # Users also append, increment and create.
+    "atomic-operations": 0.5,
+    # Clients compete to book the same slots.
+    "bookings": 0.25,
+    # Clients erase values, remove agents and change roles.
+    "erasers": 0.25,
+    # Followers serve reads. Otherwise their leader acts like an older release.
+    "follower-reads": 0.6,
+    # Clients hold leases and pause beyond their expiry, and values expire.
+    "holders": 0.25,
+    # Members move to other addresses, and slow leaders step down.
+    "maintenance": 0.2,
+    # Nodes start with the lowest feature level.
+    "old-release": 0.2,
+    # The disks of removed members come back.
+    "reattached-disks": 0.2,
+    # Retention rules trim the data of "erasers", and clocks jump often.
+    "retention": 0.15,
+    # Nodes are upgraded and downgraded when they restart.
+    "upgrades": 0.2,
+}
+"""What a run can do in addition to reads and writes, and the probability that a seed draws it."""
 
 OPERATION_BYTES = 180
 """The maximum log overhead of one operation, in addition to its value."""
 
 HELD_LOG_FACTOR = 12
 """The log may grow by this factor while a follower needs it."""
-
-UPGRADES_FROM = 1_000_000
-"""The first seed with upgrades and downgrades."""
-
-HOLDERS_FROM = 2_000_000
-"""The first seed with lease holders and expiring values."""
-
-BOOKINGS_FROM = 3_000_000
-"""The first seed with clients that compete to book the same slots; see bookings.py."""
-
-ERASERS_FROM = 4_000_000
-"""The first seed with clients that erase values and remove agents."""
-
-RETENTION_FROM = 5_000_000
-"""The first seed with retention rules for those clients' data, and frequent clock jumps."""
-
-MAINTENANCE_FROM = 6_000_000
-"""The first seed in which members move to other addresses, and slow leaders step down."""
-
-FOLLOWER_READS_FROM = 7_000_000
-"""The first seed in which followers serve linearizable reads, and clients load-balance reads."""
-
-_REATTACH_DIGITS = (3, 6)
-"""Seeds that end in these digits reattach the disks of removed members.
-
-Limiting the fault to them keeps the runs of all other seeds unchanged.
-"""
 
 _FAULTS_PER_SECOND_MAX = 5.0
 """At a higher rate the cluster would never recover enough for a fault to matter."""
@@ -147,69 +144,52 @@ class Options:
     user_rate: float
     """Requests per user and virtual second, not counting the time spent waiting."""
     transaction_operations_max: int
+    workloads: frozenset[str] = frozenset()
+    """Keys of WORKLOADS."""
+
+    def has(self, *workloads: str) -> bool:
+        """Whether the run has any of these workloads."""
+        return not self.workloads.isdisjoint(_validated(workloads))
 
     @property
     def offloads_writes(self) -> bool:
         """Whether long disk writes are offloaded, so that nodes serve reads meanwhile."""
-        return self.seed % 2 == 1 or self.maintenance
+        return self.seed % 2 == 1 or self.has("maintenance")
 
     @property
     def long_bytes(self) -> int:
         """Writes of at least this size count as long."""
         return (1, 300, 3_000)[self.seed % 3]
 
-    @property
-    def atomic_operations(self) -> bool:
-        """Whether users also append, increment and create."""
-        return self.seed >= UPGRADES_FROM
 
-    @property
-    def upgrades(self) -> bool:
-        """Whether nodes run releases that support different feature levels."""
-        return UPGRADES_FROM <= self.seed < HOLDERS_FROM
-
-    @property
-    def holders(self) -> bool:
-        """Whether clients hold leases, and pause beyond their expiry."""
-        return self.seed >= HOLDERS_FROM
-
-    @property
-    def bookings(self) -> bool:
-        """Whether clients book slots that look free."""
-        return self.seed >= BOOKINGS_FROM
-
-    @property
-    def erasers(self) -> bool:
-        """Whether clients erase values and remove agents."""
-        return self.seed >= ERASERS_FROM
-
-    @property
-    def retention(self) -> bool:
-        """Whether retention rules trim the erasing clients' data."""
-        return self.seed >= RETENTION_FROM
-
-    @property
-    def maintenance(self) -> bool:
-        """Whether members move to other addresses, and slow leaders step down."""
-        return self.seed >= MAINTENANCE_FROM
-
-    @property
-    def follower_reads(self) -> bool:
-        """Whether followers serve reads. Otherwise their leader acts like an older release."""
-        return self.seed >= FOLLOWER_READS_FROM
+def _validated(workloads: Iterable[str]) -> frozenset[str]:
+    names = frozenset(workloads)
+    if unknown := names.difference(WORKLOADS):
+        raise ValueError(f"unknown workloads {sorted(unknown)}; choose from {list(WORKLOADS)}")
+    return names
 
 
-def draw(seed: int) -> Options:
-    """Return the options of a seed. They must never change: seeds.toml depends on them."""
-    options = _draw(Random(f"options {seed}"), seed)
+def draw(seed: int, workloads: Iterable[str] | None = None) -> Options:
+    """Return the options of a seed, with the given workloads or those that it draws.
+
+    The options for given workloads must never change: seeds.toml depends on them. Adding a workload
+    or changing a probability does not affect them.
+    """
+    if workloads is None:
+        workloads = (
+            name
+            for name, probability in WORKLOADS.items()
+            if Random(f"{name} {seed}").random() < probability
+        )
+    options = replace(_draw(Random(f"options {seed}"), seed), workloads=_validated(workloads))
     held_bytes = HELD_LOG_FACTOR * options.bounds.journal_bytes_retained_max
     bounds = replace(options.bounds, journal_bytes_held_max=held_bytes)
-    if seed % 10 in _REATTACH_DIGITS:
+    if options.has("reattached-disks"):
         options = _with_reattached_disks(options)
-    if options.retention:
+    if options.has("retention"):
         # Retention keeps everything younger than an hour.
         options = replace(options, rates={**options.rates, "clock jump": 1.0})
-    if options.maintenance:
+    if options.has("maintenance"):
         timing = replace(options.timing, slow_sync_s=0.0, slow_leader_s=0.2)
         rates = {**_capped(options.rates, 0.5), "slow disk": 0.3, "move a member": 0.3}
         return replace(
@@ -276,7 +256,7 @@ def _draw_short_run(random: Random, seed: int, adversarial: bool, timing: Timing
 def _rates(random: Random, probability: float, frequency: float) -> dict[str, float]:
     rates = {
         fault: frequency * random.choice((0.05, 0.15, 0.5))
-        for fault in COMMON_FAULTS[:-1]
+        for fault in _COMMON_FAULTS
         if random.random() < probability
     }
     return _capped(rates, _FAULTS_PER_SECOND_MAX)

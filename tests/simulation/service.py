@@ -130,7 +130,8 @@ def _status(node: SimulatedNode, raft: RaftNode) -> cluster.StatusResponse:
 
 def _require_disk_space(node: SimulatedNode) -> None:
     if not node.has_disk_space:
-        node.cover("write rejected for low disk space")
+        cause = "a full disk" if node.disk.files.is_full else "low disk space"
+        node.cover(f"write rejected for {cause}")
         raise RequestError(Reason.STORAGE_FULL, f"the data disk of {node.name} is nearly full")
 
 

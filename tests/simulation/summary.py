@@ -4,8 +4,58 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from tests.simulation.options import COMMON_FAULTS
 from tests.simulation.world import Report
+
+FAULT_EFFECTS = {
+    "kill": "node killed",
+    "kill all": "all nodes killed",
+    "power loss": "node lost power",
+    "power loss everywhere": "all nodes lost power",
+    "crash at an operation": "disk operation interrupted",
+    "crash in an install": "power lost between an install's steps",
+    "disk error": "disk operation failed",
+    "failing sync": "sync failed",
+    "full disk": "write failed on a full disk",
+    "low disk space": "write rejected for low disk space",
+    "slow disk": "sync delayed",
+    "pause": "process paused",
+    "clock jump": "clock jumped",
+    "partition": "connection partitioned",
+    "one-way partition": "connection blocked one way",
+    "isolated leader": "leader isolated",
+    "leader cut off with a follower": "leader cut off",
+    "clog": "connection clogged",
+    "slow links": "connection slowed",
+    "flapping": "connection flapped",
+    "broken connections": "connection broken",
+    "overtaking connections": "overtaken by a newer connection",
+    "users cut off": "user call dropped",
+    "add a member": "learner became a member",
+    "add a member unseeded": "empty node added",
+    "remove a member": "member removed",
+    "replace a member": "member replaced",
+    "wipe a disk": "disk lost",
+    "roll back a disk": "rolled-back disk rejected",
+    "start a copy": "copy started alongside its member",
+    "two changes at once": "two changes pending",
+    "transfer": "leadership transferred",
+    "reattach a removed disk": "removed disk back at its successor's address",
+    "move a member": "member moved",
+}
+"""For each kind of fault, the counter that shows it was completed. Injecting one may do nothing."""
+
+_WORKLOAD_EFFECTS = (
+    "booking: done",
+    "booking: rejected",
+    "eraser erase: done",
+    "eraser remove: done",
+    "history trimmed",
+    "holder write: rejected",
+    "lease expired",
+    "value expired",
+    "old release rejected",
+    "read served by a follower",
+)
 
 MUST_REACH = (
     "leader elected under clog",  # A clogged link holds messages back without losing them.
@@ -14,7 +64,6 @@ MUST_REACH = (
     "acknowledgement of an earlier term dropped",
     "append of an earlier term rejected",
     "prevote denied",
-    "overtaken by a newer connection",  # A message arrived after its sender had reconnected.
     "send window full",
     "log compacted",
     "torn write truncated",
@@ -25,17 +74,10 @@ MUST_REACH = (
     "snapshot connection broken",
     "interrupted install finished",
     "power lost before an install's steps",
-    "power lost between an install's steps",
     "power lost after an install's steps",
-    "learner became a member",
-    "member replaced",
-    "disk rolled back",
-    "rolled-back disk rejected",
-    "copy started alongside its member",
     "name reused",
     "host reused",
     "node learned of its removal",
-    "removed disk back at its successor's address",
     "transfer requested",
     "read served during a disk write",
     "retry served from its stored result",
@@ -43,9 +85,9 @@ MUST_REACH = (
     "user redirected to the leader",
     "user call timed out",
     "user session expired",
-    "write rejected for low disk space",
     "state kept in RocksDB",
-    *(f"fault: {fault}" for fault in COMMON_FAULTS),
+    *FAULT_EFFECTS.values(),
+    *_WORKLOAD_EFFECTS,
 )
 """Rare conditions that a large run must reach."""
 

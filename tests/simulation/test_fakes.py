@@ -37,7 +37,7 @@ def test_documented_fakes_match_the_simulation():
 def files_that_ran():
     """Return the files whose functions are called in a run with a broad mix of faults."""
     rates = {"add a member": 1.0, "replace a member": 0.2, "kill": 0.3, "partition": 0.3}
-    options = draw(0)
+    options = draw(0, workloads=())
     bounds = replace(options.bounds, journal_bytes_retained_max=3_000)
     executed = set()
 

@@ -69,7 +69,7 @@ class Script:
 @contextmanager
 def scripted(nodes):
     options = replace(
-        draw(0),
+        draw(0, workloads=()),
         nodes=nodes,
         adversarial=False,
         rocksdb=False,

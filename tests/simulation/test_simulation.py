@@ -1,7 +1,4 @@
-"""Runs the simulation on fixed seeds, and checks that it is deterministic.
-
-Each `*_FROM` constant is the first seed that enables a workload or feature; see options.py.
-"""
+"""Runs the simulation on fixed seeds, and checks that it is deterministic."""
 
 import os
 import re
@@ -16,21 +13,9 @@ from statehouse_server.core.model import Rejected, Submission
 
 from tests.simulation.checker import Violation
 from tests.simulation.known_seeds import known_seeds
-from tests.simulation.options import (
-    BOOKINGS_FROM,
-    COMMON_FAULTS,
-    ERASERS_FROM,
-    FAULTS,
-    FOLLOWER_READS_FROM,
-    HOLDERS_FROM,
-    MAINTENANCE_FROM,
-    PRODUCTION,
-    RETENTION_FROM,
-    UPGRADES_FROM,
-    draw,
-)
+from tests.simulation.options import FAULTS, PRODUCTION, WORKLOADS, draw
 from tests.simulation.simulation import Simulation
-from tests.simulation.summary import Summary
+from tests.simulation.summary import FAULT_EFFECTS, Summary
 from tests.simulation.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -66,42 +51,15 @@ def traces(run):
 
 
 def test_regression_seeds_pass():
-    # test_guarantees_hold_under_faults runs the seeds below SEEDS.
-    for seed in sorted({seed.number for seed in known_seeds() if seed.number >= SEEDS}):
-        run = simulate("--seeds", 1, "--start", seed)
+    for number, *workloads in sorted({(seed.number, *seed.workloads) for seed in known_seeds()}):
+        run = simulate("--seeds", 1, "--start", number, "--workloads", *workloads)
         assert run.returncode == 0, run.stdout + run.stderr
-
-
-def test_cluster_survives_upgrades_and_downgrades():
-    run = simulate("--seeds", 6, "--start", UPGRADES_FROM, "--verbose")
-    assert run.returncode == 0, run.stdout + run.stderr
-    assert "old release rejected" in run.stdout
-
-
-def test_leases_are_fenced_and_nothing_expires_early():
-    run = simulate("--seeds", 3, "--start", HOLDERS_FROM, "--verbose")
-    assert run.returncode == 0, run.stdout + run.stderr
-    for counter in ("holder write: rejected", "lease expired", "value expired"):
-        assert counter in run.stdout
-
-
-@pytest.mark.slow
-def test_followers_serve_linearizable_reads():
-    run = simulate("--seeds", 2, "--start", FOLLOWER_READS_FROM, "--verbose")
-    assert run.returncode == 0, run.stdout + run.stderr
-    assert "read served by a follower" in run.stdout
-
-
-@pytest.mark.slow
-def test_members_move_to_other_addresses():
-    run = simulate("--seeds", 2, "--start", MAINTENANCE_FROM, "--verbose")
-    assert run.returncode == 0, run.stdout + run.stderr
-    assert "member moved" in run.stdout
 
 
 @pytest.mark.slow
 def test_slow_leaders_transfer_leadership():
-    options = draw(MAINTENANCE_FROM)
+    writers = ["atomic-operations", "bookings", "holders", "retention"]
+    options = draw(6_000_000, ["maintenance", *writers])
     options = replace(
         options,
         nodes=3,
@@ -118,26 +76,6 @@ def test_slow_leaders_transfer_leadership():
     report = Simulation(options).run()
     assert not report.violation
     assert report.coverage["slow leader transferred leadership"]
-
-
-def test_no_slot_is_booked_twice():
-    run = simulate("--seeds", 2, "--start", BOOKINGS_FROM, "--seconds", 25, "--verbose")
-    assert run.returncode == 0, run.stdout + run.stderr
-    for counter in ("booking: done", "booking: rejected"):
-        assert counter in run.stdout
-
-
-def test_erased_values_are_gone():
-    run = simulate("--seeds", 3, "--start", ERASERS_FROM, "--verbose")
-    assert run.returncode == 0, run.stdout + run.stderr
-    for counter in ("eraser erase: done", "eraser remove: done"):
-        assert counter in run.stdout
-
-
-def test_nodes_stay_identical_under_retention():
-    run = simulate("--seeds", 3, "--start", RETENTION_FROM, "--verbose")
-    assert run.returncode == 0, run.stdout + run.stderr
-    assert "history trimmed" in run.stdout
 
 
 @pytest.mark.essential
@@ -174,9 +112,16 @@ def test_violation_prints_the_command_to_reproduce_it():
     assert run.returncode == 1
     assert "before it is synced" in run.stdout
     command = run.stdout.splitlines()[-1].removeprefix("reproduce: ")
-    assert (
-        command == "scripts/simulate.py --seeds 1 --start 0 --mutant 'no flush before a response'"
+    assert command == (
+        "scripts/simulate.py --seeds 1 --start 0 --workloads old-release "
+        "--mutant 'no flush before a response'"
     )
+
+
+def test_run_can_continue_after_a_violation():
+    run = simulate("--seeds", 3, "--mutant", "vote not durable", "--keep-going")
+    assert run.returncode == 1
+    assert re.findall(r"reproduce: .* --start (\d)", run.stdout) == ["0", "1", "2"]
 
 
 def test_scenario_runs_before_the_seeds():
@@ -196,12 +141,13 @@ def test_insufficient_coverage_fails_the_run():
     missing = idle.coverage_gaps()
     assert any("operations" in gap for gap in missing)
     assert any("faults" in gap for gap in missing)
-    assert all(f"never reached: fault: {fault}" in missing for fault in COMMON_FAULTS)
+    assert all(f"never reached: {FAULT_EFFECTS[fault]}" in missing for fault in FAULTS)
     assert Summary(seeds=1).coverage_gaps() == []
 
 
 def test_seeds_cover_every_kind_of_cluster_and_fault():
-    all_options = [draw(seed) for seed in (*range(SEEDS), MAINTENANCE_FROM)]
+    all_options = [draw(seed) for seed in range(SEEDS)]
+    assert {name for options in all_options for name in options.workloads} == set(WORKLOADS)
     assert {options.nodes for options in all_options} >= {1, 3, 5}
     assert {options.adversarial for options in all_options} == {True, False}
     assert {options.rocksdb for options in all_options} == {True, False}
@@ -211,6 +157,7 @@ def test_seeds_cover_every_kind_of_cluster_and_fault():
 # This test uses two CPUs by itself, so it comes after the others.
 @pytest.mark.slow
 def test_guarantees_hold_under_faults():
+    """The script also fails unless every kind of fault was completed; see summary.py."""
     run = simulate("--seeds", SEEDS, "--jobs", 2, timeout=TIMEOUT_S - 10)
     assert run.returncode == 0, run.stdout + run.stderr
     line = SUMMARY_LINE.match(run.stdout)

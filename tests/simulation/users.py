@@ -81,7 +81,7 @@ class User:
             ClientConfig(endpoints=endpoints, timeout_s=timeout_s), SimulatedWire()
         )
         self._session._random = Random(f"{world.options.seed} {name}")
-        if not world.options.follower_reads:
+        if not world.options.has("follower-reads"):
             self._session._next_reader = lambda stale: ""
         self.last_error = ""
         """The most recent error message."""
@@ -135,7 +135,7 @@ class User:
         )
         self._world.history.append(operation)
         request = _request(operation)
-        if self._world.options.atomic_operations and not unconditional:
+        if self._world.options.has("atomic-operations") and not unconditional:
             self._world.atomic_operations.add_to(request, random)
         # Protobuf messages can be concatenated: the SDK adds the idempotency key (`op_id`).
         pending = PendingCommit(self._session, [request.SerializeToString()])
@@ -330,6 +330,7 @@ class User:
             request = submission(state.CommitRequest.FromString(request), backend=None)
         self._resume_later(step.limit_s, status_codes.timed_out(step.address))
         if name in world.network.hidden:
+            world.cover("user call dropped")
             return
 
         def arrive() -> None:
