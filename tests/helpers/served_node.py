@@ -182,10 +182,10 @@ def _now_us():
 
 
 @asynccontextmanager
-async def serving(directory, now_us=_now_us):
-    """Yield a node that leads a single-node cluster."""
+async def serving(directory, now_us=_now_us, certificates=None):
+    """Yield a node that leads a single-node cluster. With certificates, it requires mutual TLS."""
     files = NodeFiles(directory / "data", "n1", now_us=now_us)
-    server = RpcServer()
+    server = RpcServer(certificates)
     port = server.bind("127.0.0.1", 0)
     settings = ClusterSettings(
         name="n1",

@@ -7,21 +7,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from statehouse_platform.process import return_free_memory
-from statehouse_proto.services import (
-    ACCESS_SERVICE,
-    CLUSTER_SERVICE,
-    HISTORY_SERVICE,
-    STATE_SERVICE,
-)
 
 from statehouse_server import process
-from statehouse_server.rpc import routes
+from statehouse_server.rpc import method_table
 from statehouse_server.rpc.auth.service import AccessService
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.backpressure import response_budget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
-from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.services.activity import RecentActivity
 from statehouse_server.rpc.services.cluster import ClusterService
 from statehouse_server.rpc.services.history import HistoryService
@@ -48,21 +41,16 @@ class Api:
         pacer = Pacer(backend.is_committing, budget)
         self.reads = Reads(backend, pacer, now_us)
         self._watchers = WatchHub(backend, pacer)
-        self._replays = Replays(self.reads, self._watchers)
-        self.state = StateService(self.reads, self._replays)
-        self._history = HistoryService(self.reads)
-        self._recent = RecentActivity(self.reads)
-        self._cluster = ClusterService(backend, pacer, version, git_sha)
-
-    def handlers(self, factory: Handlers) -> dict[str, routes.MethodHandlers]:
-        """The handlers by service name, except for Exchange, which only gRPC needs."""
-        access = AccessService(self.backend)
-        return {
-            STATE_SERVICE: routes.state_handlers(factory, self.state),
-            HISTORY_SERVICE: routes.history_handlers(factory, self._history, self._recent),
-            CLUSTER_SERVICE: routes.cluster_handlers(factory, self._cluster),
-            ACCESS_SERVICE: routes.access_handlers(factory, access, self._replays),
-        }
+        replays = Replays(self.reads, self._watchers)
+        cluster = ClusterService(backend, pacer, version, git_sha)
+        self.state_methods = method_table.state_methods(StateService(self.reads), replays)
+        self.methods = [
+            *self.state_methods,
+            *method_table.history_methods(HistoryService(self.reads), RecentActivity(self.reads)),
+            *method_table.cluster_methods(cluster),
+            *method_table.access_methods(AccessService(backend), replays),
+        ]
+        """All methods except Exchange, which only gRPC needs."""
 
     def jobs(self) -> dict[str, Callable[[], Awaitable[None]]]:
         """The background jobs that must run while the services do, by name."""

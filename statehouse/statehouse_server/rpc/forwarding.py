@@ -15,18 +15,18 @@ from typing import Any, Final
 import grpc
 from statehouse_cluster.interfaces import MemberStatus
 from statehouse_proto import routing
-from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE, Method, methods
+from statehouse_proto.services import CLUSTER_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError, invalid_argument
-from statehouse_server.rpc.auth.authentication import LEADER_ONLY
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.identity import Context, header_of
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.channels import Channels, details_in, leader_of
+from statehouse_server.rpc.method_spec import MethodSpec
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
 from statehouse_server.status import Phase
@@ -40,11 +40,7 @@ _SMALL_MESSAGE_BYTES: Final = 16 * 1024
 """Smaller requests are not limited here, so that large ones cannot crowd them out."""
 _EOF: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
-_EXCHANGE: Final = methods(STATE_SERVICE)["Exchange"]
-_FORWARDED_BY_DEFAULT: Final = LEADER_ONLY - {_EXCHANGE.path}
-_MEMBERSHIP_METHODS: Final = LEADER_ONLY & {
-    method.path for method in methods(CLUSTER_SERVICE).values()
-}
+_CLUSTER_METHODS: Final = frozenset(method.path for method in methods(CLUSTER_SERVICE).values())
 _V1_METHODS: Final = frozenset(method.path for method in methods(V1_SERVICE).values())
 
 
@@ -64,7 +60,7 @@ class RelayedError(RequestError):
 class _Hop:
     """A forwarded call in progress."""
 
-    method: Method
+    spec: MethodSpec
     member: MemberStatus
     follows_leader: bool
     """Whether the call ends when `member` is no longer the leader."""
@@ -95,13 +91,13 @@ class Forwarder:
         self._held_bytes = 0
         self._uuid = ""
 
-    def target(self, method: Method, payload: bytes, context: Context) -> MemberStatus | None:
+    def target(self, spec: MethodSpec, payload: bytes, context: Context) -> MemberStatus | None:
         """Return the member to forward the call to, or None to serve it here.
 
         Raises RequestError if no node can be chosen. Nothing has been done then.
         """
         route = header_of(context, routing.HEADER)
-        if route == routing.LOCAL or method.path in _V1_METHODS:
+        if route == routing.LOCAL or spec.method.path in _V1_METHODS:
             return None
         if route.startswith(routing.FORWARDED):
             self._require_uuid(route.removeprefix(routing.FORWARDED))
@@ -115,7 +111,7 @@ class Forwarder:
             )
         if self._backend.is_leader():
             return None
-        if not (route or method.path in _FORWARDED_BY_DEFAULT or _needs_leader(method, payload)):
+        if not (route or _needs_leader(spec, payload)):
             return None
         if self._backend.phase is not Phase.SERVING or self._backend.leader() is None:
             # This raises the reason, unless this node has just become the leader.
@@ -143,29 +139,41 @@ class Forwarder:
         return None if members[0].name == status.name else members[0]
 
     async def unary(
-        self, member: MemberStatus, method: Method, payload: bytes, context: Context, caller: Caller
+        self,
+        member: MemberStatus,
+        spec: MethodSpec,
+        payload: bytes,
+        context: Context,
+        caller: Caller,
     ) -> bytes:
         """Forward a call and return its response. Raises RequestError."""
         with self._holding(payload):
-            async with self._hop(member, method, context, caller, payload) as hop:
+            async with self._hop(member, spec, context, caller, payload) as hop:
                 response: bytes = await hop.call.read()
                 await hop.call.read()  # The end of the stream, or its error.
                 return response
 
     async def stream(
-        self, member: MemberStatus, method: Method, payload: bytes, context: Context, caller: Caller
+        self,
+        member: MemberStatus,
+        spec: MethodSpec,
+        payload: bytes,
+        context: Context,
+        caller: Caller,
     ) -> None:
         """Forward a call and send its responses to the client. Raises RequestError."""
         with self._holding(payload):
-            async with self._hop(member, method, context, caller, payload) as hop:
+            async with self._hop(member, spec, context, caller, payload) as hop:
                 while (message := await self._read(hop)) is not _EOF:
                     # Older serving nodes do not detect that the caller's certificate was revoked.
                     caller.recheck()
                     await self._response_budget.write(context, message, hop.deadline)
 
-    async def exchange(self, member: MemberStatus, context: Context, caller: Caller) -> None:
+    async def exchange(
+        self, member: MemberStatus, spec: MethodSpec, context: Context, caller: Caller
+    ) -> None:
         """Relay an Exchange stream in both directions. Raises RequestError."""
-        async with self._hop(member, _EXCHANGE, context, caller) as hop:
+        async with self._hop(member, spec, context, caller) as hop:
             failures: list[RequestError] = []
             sender = asyncio.create_task(self._send_calls(hop, context, caller, failures))
             try:
@@ -207,7 +215,7 @@ class Forwarder:
                 budget.require_share()
         except RequestError as failure:
             message = b""  # The traceback keeps this frame alive.
-            if hop.method is _EXCHANGE or hop.method.path in _MEMBERSHIP_METHODS:
+            if hop.spec.method.client_streaming or _changes_membership(hop.spec):
                 raise _interrupted(hop.member, failure.message) from None
             raise
         return message
@@ -231,7 +239,7 @@ class Forwarder:
     async def _hop(
         self,
         member: MemberStatus,
-        method: Method,
+        spec: MethodSpec,
         context: Context,
         caller: Caller,
         payload: bytes | None = None,
@@ -240,16 +248,16 @@ class Forwarder:
         caller.recheck()
         is_addressed = header_of(context, routing.HEADER).startswith(routing.MEMBER)
         # A membership change may replace the leader, which then still sends the response.
-        follows_leader = not is_addressed and method.path not in _MEMBERSHIP_METHODS
-        hop = _Hop(method, member, follows_leader, asyncio.timeout(None))
+        follows_leader = not is_addressed and not _changes_membership(spec)
+        hop = _Hop(spec, member, follows_leader, asyncio.timeout(None))
         async with self._channels.connect(member, context.peer()) as channel:
             metadata = self._channels.metadata(member, caller.credentials())
             options: Any = {"timeout": context.time_remaining(), "metadata": metadata}
             # On the wire, a single response is the same as a stream of one.
             hop.call = (
-                channel.stream_stream(method.path, None, None)(**options)
+                channel.stream_stream(spec.method.path, None, None)(**options)
                 if payload is None
-                else channel.unary_stream(method.path, None, None)(payload, **options)
+                else channel.unary_stream(spec.method.path, None, None)(payload, **options)
             )
             try:
                 async with hop.deadline:
@@ -273,11 +281,19 @@ class Forwarder:
     def end(self) -> None:
         """End the forwarded `Exchange` streams, which would otherwise delay a shutdown."""
         for hop in self._hops:
-            if hop.method is _EXCHANGE:
+            if hop.spec.method.client_streaming:
                 hop.end_within(0)
 
 
-def _needs_leader(method: Method, payload: bytes) -> bool:
+def _changes_membership(spec: MethodSpec) -> bool:
+    return spec.leader_only and spec.method.path in _CLUSTER_METHODS
+
+
+def _needs_leader(spec: MethodSpec, payload: bytes) -> bool:
+    method = spec.method
+    if spec.leader_only:
+        # An exchange may also carry reads that a follower can serve.
+        return not method.client_streaming
     if "consistency" not in method.request.DESCRIPTOR.fields_by_name:
         return False
     request = decoded(method.request, payload)

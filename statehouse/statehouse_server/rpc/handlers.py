@@ -1,6 +1,6 @@
-"""Wraps service methods as gRPC handlers: parsing, deadlines, errors, encoding.
+"""Serves declared methods to gRPC and the local socket: parsing, deadlines, errors, encoding.
 
-A service method returns a response or raises `RequestError`. Invalid bytes become
+A handler returns a response or raises `RequestError`. Invalid bytes become
 INVALID_ARGUMENT. A bug becomes INTERNAL, with an ID that identifies it in the log.
 """
 
@@ -25,21 +25,21 @@ from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import Counts, MethodCounts
 from statehouse_server.rpc.backpressure.calls import only_request
+from statehouse_server.rpc.backpressure.quota_delay import QuotaDelay
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.forwarding import Forwarder, RelayedError
+from statehouse_server.rpc.method_spec import MethodSpec
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
 
 _log = Log("rpc")
 
 Context = grpc.aio.ServicerContext[Any, Any]
-Unary = Callable[..., Awaitable["Message"]]
-Streaming = Callable[..., "AsyncGenerator[Message | bytes, None]"]
-"""It may yield encoded messages."""
+Serve = Callable[[Any, Context], Awaitable[Any]]
+"""Serves one call, given its requests and its context."""
 _Result = TypeVar("_Result")
 
-_DELAY_S_MAX = 1.0
 _DELAYED_ERRORS_MAX = 1024
 """The maximum number of quota errors that are delayed concurrently."""
 _UNADMITTED_DELAYED_MAX = 64
@@ -66,7 +66,7 @@ class Handlers:
 
         Args:
             request_budget: None if a call starts only once its whole request has arrived.
-            controller: Authorizes all calls. None disables access control.
+            controller: Authenticates all calls. None disables access control.
             forwarder: Relays the calls that another node must serve. None serves all here.
         """
         self._request_budget = request_budget
@@ -74,45 +74,44 @@ class Handlers:
         self._counts = counts
         self._controller = controller
         self._forwarder = forwarder
-        self._delayed_errors = 0
+        self._quota_delay = QuotaDelay()
         self._decode_lock = asyncio.Lock()
 
-    def unary(
-        self,
-        method: Method,
-        respond: Unary,
-        *,
-        timeout_reason: Reason = Reason.DEADLINE_EXCEEDED,
-        prefix: str = "",
-        pass_connection: bool = False,
-        pass_caller: bool = False,
-        is_large: bool = False,
-        expands: bool = False,
-    ) -> grpc.RpcMethodHandler[Any, Any]:
-        """Create a handler for one request and one small response.
+    def serving(self, spec: MethodSpec) -> Serve:
+        """Return the function that serves the method's calls."""
+        if spec.method.client_streaming:
+            serve = self._bidirectional(spec)
+        elif spec.method.server_streaming:
+            serve = self._stream(spec, spec.handler)
+        elif spec.large_response:
+            serve = self._large_response(spec)
+        else:
+            serve = self._unary(spec)
+        return _with_metrics(self._counts.of_method(spec.method.path), serve)
 
-        Args:
-            timeout_reason: The error reason for a timeout.
-            prefix: Prepended to every error message.
-            pass_connection: Pass the client's connection to `respond` as a second argument.
-            pass_caller: Pass the caller, as the last argument.
-            is_large: Requests may be megabytes, so read only a few at a time.
-            expands: Decoding a request may take ten times its size in memory, so process one at a
-                time.
-        """
-        forwarder = self._forwarder
+    def for_grpc(self, spec: MethodSpec) -> grpc.RpcMethodHandler[Any, Any]:
+        """Like `serving`, as a gRPC handler. To the client, a stream of one is a single message."""
+        if spec.method.server_streaming or spec.large_response:
+            return grpc.stream_stream_rpc_method_handler(self.serving(spec))
+        return grpc.stream_unary_rpc_method_handler(self.serving(spec))
+
+    def _unary(self, spec: MethodSpec) -> Serve:
+        """Serve one request and one small response."""
+        method, forwarder = spec.method, self._forwarder
 
         async def handle(payload: bytes, context: Context, caller: Caller) -> bytes:
             client = context.peer()
             self._record_delivery(client, payload)
             try:
-                if forwarder and (member := forwarder.target(method, payload, context)):
-                    return await forwarder.unary(member, method, payload, context, caller)
+                if forwarder and (member := forwarder.target(spec, payload, context)):
+                    return await forwarder.unary(member, spec, payload, context, caller)
                 request, payload = decoded(method.request, payload), b""
-                self._authorize(caller, method, request)
+                spec.admit(caller, request)
+                if caller.is_restricted:
+                    spec.authorize(caller, request)
                 async with asyncio.timeout(_time_left_s(context)):
-                    extra_args = (client,) * pass_connection + (caller,) * pass_caller
-                    pending = respond(request, *extra_args)
+                    extra_args = (client,) * spec.pass_connection + (caller,) * spec.pass_caller
+                    pending = spec.handler(request, *extra_args)
                     # Drop this reference early, because the request may be megabytes.
                     request = b""
                     response = await pending
@@ -121,11 +120,11 @@ class Handlers:
                     caller.charge_response(len(encoded))
                 return encoded
             except Exception as error:
-                failure = failure_of(method, error, timeout_reason)
+                failure = failure_of(spec, error)
             # gRPC keeps this frame until garbage collection, so drop the request.
             request = payload = b""
             await self._delay(failure)
-            return await abort_call(context, failure, prefix)
+            return await abort_call(context, failure, spec.error_prefix)
 
         async def handle_alone(payload: bytes, context: Context, caller: Caller) -> bytes:
             # While it waits, the request still counts against the request budget.
@@ -135,66 +134,57 @@ class Handlers:
                 pending, payload = handle(payload, context, caller), b""
                 return await pending
 
-        process = handle_alone if expands else handle
+        process = handle_alone if spec.expands else handle
 
-        async def serve(requests: AsyncIterable[bytes], context: Context) -> bytes:
-            return await self._admit(context, method, prefix, partial(receive, requests, context))
+        def serve(requests: AsyncIterable[bytes], context: Context) -> Awaitable[bytes]:
+            return self._authenticated(context, spec, partial(receive, requests, context))
 
         async def receive(
             requests: AsyncIterable[bytes], context: Context, caller: Caller
         ) -> bytes:
             # No variable here may hold the request: see above.
-            if not is_large or self._request_budget is None:
+            if not spec.large_request or self._request_budget is None:
                 return await process(await only_request(context), context, caller)
             request_reader = self._request_budget.large_request(context.peer(), requests)
             return await process(await request_reader, context, caller)
 
-        # To the client a stream of one message is the same as a single request.
-        counts = self._counts.of_method(method.path)
-        return grpc.stream_unary_rpc_method_handler(with_metrics(counts, serve))
+        return serve
 
-    def read(
-        self, method: Method, respond: Unary, *, prefix: str = "", pass_caller: bool = False
-    ) -> grpc.RpcMethodHandler[Any, Any]:
-        """A handler for one request and one response that may take megabytes."""
+    def _large_response(self, spec: MethodSpec) -> Serve:
+        """Serve one request and one response that may take megabytes."""
 
         async def respond_once(
             request: Any, *caller: Caller
         ) -> AsyncGenerator[Message | bytes, None]:
             await self._response_budget.wait_for_capacity()
             async with asyncio.timeout(_CALL_TIME_S_MAX):
-                response = await respond(request, *caller)
+                response = await spec.handler(request, *caller)
             yield response
 
-        # To the client a stream of one message is the same as a single response.
-        return self.stream(method, respond_once, prefix=prefix, pass_caller=pass_caller)
+        return self._stream(spec, respond_once)
 
-    def stream(
-        self,
-        method: Method,
-        respond: Streaming,
-        *,
-        timeout_reason: Reason = Reason.DEADLINE_EXCEEDED,
-        prefix: str = "",
-        pass_caller: bool = False,
-    ) -> grpc.RpcMethodHandler[Any, Any]:
-        """A handler for one request and a stream of responses; parameters as for `unary`."""
-        forwarder = self._forwarder
+    def _stream(
+        self, spec: MethodSpec, respond: Callable[..., AsyncGenerator[Message | bytes, None]]
+    ) -> Serve:
+        """Serve one request and a stream of responses."""
+        method, forwarder = spec.method, self._forwarder
 
-        async def serve(_requests: AsyncIterable[bytes], context: Context) -> None:
-            await self._admit(context, method, prefix, partial(handle, context))
+        def serve(_requests: AsyncIterable[bytes], context: Context) -> Awaitable[None]:
+            return self._authenticated(context, spec, partial(handle, context))
 
         async def handle(context: Context, caller: Caller) -> None:
             payload = await only_request(context)
             self._record_delivery(context.peer(), payload)
             deadline = asyncio.timeout(context.time_remaining())
             try:
-                if forwarder and (member := forwarder.target(method, payload, context)):
-                    await forwarder.stream(member, method, payload, context, caller)
+                if forwarder and (member := forwarder.target(spec, payload, context)):
+                    await forwarder.stream(member, spec, payload, context, caller)
                     return
                 request, payload = decoded(method.request, payload), b""
-                self._authorize(caller, method, request)
-                extra_args = (caller,) if pass_caller else ()
+                spec.admit(caller, request)
+                if caller.is_restricted:
+                    spec.authorize(caller, request)
+                extra_args = (caller,) if spec.pass_caller else ()
                 is_watch = getattr(request, "follow", False)
                 watch_quota = caller.watching() if is_watch else nullcontext()
                 async with deadline, aclosing(respond(request, *extra_args)) as messages:
@@ -208,39 +198,44 @@ class Handlers:
                                 await asyncio.sleep(min(pause_s, _PAUSE_S_MAX))
                 return
             except Exception as error:
-                failure = failure_of(method, error, timeout_reason)
-            request = payload = b""  # As in `unary`.
+                failure = failure_of(spec, error)
+            request = payload = b""  # As in `_unary`.
             await self._delay(failure)
-            await abort_call(context, failure, prefix)
+            await abort_call(context, failure, spec.error_prefix)
 
-        counts = self._counts.of_method(method.path)
-        return grpc.stream_stream_rpc_method_handler(with_metrics(counts, serve))
+        return serve
+
+    def _bidirectional(self, spec: MethodSpec) -> Serve:
+        """Serve a stream of calls. Its handler checks each of them."""
+        forwarder = self._forwarder
+
+        def serve(_requests: AsyncIterable[bytes], context: Context) -> Awaitable[None]:
+            return self._authenticated(context, spec, partial(handle, context))
+
+        async def handle(context: Context, caller: Caller) -> None:
+            try:
+                if forwarder and (member := forwarder.target(spec, b"", context)):
+                    await forwarder.exchange(member, spec, context, caller)
+                else:
+                    spec.authorize(caller, None)
+                    await spec.handler(context, caller)
+            except RequestError as failure:
+                await abort_call(context, failure, spec.error_prefix)
+
+        return serve
 
     def _record_delivery(self, client: str, payload: bytes) -> None:
         if self._request_budget is not None:
             self._request_budget.record_delivery(client, payload)
 
     async def _delay(self, failure: RequestError, delayed_max: int = _DELAYED_ERRORS_MAX) -> None:
-        """Delay a quota error until the quota has refilled.
+        """Delay a quota error, and deduct that time from the wait that it asks of the client."""
+        if failure.retry_after_ms and self._quota_delay.errors < delayed_max:
+            delay_ms = round(await self._quota_delay.wait() * 1000)
+            failure.retry_after_ms = max(failure.retry_after_ms - delay_ms, 1)
 
-        An error costs nearly as much as a response, so immediate retries would slow other clients.
-        """
-        if failure.retry_after_ms and self._delayed_errors < delayed_max:
-            self._delayed_errors += 1
-            try:
-                # Each waits longer than the one before, so that they do not all return at once.
-                delay_s = failure.retry_after_ms / 1000 * self._delayed_errors
-                await asyncio.sleep(min(delay_s, _DELAY_S_MAX))
-            finally:
-                self._delayed_errors -= 1
-            failure.retry_after_ms = 1
-
-    async def _admit(
-        self,
-        context: Context,
-        method: Method,
-        prefix: str,
-        handle: Callable[[Caller], Awaitable[_Result]],
+    async def _authenticated(
+        self, context: Context, spec: MethodSpec, handle: Callable[[Caller], Awaitable[_Result]]
     ) -> _Result:
         """Authenticate and count a call, then handle it.
 
@@ -253,27 +248,21 @@ class Handlers:
                 caller = await self._controller.caller(context)
                 stack.enter_context(caller.calling())
             except Exception as error:
-                failure = failure_of(method, error)
+                failure = failure_of(spec, error)
             else:
                 self._response_budget.charge_to(caller)
                 return await handle(caller)
         await self._delay(failure, _UNADMITTED_DELAYED_MAX)
-        return await abort_call(context, failure, prefix)
-
-    def _authorize(self, caller: Caller, method: Method, request: Any) -> None:
-        if self._controller is not None:
-            self._controller.authorize(caller, method.path, request)
+        return await abort_call(context, failure, spec.error_prefix)
 
 
-def with_metrics(
-    counts: MethodCounts, handle: Callable[[Any, Context], Awaitable[Any]]
-) -> Callable[[Any, Context], Awaitable[Any]]:
+def _with_metrics(counts: MethodCounts, handle: Serve) -> Serve:
     """Wrap `handle` to record the status code and latency of its calls."""
 
     async def handle_with_metrics(request: Any, context: Context) -> Any:
         started_s = time.monotonic()
         respond = handle(request, context)
-        # gRPC keeps the frame of a failed call until garbage collection: see `unary`.
+        # gRPC keeps the frame of a failed call until garbage collection: see `_unary`.
         request = None
         try:
             response = await respond
@@ -287,16 +276,14 @@ def with_metrics(
     return handle_with_metrics
 
 
-def failure_of(
-    method: Method, error: Exception, timeout_reason: Reason = Reason.DEADLINE_EXCEEDED
-) -> RequestError:
+def failure_of(spec: MethodSpec, error: Exception) -> RequestError:
     """The failure to report for an exception; logs bugs."""
     if isinstance(error, RequestError):
         # The traceback forms a reference cycle with the caller's frame, keeping the request alive.
         return error.with_traceback(None)
     if isinstance(error, TimeoutError):
-        return _timeout_error(method, timeout_reason)
-    return _internal_error(method, error)
+        return _timeout_error(spec.method, spec.timeout_reason)
+    return _internal_error(spec.method, error)
 
 
 @contextmanager

@@ -38,7 +38,7 @@ from statehouse_server.rpc.divergence import DivergenceCheck
 from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.health import Health
 from statehouse_server.rpc.local.server import LocalServer
-from statehouse_server.rpc.routes import service_of, v1_handlers
+from statehouse_server.rpc.method_table import of_service, v1_methods
 from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.point_resolution import NowUs
 from statehouse_server.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
@@ -184,7 +184,7 @@ class RpcServer:
             set_revocations: Called periodically with `AccessRules.revoked`.
         """
         api = self._api = Api(backend, self._response_budget, version, git_sha, now_us)
-        route, controller = LeaderRoute(backend, api.state, self._channels), None
+        route, controller = LeaderRoute(backend, api.state_methods, self._channels), None
         first_admin_digest: Callable[[], str] = str
         if certs_dir is not None and self._client_auth == TOKENS:
             bootstrap = BootstrapAdmin(backend, certs_dir / FILE, lambda: os.urandom(16))
@@ -200,8 +200,8 @@ class RpcServer:
                 "revocations", partial(_enforce_revocations, controller, set_revocations)
             )
         budgets = self._request_budget, self._response_budget
-        forwarder = forwarding.Forwarder(backend, self._channels, *budgets)
-        self._exchange = Exchange(api.reads, *budgets, forwarder, controller)
+        forwarder = self._forwarder = forwarding.Forwarder(backend, self._channels, *budgets)
+        self._exchange = Exchange(api.state_methods, api.reads, *budgets)
         gateway = V1Gateway(
             backend,
             route,
@@ -212,9 +212,13 @@ class RpcServer:
         self._health = Health(backend)
         await self._health.refresh()
         factory = Handlers(*budgets, backend.counts, controller, forwarder)
-        services = {**api.handlers(factory), V1_SERVICE: v1_handlers(factory, gateway)}
-        services[STATE_SERVICE]["Exchange"] = self._exchange.handler()
-        self._server.add_generic_rpc_handlers([service_of(*item) for item in services.items()])
+        self.methods = [*api.methods, self._exchange.spec, *v1_methods(gateway)]
+        for service in SERVICES:
+            specs = of_service(service, self.methods)
+            handlers = {spec.method.name: factory.for_grpc(spec) for spec in specs}
+            self._server.add_generic_rpc_handlers(
+                [grpc.method_handlers_generic_handler(service, handlers)]
+            )
         health_pb2_grpc.add_HealthServicer_to_server(self._health.servicer, self._server)
         if controller is None:
             # Reflection cannot authenticate its callers.
@@ -252,6 +256,7 @@ class RpcServer:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
+        self._forwarder.end()
         self._exchange.end()
         await self._server.stop(grace_s)
         if self._local is not None:

@@ -1,4 +1,4 @@
-"""Authenticates clients, and authorizes each call against the current RBAC rules.
+"""Authenticates clients, and keeps the current RBAC rules that authorize their calls.
 
 A linearizable read is authorized again after its read barrier, so that it cannot use a permission
 whose revocation was already acknowledged. Open streams are authorized again with each message.
@@ -7,11 +7,9 @@ whose revocation was already acknowledged. Open streams are authorized again wit
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 from statehouse_cluster.interfaces import UNINITIALIZED
-from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, methods
-from statehouse_proto.v2 import common_pb2
 
 from statehouse_server.core import access
 from statehouse_server.core.access import Access
@@ -28,7 +26,6 @@ from statehouse_server.rpc.auth.identity import (
     user_of,
 )
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, digest_of
-from statehouse_server.rpc.auth.requirements import REQUIREMENTS
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.status import Phase
 
@@ -36,22 +33,6 @@ CERTIFICATES: Final = "certificates"
 TOKENS: Final = "tokens"
 
 
-_COMMIT_METHODS: Final = {methods(STATE_SERVICE)[name].path for name in ("Commit", "Exchange")}
-"""These do not count as reads. The calls on an `Exchange` stream are counted individually."""
-LEADER_ONLY: Final = _COMMIT_METHODS | {
-    methods(service)[name].path
-    for service, name in (
-        (STATE_SERVICE, "WaitForLease"),
-        (CLUSTER_SERVICE, "AddMember"),
-        (CLUSTER_SERVICE, "UpdateMember"),
-        (CLUSTER_SERVICE, "RemoveMember"),
-        (CLUSTER_SERVICE, "TransferLeadership"),
-        (CLUSTER_SERVICE, "CommitNoOp"),
-    )
-}
-"""Methods that only the leader serves, in addition to linearizable reads."""
-_INITIALIZE: Final = methods(CLUSTER_SERVICE)["Initialize"].path
-_STALE: Final = common_pb2.CONSISTENCY_STALE
 _CATCH_UP_S: Final = 0.5
 """The timeout for catching up with the leader. Shorter than a client's timeout for one node."""
 
@@ -103,26 +84,6 @@ class AccessController:
     def node_token(self) -> str:
         """The token this node sends to other nodes. Empty if its certificate is sufficient."""
         return self.rules().node_token if self._uses_tokens else ""
-
-    def authorize(self, caller: Caller, path: str, request: Any) -> None:
-        """Raise RequestError unless the caller may make this call.
-
-        `request` is None for a stream of calls, which are authorized individually.
-        """
-        is_stale = getattr(request, "consistency", None) == _STALE
-        if is_stale:
-            self.require_recent_rules()
-        try:
-            caller.require(REQUIREMENTS[path](request))
-            if path == _INITIALIZE:
-                caller.require_first_admin("initialize the cluster")
-            if path not in _COMMIT_METHODS:
-                caller.charge_read()
-        except RequestError:
-            if not is_stale and (hasattr(request, "consistency") or path in LEADER_ONLY):
-                # Redirect to the leader, which may have a newer rule that allows the call.
-                self.backend.require_leading()
-            raise
 
     def require_recent_rules(self) -> None:
         """Raise RequestError for a stale read if this node may have missed a revocation."""

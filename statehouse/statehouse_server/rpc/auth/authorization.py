@@ -96,19 +96,22 @@ class Caller:
         yield
 
     def require(self, requirements: Iterable[Requirement]) -> None:
-        """Raise RequestError unless the caller has these permissions."""
+        """Like `check`, and `recheck` then requires them for the rest of the call."""
+
+    def check(self, requirements: Iterable[Requirement]) -> None:
+        """Raise RequestError unless the caller has these permissions now."""
 
     def require_first_admin(self, action: str) -> None:
         """Raise RequestError if no users exist yet, and the caller is not the user `admin`."""
-
-    def require_read(self, namespace: str, agent_id: str) -> None:
-        """Raise RequestError unless the caller may read the agent (all agents if it is empty)."""
 
     def recheck(self) -> None:
         """Authorize the call again if the rules have changed. Raises RequestError."""
 
     def require_recent_rules(self) -> None:
         """Raise RequestError for a stale read if this node may have missed a revocation."""
+
+    def require_latest_rules(self) -> None:
+        """Raise RequestError unless this node leads, and so has applied every rule."""
 
     def may_read(self, namespace: str, agent_id: str) -> bool:
         """Whether the caller may read the agent, or all agents if `agent_id` is empty."""
@@ -256,7 +259,11 @@ class KnownCaller(Caller):
         )
 
     def require(self, requirements: Iterable[Requirement]) -> None:
-        self._requirements, permissions = requirements, self.permissions()
+        self._requirements = requirements
+        self.check(requirements)
+
+    def check(self, requirements: Iterable[Requirement]) -> None:
+        permissions = self.permissions()
         if permissions is not None:
             for requirement in requirements:
                 if not permissions.allow(requirement):
@@ -264,7 +271,7 @@ class KnownCaller(Caller):
 
     def recheck(self) -> None:
         if self._controller.rules() is not self._rules or self._expires_at_us:
-            self.require(self._requirements)
+            self.check(self._requirements)
             if self._is_watching:
                 self._check_watchers()
 
@@ -280,10 +287,8 @@ class KnownCaller(Caller):
     def require_recent_rules(self) -> None:
         self._controller.require_recent_rules()
 
-    def require_read(self, namespace: str, agent_id: str) -> None:
-        permissions = self.permissions()
-        if permissions is not None and not permissions.may_read(namespace, agent_id):
-            raise self._denied(Requirement(access.READ, namespace, agent_id, bool(agent_id)))
+    def require_latest_rules(self) -> None:
+        self._controller.backend.require_leading()
 
     def may_read(self, namespace: str, agent_id: str) -> bool:
         try:

@@ -7,12 +7,10 @@ from statehouse_proto.v2 import access_pb2, common_pb2
 from statehouse_server.core.access import (
     ADMIN,
     BUILT_IN,
-    VERBS,
     Revocation,
     Role,
     User,
 )
-from statehouse_server.core.errors import invalid_argument
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.backend import Backend, StateView
@@ -51,10 +49,6 @@ class AccessService:
     async def check_access(
         self, request: access_pb2.CheckAccessRequest, caller: Caller
     ) -> access_pb2.CheckAccessResponse:
-        if request.verb not in VERBS:
-            raise invalid_argument(
-                f"unknown verb {request.verb!r:.40}; use one of {', '.join(VERBS)}"
-            )
         name = request.user or caller.user
         exact = bool(request.agent_id)
         requirement = Requirement(request.verb, request.namespace, request.agent_id, exact)

@@ -16,7 +16,7 @@ _log = Log("rpc")
 
 
 class Route(NamedTuple):
-    """A method, and the function inside its gRPC handler."""
+    """A method, and the function that serves its calls."""
 
     method: Method
     handle: Callable[[Any, Any], Any]

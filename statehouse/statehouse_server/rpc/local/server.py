@@ -5,10 +5,9 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from statehouse_proto import frames, local_socket
-from statehouse_proto.services import methods
 
 from statehouse_server.rpc.api import Api
 from statehouse_server.rpc.backend import Backend
@@ -64,11 +63,8 @@ class LocalServer:
         """Start serving, once the node knows its cluster id. Raises OSError."""
         self._backend = api.backend
         factory = Handlers(None, api.response_budget, api.backend.counts)
-        for service, handlers in api.handlers(factory).items():
-            for name, handler in handlers.items():
-                method = methods(service)[name]
-                handle: Any = handler.stream_unary or handler.stream_stream
-                self._routes[method.path.encode()] = Route(method, handle)
+        for spec in api.methods:
+            self._routes[spec.method.path.encode()] = Route(spec.method, factory.serving(spec))
         cluster_id = api.backend.status().cluster_id
         self._hello = frames.Hello(version, str(self._directory), cluster_id, os.getpid())
         await self._listen()

@@ -9,8 +9,6 @@ from typing import Any
 
 from statehouse_proto.v2 import history_pb2
 
-from statehouse_server.core import validation
-from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.query_results import ActiveAgent, ActiveRun, NextPage
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import redact_author
@@ -22,7 +20,6 @@ from statehouse_server.rpc.wire import state
 
 _LIMIT_DEFAULT = 50
 _LIMIT_MAX = 1000
-_COLUMNS_MAX = 1000
 _COUNT_BATCH_SIZE = 64
 
 
@@ -34,11 +31,6 @@ class RecentActivity:
 
     async def activity(self, request: history_pb2.ActivityRequest) -> history_pb2.ActivityResponse:
         names = request.namespace, request.agent_id
-        validation.check_scope(*names, "")
-        if not 1 <= request.columns <= _COLUMNS_MAX:
-            raise invalid_argument(
-                f"columns is {request.columns}; it must be between 1 and {_COLUMNS_MAX}"
-            )
         async with self._reads.view(request, request.start, request.end) as view:
             response = history_pb2.ActivityResponse(served_at=view.commit_ts)
             boundaries = _columns(view, request, response)
@@ -55,9 +47,6 @@ class RecentActivity:
     async def recent_agents(
         self, request: history_pb2.RecentAgentsRequest
     ) -> AsyncGenerator[bytes, None]:
-        validation.check_namespace(request.namespace)
-        if request.prefix:
-            validation.check_name(request.prefix, "prefix")
         async with self._reads.view(request) as view:
 
             def build(rows: list[Any]) -> history_pb2.RecentAgentsResponse:
@@ -77,10 +66,6 @@ class RecentActivity:
     async def recent_runs(
         self, request: history_pb2.RecentRunsRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
-        if request.agent_id:
-            validation.check_scope(request.namespace, request.agent_id, "")
-        else:
-            validation.check_namespace(request.namespace)
         async with self._reads.view(request) as view:
 
             def build(rows: list[Any]) -> history_pb2.RecentRunsResponse:

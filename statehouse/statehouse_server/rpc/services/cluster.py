@@ -3,16 +3,11 @@
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from statehouse_cluster import addresses
 from statehouse_proto.v2 import cluster_pb2
 
-from statehouse_server.core.codec import HASH_BYTES
-from statehouse_server.core.errors import invalid_argument
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.wire import cluster
-
-_MEMBER_NAME_CHARACTERS_MAX = 256
 
 
 class ClusterService:
@@ -38,7 +33,6 @@ class ClusterService:
     async def add_member(
         self, request: cluster_pb2.AddMemberRequest
     ) -> AsyncGenerator[cluster_pb2.AddMemberResponse, None]:
-        check_address("peer_address", request.peer_address)
         async with aclosing(self._backend.add_member(request.peer_address)) as steps:
             async for step in steps:
                 yield cluster.add_step_to_wire(step)
@@ -46,7 +40,6 @@ class ClusterService:
     async def update_member(
         self, request: cluster_pb2.UpdateMemberRequest
     ) -> cluster_pb2.UpdateMemberResponse:
-        check_address("peer_address", request.peer_address)
         member = await self._backend.update_member(request.peer_address)
         return cluster_pb2.UpdateMemberResponse(member=cluster.member_to_wire(member))
 
@@ -58,7 +51,6 @@ class ClusterService:
     async def remove_member(
         self, request: cluster_pb2.RemoveMemberRequest
     ) -> cluster_pb2.RemoveMemberResponse:
-        _check_member_name(request.name, required=True)
         remaining = await self._backend.remove_member(request.name)
         return cluster_pb2.RemoveMemberResponse(
             members=[cluster.member_to_wire(member) for member in remaining]
@@ -67,7 +59,6 @@ class ClusterService:
     async def transfer_leadership(
         self, request: cluster_pb2.TransferLeadershipRequest
     ) -> cluster_pb2.TransferLeadershipResponse:
-        _check_member_name(request.name, required=False)
         leader = await self._backend.transfer(request.name)
         return cluster_pb2.TransferLeadershipResponse(
             leader_name=leader.name, leader_address=leader.address, term=leader.term
@@ -76,8 +67,6 @@ class ClusterService:
     async def copy_state(
         self, request: cluster_pb2.CopyStateRequest
     ) -> AsyncGenerator[cluster_pb2.CopyStateResponse, None]:
-        if any(len(fingerprint) != HASH_BYTES for fingerprint in request.known):
-            raise invalid_argument(f"known: each fingerprint must be {HASH_BYTES} bytes")
         time_slices = self._pacer.start()
         async with aclosing(self._backend.copy_state(frozenset(request.known))) as parts:
             async for part in parts:
@@ -92,20 +81,3 @@ class ClusterService:
     ) -> cluster_pb2.RecordBackupResponse:
         self._backend.counts.record_backup()
         return cluster_pb2.RecordBackupResponse()
-
-
-def check_address(field: str, address: str) -> None:
-    """Validate the host:port syntax. Reachability is checked later, by connecting."""
-    try:
-        addresses.parse(address)
-    except ValueError as error:
-        raise invalid_argument(
-            f"{field}: {str(error)[:200]}; give the address where the node listens for its peers"
-        ) from None
-
-
-def _check_member_name(name: str, *, required: bool) -> None:
-    if required and not name:
-        raise invalid_argument("name is empty; name the member, such as n2")
-    if len(name) > _MEMBER_NAME_CHARACTERS_MAX or not name.isprintable():
-        raise invalid_argument("name is too long or not printable")

@@ -4,13 +4,16 @@ This avoids the cost of one gRPC call each. The commits in a message are propose
 reads share a barrier and a view, and replies are batched. Each call succeeds or fails
 independently. With EXCHANGE_CALLS_MAX calls in flight, the stream is no longer read, so further
 calls wait at the client. Calls have no server-side deadline: the client ignores late replies.
+
+A read is authorized after its barrier, so that it cannot use a permission whose revocation was
+already acknowledged.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterable, Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -23,49 +26,23 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError, invalid_argument, too_large
 from statehouse_server.core.model import Committed, Submission
-from statehouse_server.rpc.auth.authentication import AccessController
-from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.auth.identity import header_of
-from statehouse_server.rpc.auth.requirements import reveals_agent
+from statehouse_server.rpc.auth.requirements import BY_OPERATION
 from statehouse_server.rpc.backend import Backend, CommitCallback, StateView
+from statehouse_server.rpc.backpressure.quota_delay import QuotaDelay
 from statehouse_server.rpc.backpressure.replies import Replies
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import TURN_S
-from statehouse_server.rpc.forwarding import Forwarder, no_longer_leader
-from statehouse_server.rpc.handlers import Context, abort_call, failure_of, with_metrics
+from statehouse_server.rpc.forwarding import no_longer_leader
+from statehouse_server.rpc.handlers import Context, abort_call, failure_of
+from statehouse_server.rpc.method_spec import MethodSpec
 from statehouse_server.rpc.services import point_reads, range_reads
-from statehouse_server.rpc.services.point_reads import is_stale
 from statehouse_server.rpc.services.reads import Reads, view_key
 from statehouse_server.rpc.services.state import submission
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
-
-_METHODS = methods(STATE_SERVICE)
-_EXCHANGE = _METHODS["Exchange"]
-_METHODS_BY_KIND = {
-    "commit": _METHODS["Commit"],
-    "get": _METHODS["Get"],
-    "get_many": _METHODS["GetMany"],
-    "list_keys": _METHODS["ListKeys"],
-    "scan": _METHODS["Scan"],
-    "read_many": _METHODS["ReadMany"],
-    None: _EXCHANGE,
-}
-"""The method of each kind of call. None stands for a kind that this node does not know."""
-
-_VALIDATORS: dict[str, Callable[[Any], None]] = {
-    "get": point_reads.check_get,
-    "get_many": point_reads.check_get_many,
-    "list_keys": range_reads.check_range,
-    "scan": range_reads.check_range,
-    "read_many": range_reads.check_read_many,
-}
-_RANGE_READS: dict[str, range_reads.Serve] = {
-    "list_keys": range_reads.list_keys,
-    "scan": range_reads.scan,
-    "read_many": range_reads.read_many,
-}
 
 _EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # stubs lack it
 
@@ -77,9 +54,6 @@ _DECODE_S_MAX = 0.02
 """How long the calls of one message are decoded before yielding to the event loop."""
 
 _MEMBERS_AGE_S_MAX = 0.25
-
-_QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX = 0.01, 1.0
-"""How long reading pauses for each call that exceeds a quota, and the maximum pause."""
 
 
 class _Read(NamedTuple):
@@ -111,62 +85,52 @@ class _MembersChecksum:
 
 
 class Exchange:
-    """The `Exchange` streams of one node."""
+    """The `Exchange` streams of one node. `specs` includes every method that a call may name."""
 
     def __init__(
         self,
+        specs: Iterable[MethodSpec],
         reads: Reads,
         request_budget: RequestBudget,
         response_budget: ResponseBudget,
-        forwarder: Forwarder,
-        controller: AccessController | None = None,
     ) -> None:
-        self._forwarder = forwarder
+        by_request = {spec.method.request.DESCRIPTOR: spec for spec in specs}
+        kinds = state_pb2.Call.DESCRIPTOR.oneofs_by_name["call"].fields
+        self.spec = MethodSpec(
+            methods(STATE_SERVICE)["Exchange"],
+            self.serve,
+            None,
+            BY_OPERATION,
+            counts_as_read=False,
+            leader_only=True,
+        )
+        """The declaration of the stream itself."""
+        self._specs: dict[str | None, MethodSpec] = {None: self.spec}
+        """By kind of call. None stands for a kind that this node does not know."""
+        self._specs.update({kind.name: by_request[kind.message_type] for kind in kinds})
         self._reads = reads
         self._request_budget = request_budget
         self._response_budget = response_budget
-        self._controller = controller
         self._members_checksum = _MembersChecksum(reads.backend)
         self._streams: set[_Stream] = set()
         self._is_closing = False
 
-    def handler(self) -> grpc.RpcMethodHandler[Any, Any]:
-        counts = self._reads.backend.counts.of_method(_EXCHANGE.path)
-        return grpc.stream_stream_rpc_method_handler(with_metrics(counts, self._serve))
-
     def end(self) -> None:
         """Accept no further calls; each stream ends after its last reply."""
         self._is_closing = True
-        self._forwarder.end()
         for stream in self._streams:
             stream.end()
 
-    async def _serve(self, _requests: AsyncIterable[bytes], context: Context) -> None:
-        try:
-            caller = UNRESTRICTED
-            if self._controller is not None:
-                caller = await self._controller.caller(context)
-            self._response_budget.charge_to(caller)
-            with caller.calling():
-                if member := self._forwarder.target(_EXCHANGE, b"", context):
-                    await self._forwarder.exchange(member, context, caller)
-                else:
-                    await self._serve_here(context, caller)
-        except RequestError as failure:
-            await abort_call(context, failure)
-
-    async def _serve_here(self, context: Context, caller: Caller) -> None:
-        if self._controller is not None:
-            self._controller.authorize(caller, _EXCHANGE.path, None)
+    def serve(self, context: Context, caller: Caller) -> Coroutine[Any, Any, None]:
+        """Serve one stream. It does not await it, because every reply would resume this frame."""
         budgets = self._request_budget, self._response_budget
-        stream = _Stream(self._reads, *budgets, self._members_checksum, context, caller)
+        stream = _Stream(
+            self._specs, self._reads, *budgets, self._members_checksum, context, caller
+        )
         self._streams.add(stream)
         if self._is_closing:
             stream.end()
-        try:
-            await stream.serve()
-        finally:
-            self._streams.discard(stream)
+        return stream.serve(on_end=self._streams.discard)
 
 
 class _Stream:
@@ -174,6 +138,7 @@ class _Stream:
 
     def __init__(
         self,
+        specs: Mapping[str | None, MethodSpec],
         reads: Reads,
         request_budget: RequestBudget,
         response_budget: ResponseBudget,
@@ -181,6 +146,7 @@ class _Stream:
         context: Context,
         caller: Caller,
     ) -> None:
+        self._specs = specs
         self._reads = reads
         self._request_budget = request_budget
         self._response_budget = response_budget
@@ -190,11 +156,12 @@ class _Stream:
         self._is_routed = header_of(context, routing.HEADER) not in ("", routing.LOCAL)
         """Whether the client relies on forwarding to reach the leader."""
         count = reads.backend.counts.of_method
-        self._counts = {kind: count(method.path) for kind, method in _METHODS_BY_KIND.items()}
+        self._counts = {kind: count(spec.method.path) for kind, spec in specs.items()}
         self._replies = Replies(response_budget, self._counts["commit"].end_all)
         self._in_flight = 0
         self._over_quota_calls = 0
         """The number of calls in the last message that exceeded a quota."""
+        self._quota_delay = QuotaDelay()
         self._failure: RequestError | None = None
         self._has_replies = asyncio.Event()
         self._has_capacity = asyncio.Event()
@@ -202,7 +169,7 @@ class _Stream:
         self._reader_task.add_done_callback(lambda _: self._has_replies.set())
         self._read_tasks: set[asyncio.Task[None]] = set()
 
-    async def serve(self) -> None:
+    async def serve(self, on_end: Callable[[_Stream], None]) -> None:
         """Serve calls until the client sends no more or `end` is called."""
         deadline = asyncio.timeout(None)
         try:
@@ -214,6 +181,7 @@ class _Stream:
                 "Exchange: the client is not reading its replies; start a new stream",
             )
         finally:
+            on_end(self)
             self._replies.close()
             self._reader_task.cancel()
             for task in self._read_tasks:
@@ -240,10 +208,8 @@ class _Stream:
                 while self._start_calls(calls, started_s):
                     await asyncio.sleep(0)
                 if self._over_quota_calls:
-                    # An error costs nearly as much as a response, so each adds to the pause.
-                    pause_s = min(self._over_quota_calls * _QUOTA_PAUSE_S, _QUOTA_PAUSE_S_MAX)
-                    self._over_quota_calls = 0
-                    await asyncio.sleep(pause_s)
+                    errors, self._over_quota_calls = self._over_quota_calls, 0
+                    await self._quota_delay.wait(errors)
                 # The next message may never come, and this one may take megabytes.
                 del payload, calls
         except RequestError as failure:
@@ -281,11 +247,13 @@ class _Stream:
                 if kind == "commit":
                     commit_submission = submission(call.commit, backend, self._caller)
                     commits.append((commit_submission, partial(complete, call_id, started_s)))
+                elif kind is None:
+                    # Clients recognize this text, and then use the method's own RPC.
+                    raise invalid_argument(f"call {call_id} is of an unknown kind")
                 else:
-                    if self._caller.is_restricted:
-                        self._caller.charge_read()
-                    read = _read_of(call_id, kind, call, started_s)
-                    if any(point.time_us for point in range_reads.points_of(read.request)):
+                    read = _Read(call_id, kind, getattr(call, kind), started_s)
+                    self._specs[kind].admit(self._caller, read.request)
+                    if range_reads.has_time(read.request):
                         # It may have to wait until the state at that time is final.
                         self._start_reads([read])
                     else:
@@ -309,8 +277,6 @@ class _Stream:
     async def _run_reads(self, reads: Sequence[_Read]) -> None:
         first = reads[0].request
         try:
-            if is_stale(first.consistency):
-                self._caller.require_recent_rules()
             view = await self._reads.open(first, *range_reads.points_of(first))
         except Exception as error:
             for read in reads:
@@ -320,8 +286,8 @@ class _Stream:
             now_s = asyncio.get_running_loop().time
             pause_at_s = now_s() + TURN_S
             for read in reads:
-                if read.kind in _RANGE_READS:
-                    await self._run_range_read(view, read)
+                if serve := self._specs[read.kind].rows:
+                    await self._run_range_read(view, read, serve)
                 else:
                     await self._run_read(view, read, is_separate=len(reads) == 1)
                 if now_s() >= pause_at_s:
@@ -338,8 +304,8 @@ class _Stream:
         reply.id = read.call_id
         try:
             await self._response_budget.wait_for_capacity()
-            if read.kind == "get" or reveals_agent(read.request):
-                self._caller.require_read(read.request.namespace, read.request.agent_id)
+            if self._caller.is_restricted:
+                self._caller.check(self._specs[read.kind].requires(read.request))
             if is_separate:
                 await self._reads.verify_read(view, read.request)
             elif not self._reads.try_verify(view, read.request):
@@ -356,12 +322,12 @@ class _Stream:
             self._counts[read.kind].end("OK", read.started_s)
             self._caller.charge_response(self._send(response))
 
-    async def _run_range_read(self, view: StateView, read: _Read) -> None:
-        request, serve = read.request, _RANGE_READS[read.kind]
+    async def _run_range_read(self, view: StateView, read: _Read, serve: range_reads.Serve) -> None:
+        request = read.request
         try:
             await self._response_budget.wait_for_capacity()
-            for query in range_reads.queries_of(request):
-                self._caller.require_read(query.namespace, query.agent_id)
+            if self._caller.is_restricted:
+                self._caller.check(self._specs[read.kind].requires(request))
             message = await self._reads.pacer.run_short(
                 partial(range_reads.single_message, serve, self._reads, view, request)
             )
@@ -385,7 +351,7 @@ class _Stream:
         self._has_replies.set()
 
     def _fail(self, call_id: int, kind: str | None, started_s: float, error: Exception) -> None:
-        failure = failure_of(_METHODS_BY_KIND[kind], error)
+        failure = failure_of(self._specs[kind], error)
         if self._is_routed and failure.reason in (Reason.NOT_LEADER, Reason.NO_LEADER):
             # The client's next stream is routed to the next leader.
             failure = no_longer_leader()
@@ -435,13 +401,3 @@ def _id_of(call: bytes) -> int:
     with suppress(Exception):  # protobuf raises several types for invalid bytes
         return state_pb2.CallId.FromString(call).id
     return 0
-
-
-def _read_of(call_id: int, kind: str | None, call: state_pb2.Call, started_s: float) -> _Read:
-    """Validate a read."""
-    if kind is None:
-        # Clients recognize this text, and then use the method's own RPC.
-        raise invalid_argument(f"call {call_id} is of an unknown kind")
-    request = getattr(call, kind)
-    _VALIDATORS[kind](request)
-    return _Read(call_id, kind, request, started_s)

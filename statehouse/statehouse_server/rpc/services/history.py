@@ -14,10 +14,10 @@ from itertools import chain
 from msgspec import structs
 from statehouse_proto.v2 import history_pb2, state_pb2
 
-from statehouse_server.core import ancestry, limits, validation
+from statehouse_server.core import ancestry
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
 from statehouse_server.core.apply.retention.trimming import Trimmed
-from statehouse_server.core.errors import RequestError, invalid_argument, too_large
+from statehouse_server.core.errors import RequestError
 from statehouse_server.core.model import Origin
 from statehouse_server.core.query_results import (
     CommittedErasure,
@@ -32,6 +32,7 @@ from statehouse_server.core.query_results import (
 from statehouse_server.core.system_records import Erasure
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import redact
+from statehouse_server.rpc.auth.requirements import read_namespace
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.streaming import limit_rows
 from statehouse_server.rpc.services import point_resolution
@@ -61,10 +62,6 @@ class HistoryService:
     # -- Points
 
     async def resolve(self, request: history_pb2.ResolveRequest) -> history_pb2.ResolveResponse:
-        if request.agent_id:
-            validation.check_scope(request.namespace, request.agent_id, "")
-        elif request.namespace:
-            validation.check_namespace(request.namespace)
         async with self._reads.view(request, request.at) as view:
             scope = LabelScope(request.namespace, request.agent_id)
             at = self._reads.resolve(view, request, "at", scope)
@@ -81,7 +78,6 @@ class HistoryService:
     async def list_labels(
         self, request: history_pb2.ListLabelsRequest
     ) -> AsyncGenerator[bytes, None]:
-        validation.check_scope(request.namespace, request.agent_id, "")
         async with self._reads.view(request, request.at) as view:
 
             def build(rows: list[LabelRow]) -> history_pb2.ListLabelsResponse:
@@ -101,7 +97,6 @@ class HistoryService:
 
     async def versions(self, request: history_pb2.VersionsRequest) -> AsyncGenerator[bytes, None]:
         names = request.namespace, request.agent_id, request.key
-        validation.check_names(*names)
         async with self._reads.view(request, request.start, request.end) as view:
             start, end = point_resolution.commit_range(request, view)
             if request.HasField("verified"):
@@ -127,8 +122,6 @@ class HistoryService:
     async def diff(self, request: history_pb2.DiffRequest) -> AsyncGenerator[bytes, None]:
         names = request.namespace, request.agent_id
         other = request.other_agent_id or request.agent_id
-        validation.check_scope(*names, request.prefix)
-        validation.check_scope(request.namespace, other, "")
         async with self._reads.view(request, request.a, request.b) as view:
             a = self._reads.resolve(view, request, "a", LabelScope(*names))
             b = self._reads.resolve(view, request, "b", LabelScope(request.namespace, other))
@@ -146,7 +139,6 @@ class HistoryService:
 
     async def blame(self, request: history_pb2.BlameRequest) -> AsyncGenerator[bytes, None]:
         names = request.namespace, request.agent_id
-        validation.check_scope(*names, request.prefix)
         async with self._reads.view(request, request.at) as view:
             at = self._reads.resolve(view, request, "at", LabelScope(*names))
 
@@ -162,10 +154,7 @@ class HistoryService:
         self, request: history_pb2.ExplainRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         names = request.namespace, request.agent_id, request.key
-        validation.check_names(*names)
-        if request.version and request.HasField("at"):
-            raise invalid_argument("version and at are mutually exclusive")
-        remaining = _explained_limit(request.limit)
+        remaining = request.limit or _EXPLAIN_LIMIT_DEFAULT
         async with self._reads.view(request, request.at) as view:
             scope = LabelScope(request.namespace, request.agent_id)
             at = self._reads.resolve(view, request, "at", scope)
@@ -191,9 +180,6 @@ class HistoryService:
         self, request: history_pb2.ImpactRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
         names = request.namespace, request.agent_id, request.key
-        validation.check_names(*names)
-        if not request.version or 0 < request.last_version < request.version:
-            raise invalid_argument("version must be at least 1, and not above last_version")
         async with self._reads.view(request) as view:
             point_resolution.check_reached(request.after, view)
             versions, page = (request.version, request.last_version), (request.after, request.limit)
@@ -208,7 +194,6 @@ class HistoryService:
         self, request: history_pb2.LineageRequest, caller: Caller = UNRESTRICTED
     ) -> history_pb2.LineageResponse:
         names = request.namespace, request.agent_id
-        validation.check_scope(*names, "")
         async with self._reads.view(request, request.at) as view:
             at = self._reads.resolve(view, request, "at", LabelScope(*names))
             ancestry, all_forks = view.lineage(*names, at), view.forks(*names, _FORKS_MAX)
@@ -225,8 +210,6 @@ class HistoryService:
     async def get_cursor(
         self, request: history_pb2.GetCursorRequest, caller: Caller = UNRESTRICTED
     ) -> history_pb2.GetCursorResponse:
-        validation.check_namespace(request.namespace)
-        validation.check_name(request.name, "name")
         async with self._reads.view(request) as view:
             row = view.cursor(request.namespace, request.name)
             if (
@@ -235,7 +218,7 @@ class HistoryService:
                 and not caller.may_read(request.namespace, row.agent_id)
             ):
                 # The error must not reveal the agent's name.
-                caller.require_read(request.namespace, "")
+                caller.check(read_namespace(request))
             return history_pb2.GetCursorResponse(
                 cursor=history.cursor_to_wire(request.name, row), served_at=view.commit_ts
             )
@@ -243,7 +226,6 @@ class HistoryService:
     async def list_cursors(
         self, request: history_pb2.ListCursorsRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:
-        validation.check_namespace(request.namespace)
         async with self._reads.view(request) as view:
 
             def build(rows: list[CursorRow]) -> history_pb2.ListCursorsResponse:
@@ -262,7 +244,6 @@ class HistoryService:
     async def list_rules(
         self, request: history_pb2.ListRulesRequest
     ) -> history_pb2.ListRulesResponse:
-        validation.check_namespace(request.namespace)
         async with self._reads.view(request) as view:
             rules = [rule_to_wire(rule) for rule in view.retention.rules(request.namespace)]
             return history_pb2.ListRulesResponse(rules=rules, served_at=view.commit_ts)
@@ -270,7 +251,6 @@ class HistoryService:
     async def preview_rule(
         self, request: history_pb2.PreviewRuleRequest
     ) -> AsyncGenerator[bytes, None]:
-        validation.check_namespace(request.namespace)
         async with self._reads.view(request) as view:
 
             def build(rows: list[Trimmed]) -> history_pb2.PreviewRuleResponse:
@@ -287,8 +267,6 @@ class HistoryService:
     ) -> AsyncGenerator[bytes, None]:
         namespace, agent_id = request.namespace, request.agent_id
         erasure = Erasure(request.erasure.key, request.erasure.prefix, request.erasure.before)
-        validation.check_scope(namespace, agent_id, "")
-        validation.check_erasure(erasure, "")
         async with self._reads.view(request) as view:
             point_resolution.check_reached(erasure.before, view)
 
@@ -330,7 +308,6 @@ class HistoryService:
     # -- Verification
 
     async def verify(self, request: history_pb2.VerifyRequest) -> AsyncGenerator[bytes, None]:
-        _check_verify(request)
         view = await self._reads.backend.view(stale=True)
         turns = self._reads.pacer.start()
         progress = history_pb2.VerifyResponse(through=request.after)
@@ -375,33 +352,8 @@ def _versions(
     return (row for row in rows if row is None or row.record.version > after)
 
 
-def _check_verify(request: history_pb2.VerifyRequest) -> None:
-    if not request.agent_id:
-        if request.namespace:
-            raise invalid_argument(
-                "agent_id is empty; name an agent, or omit the namespace too to verify everything"
-            )
-        return
-    validation.check_scope(request.namespace, request.agent_id, "")
-    if request.after:
-        raise invalid_argument(
-            "after and agent_id are mutually exclusive: an agent is verified from its first event"
-        )
-
-
 def _with_truncated_inputs(row: ExplainedCommit, key: str) -> ExplainedCommit:
     return structs.replace(row, event=truncate_event(row.event, _INPUT_BYTES_MAX, full_key=key))
-
-
-def _explained_limit(limit: int) -> int:
-    if limit > limits.EXPLAIN_COMMITS_MAX:
-        raise too_large(
-            "explain_commits_max",
-            limit,
-            f"limit is {limit}, above explain_commits_max = {limits.EXPLAIN_COMMITS_MAX}; ask for "
-            "fewer commits, then explain one of them to continue",
-        )
-    return limit or _EXPLAIN_LIMIT_DEFAULT
 
 
 def _erasure_bytes(row: ErasureRow) -> int:

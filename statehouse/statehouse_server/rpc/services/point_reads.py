@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from statehouse_proto.v2 import common_pb2, state_pb2
 
-from statehouse_server.core import limits, validation
+from statehouse_server.core import limits
 from statehouse_server.core.errors import invalid_argument, too_large
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
@@ -22,13 +22,6 @@ def is_stale(consistency: int) -> bool:
     if consistency not in _CONSISTENCIES:
         raise invalid_argument(f"consistency {consistency} is unknown; use linearizable or stale")
     return consistency == _STALE
-
-
-def check_get(request: state_pb2.GetRequest) -> None:
-    """Reject invalid names, and a request with both `version` and `at`."""
-    validation.check_names(request.namespace, request.agent_id, request.key)
-    if request.version and request.HasField("at"):
-        raise invalid_argument("version and at are mutually exclusive")
 
 
 def get(
@@ -71,19 +64,6 @@ def _at(
 ) -> int:
     scope = point_resolution.LabelScope(request.namespace, request.agent_id)
     return point_resolution.state_at(request.at, view, now_us, scope)
-
-
-def check_get_many(request: state_pb2.GetManyRequest) -> None:
-    """Reject too many keys, and invalid names."""
-    count = len(request.keys)
-    if count > limits.GET_MANY_KEYS_MAX:
-        raise too_large(
-            "get_many_keys_max",
-            count,
-            f"{count} keys in one read; at most {limits.GET_MANY_KEYS_MAX} are allowed: split it",
-        )
-    for key in request.keys:
-        validation.check_names(request.namespace, request.agent_id, key)
 
 
 def fill_get_many(

@@ -7,8 +7,6 @@ from typing import NamedTuple, TypeVar
 
 from statehouse_proto.v2 import state_pb2
 
-from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import too_large
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.streaming import limit_rows
@@ -36,23 +34,6 @@ class FoundRecord(NamedTuple):
 
     def size_bytes(self) -> int:
         return len(self.key) + (0 if self.record is None else len(self.record.value))
-
-
-def check(queries: Sequence[state_pb2.Query]) -> None:
-    """Reject too many queries, and invalid names."""
-    count, maximum = len(queries), limits.GET_MANY_KEYS_MAX
-    if count > maximum:
-        raise too_large(
-            "get_many_keys_max",
-            count,
-            f"{count} queries in one read; at most {maximum} are allowed: split it",
-        )
-    for query in queries:
-        if query.WhichOneof("what") == "key":
-            validation.check_names(query.namespace, query.agent_id, query.key)
-        else:
-            validation.check_scope(query.namespace, query.agent_id, query.prefix)
-            validation.check_page(query.prefix, query.page.after)
 
 
 def results(

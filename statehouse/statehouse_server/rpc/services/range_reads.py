@@ -10,8 +10,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 from statehouse_proto.v2 import state_pb2
 
-from statehouse_server.core import limits, validation
-from statehouse_server.core.errors import invalid_argument
+from statehouse_server.core import limits
 from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.services import queries
@@ -66,22 +65,12 @@ def points_of(request: Any) -> list[Any]:
     return [request.at, *(query.at for query in getattr(request, "queries", ()))]
 
 
-def check_range(request: state_pb2.ListKeysRequest | state_pb2.ScanRequest) -> None:
-    """Reject invalid names and pages."""
-    validation.check_scope(request.namespace, request.agent_id, request.prefix)
-    validation.check_page(request.prefix, request.page.after)
-    if isinstance(request, state_pb2.ScanRequest) and request.recent:
-        page, maximum = request.page, limits.GET_MANY_KEYS_MAX
-        # The node sorts that many keys in memory.
-        if not page.HasField("limit") or page.limit > maximum or page.after or page.reverse:
-            raise invalid_argument(
-                f"recent keys need a limit of at most {maximum}, and neither reverse nor after"
-            )
-
-
-def check_read_many(request: state_pb2.ReadManyRequest) -> None:
-    """Reject too many queries, and invalid names."""
-    queries.check(request.queries)
+def has_time(request: Any) -> bool:
+    """Whether any of a read's points is a time."""
+    if request.at.time_us:
+        return True
+    is_read_many = type(request) is state_pb2.ReadManyRequest
+    return is_read_many and any(query.at.time_us for query in request.queries)
 
 
 def list_keys(reads: Reads, view: StateView, request: state_pb2.ListKeysRequest) -> Rows:

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 from statehouse_proto.v2 import access_pb2, state_pb2
 
-from statehouse_server.core import access, limits, validation
-from statehouse_server.core.errors import invalid_argument
+from statehouse_server.core import access, limits
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S
@@ -169,15 +168,6 @@ class Replays:
 
 
 def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
-    if request.agent_id:
-        validation.check_scope(request.namespace, request.agent_id, request.prefix)
-    elif request.namespace:
-        validation.check_namespace(request.namespace)
-    if request.prefix:
-        validation.check_name(request.prefix, "prefix")
-    _check_filters(request)
-    if request.last and request.limit:
-        raise invalid_argument("last and limit are mutually exclusive")
     return EventScope(
         request.namespace or None,
         request.agent_id or None,
@@ -191,24 +181,3 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
         request.preview_bytes if request.HasField("preview_bytes") else None,
         complete=request.HasField("start") and not request.what_is_left,
     )
-
-
-def _check_filters(request: state_pb2.ReplayRequest) -> None:
-    if request.run_id and request.caused_by:
-        raise invalid_argument("run_id and caused_by are mutually exclusive")
-    if request.run_id and not request.namespace:
-        raise invalid_argument("run_id requires a namespace")
-    if request.HasField("preview_bytes") and (request.with_proof or request.proof_only):
-        raise invalid_argument("a proof needs whole values: omit preview_bytes")
-    has_filter = request.namespace or request.prefix or request.caused_by or request.last
-    if request.proof_only and (has_filter or request.follow):
-        raise invalid_argument(
-            "proof_only covers all events: omit the namespace, the agent, prefix, run_id, "
-            "caused_by, last and follow"
-        )
-    if not request.follow:
-        return
-    if request.HasField("end") or request.limit:
-        raise invalid_argument("follow has no end: omit end and limit")
-    if request.run_id or request.caused_by:
-        raise invalid_argument("run_id and caused_by cannot be followed: omit follow")

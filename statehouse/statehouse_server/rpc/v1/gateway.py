@@ -242,7 +242,6 @@ class V1Gateway:
         self, request: v1.ReplayRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[v1.ReplayEvent, None]:
         namespace = request.namespace or DEFAULT_NAMESPACE
-        validation.check_scope(namespace, request.agent_id, "")
         v2_request = state_pb2.ReplayRequest(namespace=namespace, agent_id=request.agent_id)
         if request.HasField("start_ts"):
             v2_request.start.commit_ts = request.start_ts
@@ -276,6 +275,11 @@ class V1Gateway:
             return await loop.run_in_executor(self._converter, convert, value)
         finally:
             self._converting_bytes -= size_bytes
+
+
+def check_replay(request: v1.ReplayRequest) -> None:
+    """Require an agent. Without one, the v2 call would replay the whole namespace."""
+    validation.check_scope(request.namespace or DEFAULT_NAMESPACE, request.agent_id, "")
 
 
 def _entries(records: list[state_pb2.Record]) -> list[v1.StateEntry]:

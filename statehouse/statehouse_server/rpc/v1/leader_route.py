@@ -8,22 +8,19 @@ commit fails with OUTCOME_UNKNOWN, never with a definite error.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
-from functools import partial
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
-from statehouse_proto.services import STATE_SERVICE, Method, methods
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError, too_large
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
-from statehouse_server.rpc.auth.requirements import REQUIREMENTS
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.channels import Channels, leader_of
-from statehouse_server.rpc.services.state import StateService
+from statehouse_server.rpc.method_spec import MethodSpec
 
 Result = TypeVar("Result")
 
@@ -53,60 +50,54 @@ _RETRYABLE = frozenset(
 _AMBIGUOUS = frozenset({Reason.DEADLINE_EXCEEDED, Reason.OUTCOME_UNKNOWN, Reason.INTERNAL})
 """Failures after which the other node may still have executed the call."""
 
-_METHODS = methods(STATE_SERVICE)
 _RESPONSE_BYTES_MAX = limits.MESSAGE_BYTES_MAX - 64 * 1024
 
 
 class LeaderRoute:
-    """The v2 StateService of the current leader."""
+    """The v2 StateService of the current leader. `specs` are that service's methods."""
 
-    def __init__(self, backend: Backend, local: StateService, channels: Channels) -> None:
+    def __init__(self, backend: Backend, specs: Iterable[MethodSpec], channels: Channels) -> None:
         self._backend = backend
-        self._local = local
+        self._specs = {spec.method.name: spec for spec in specs}
         self._channels = channels
 
     async def commit(
         self, request: state_pb2.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.CommitResponse:
-        commit = partial(self._local.commit, caller=caller)
-        return await self._unary("Commit", commit, request, caller)
+        response: state_pb2.CommitResponse = await self._unary("Commit", request, caller)
+        return response
 
     async def get(
         self, request: state_pb2.GetRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.GetResponse:
-        return await self._unary("Get", self._local.get, request, caller)
+        response: state_pb2.GetResponse = await self._unary("Get", request, caller)
+        return response
 
     async def last_commit_ts(self) -> int:
         """A commit_ts that is at least that of every commit acknowledged before this call."""
         # Reading no keys is the cheapest linearizable read, and needs no permission.
         request = state_pb2.GetManyRequest(namespace="default", agent_id="default")
-        response = await self._unary("GetMany", self._local.get_many, request, UNRESTRICTED)
-        return response.served_at
+        response = await self._unary("GetMany", request, UNRESTRICTED)
+        return int(response.served_at)
 
     async def keys(
         self, request: state_pb2.ListKeysRequest, caller: Caller = UNRESTRICTED
     ) -> list[str]:
-        pages = await self._collect("ListKeys", self._local.list_keys, request, caller)
+        pages = await self._collect("ListKeys", request, caller)
         return [key for page in pages for key in page.keys]
 
     async def records(
         self, request: state_pb2.ScanRequest, caller: Caller = UNRESTRICTED
     ) -> list[state_pb2.Record]:
-        pages = await self._collect("Scan", self._local.scan, request, caller)
+        pages = await self._collect("Scan", request, caller)
         return [record for page in pages for record in page.records]
 
-    async def _collect(
-        self,
-        name: str,
-        local: Callable[[Any], AsyncGenerator[bytes, None]],
-        request: Message,
-        caller: Caller,
-    ) -> list[Any]:
+    async def _collect(self, name: str, request: Message, caller: Caller) -> list[Any]:
         """Collect all messages of a stream, up to the size of one v1 response."""
 
         async def collect() -> list[Any]:
             pages, size_bytes = [], 0
-            async with aclosing(self._stream(name, local, request, caller)) as stream:
+            async with aclosing(self._stream(name, request, caller)) as stream:
                 async for page in stream:
                     pages.append(page)
                     size_bytes += page.ByteSize()
@@ -151,9 +142,7 @@ class LeaderRoute:
         caller: Caller,
     ) -> AsyncGenerator[Result | None, None]:
         """One attempt of `events`. Yields None after each page, and advances `resume_request`."""
-        async with aclosing(
-            self._stream("Replay", self._local.replay, resume_request, caller)
-        ) as pages:
+        async with aclosing(self._stream("Replay", resume_request, caller)) as pages:
             async for page in pages:
                 for event in page.events:
                     yield await convert(event)
@@ -161,51 +150,46 @@ class LeaderRoute:
                 resume_request.start.commit_ts = page.served_at + 1
                 yield None
 
-    async def _unary(
-        self,
-        name: str,
-        local: Callable[[Any], Awaitable[Result]],
-        request: Message,
-        caller: Caller,
-    ) -> Result:
-        method = _METHODS[name]
+    async def _unary(self, name: str, request: Message, caller: Caller) -> Any:
+        spec = self._specs[name]
 
-        async def attempt() -> Result:
+        async def attempt() -> Any:
             if self._backend.is_leader():
-                caller.require(REQUIREMENTS[method.path](request))
-                response = await local(request)
+                response = await _call_here(spec, request, caller)
                 caller.recheck()
                 return response
             leader, credentials = leader_of(self._backend), caller.credentials()
-            forwarded: Result = await self._channels.unary(
-                leader, method, request, timeout_s=_ATTEMPT_S, credentials=credentials
+            return await self._channels.unary(
+                leader, spec.method, request, timeout_s=_ATTEMPT_S, credentials=credentials
             )
-            return forwarded
 
         return await with_retries(attempt, commits=name == "Commit")
 
     async def _stream(
-        self,
-        name: str,
-        local: Callable[[Any], AsyncGenerator[bytes, None]],
-        request: Message,
-        caller: Caller,
+        self, name: str, request: Message, caller: Caller
     ) -> AsyncGenerator[Any, None]:
-        method: Method = _METHODS[name]
+        spec = self._specs[name]
         if self._backend.is_leader():
-            caller.require(REQUIREMENTS[method.path](request))
-            async with aclosing(local(request)) as encoded:
+            async with aclosing(_call_here(spec, request, caller)) as encoded:
                 async for message in encoded:
                     caller.recheck()
-                    yield method.response.FromString(message)
+                    yield spec.method.response.FromString(message)
             return
         leader = leader_of(self._backend)
         remote = self._channels.stream(
-            leader, method, request, silence_s=_ATTEMPT_S, credentials=caller.credentials()
+            leader, spec.method, request, silence_s=_ATTEMPT_S, credentials=caller.credentials()
         )
         async with aclosing(remote) as responses:
             async for response in responses:
                 yield response
+
+
+def _call_here(spec: MethodSpec, request: Message, caller: Caller) -> Any:
+    """Check a call and start its handler. This node has already charged the v1 call's read."""
+    if spec.validate is not None:
+        spec.validate(request)
+    spec.authorize(caller, request)
+    return spec.handler(request, caller) if spec.pass_caller else spec.handler(request)
 
 
 def check_size(size_bytes: int) -> None:

@@ -5,6 +5,7 @@ import math
 import time
 from contextlib import ExitStack, nullcontext
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -22,11 +23,14 @@ from statehouse_server.rpc.auth import quotas
 from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import Denials
 from statehouse_server.rpc.auth.permissions import digest_of
+from statehouse_server.rpc.method_table import cluster_methods, history_methods
 from statehouse_server.status import Phase
 
 from tests.oracle.writing import add, system_operation, transaction, write
 
-LIST_RULES = "/statehouse.v2.HistoryService/ListRules"
+SPECS = {
+    spec.method.name: spec for spec in (*history_methods(Mock(), Mock()), *cluster_methods(Mock()))
+}
 
 
 def user(name, role, token):
@@ -242,8 +246,10 @@ def test_concurrent_unknown_clients_cause_two_queries_to_the_leader(monkeypatch)
     assert leader.queries <= 2
 
 
-def authorize_call(controller, token, request, path=LIST_RULES):
-    controller.authorize(authenticate(controller, token), path, request)
+def authorize_call(controller, token, request, name="ListRules"):
+    caller = authenticate(controller, token)
+    SPECS[name].admit(caller, request)
+    SPECS[name].authorize(caller, request)
 
 
 def test_only_the_leader_denies_calls_that_it_would_serve():
@@ -256,8 +262,7 @@ def test_only_the_leader_denies_calls_that_it_would_serve():
     node.rules = rules(1, ROOT, ADA, User("new", (), (Token("n", digest_of("n").hex()),)))
     # The permission may have just been granted.
     assert denial_reason() is Reason.NOT_LEADER
-    remove_member_path = "/statehouse.v2.ClusterService/RemoveMember"
-    arguments = controller_for(node), "n", RemoveMemberRequest(), remove_member_path
+    arguments = controller_for(node), "n", RemoveMemberRequest(name="n2"), "RemoveMember"
     assert reason(authorize_call, *arguments) is Reason.NOT_LEADER
     assert denial_reason(consistency=common_pb2.CONSISTENCY_STALE) is Reason.NOT_PERMITTED
     node.has_leadership = True

@@ -3,11 +3,11 @@
 import asyncio
 import time
 from contextlib import aclosing, asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.rpc import handlers
 from statehouse_server.rpc.auth.authorization import Caller
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
@@ -32,7 +32,8 @@ class RestrictedCaller(Caller):
     def may_read(self, namespace, agent_id):
         return self.sees_all or (namespace, agent_id) == ("ns", "a")
 
-    def require_read(self, namespace, agent_id):
+    def check(self, requirements):
+        ((_, namespace, agent_id, _),) = requirements
         if not self.may_read(namespace, agent_id):
             raise RequestError(
                 Reason.NOT_PERMITTED,
@@ -161,12 +162,10 @@ def test_watcher_that_loses_permissions_sees_no_reads_of_other_agents(tmp_path):
 
 
 def test_agent_is_not_verified_for_a_caller_without_read_permission(tmp_path, monkeypatch):
-    async def caller(_):
-        return RestrictedCaller()
+    monkeypatch.setattr(handlers, "UNRESTRICTED", RestrictedCaller())
 
     async def scenario():
         async with serving(tmp_path) as node:
-            node.server._exchange._controller = SimpleNamespace(caller=caller, authorize=print)
             verified_agents = []
             monkeypatch.setattr(
                 StateView,

@@ -10,12 +10,11 @@ import pytest
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.backpressure import scheduler
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
-from statehouse_server.rpc.channels import Channels
-from statehouse_server.rpc.forwarding import Forwarder
 from statehouse_server.rpc.services import exchange as exchange_module
 from statehouse_server.rpc.services import range_reads
 from statehouse_server.rpc.services.exchange import Exchange
@@ -671,9 +670,10 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
         async with serving(tmp_path) as node:
             context, response_budget = BlockedContext(), ResponseBudget(print)
             reads = Reads(node.node, Pacer(lambda: False, response_budget), lambda: 0)
-            budgets = RequestBudget(dict, print), response_budget
-            exchange = Exchange(reads, *budgets, Forwarder(node.node, Channels(), *budgets))
-            serve_task = asyncio.create_task(exchange._serve(None, context))
+            exchange = Exchange(
+                node.server.methods, reads, RequestBudget(dict, print), response_budget
+            )
+            serve_task = asyncio.create_task(exchange.serve(context, UNRESTRICTED))
             while not serve_task.done():
                 response_budget.sweep()
                 await asyncio.sleep(0)

@@ -6,7 +6,6 @@ Anything in the second node's store must have been forwarded by the first.
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -139,14 +138,14 @@ def test_definite_error_of_the_leader_is_passed_through(tmp_path):
 def test_resumed_replay_requests_the_same_range(monkeypatch, start):
     requests = []
 
-    async def stream(_name, _local, request, _caller):
+    async def stream(_name, request, _caller):
         requests.append((request.start.commit_ts, request.what_is_left))
         yield state_pb2.ReplayResponse(served_at=3)
         if len(requests) == 1:
             raise RequestError(Reason.NO_LEADER, "it died")
 
     async def scenario():
-        route = LeaderRoute(None, SimpleNamespace(replay=None), None)
+        route = LeaderRoute(None, (), None)
         monkeypatch.setattr(route, "_stream", stream)
         request = state_pb2.ReplayRequest(end={"commit_ts": 9}, **start)
         assert [event async for event in route.events(request, None)] == []

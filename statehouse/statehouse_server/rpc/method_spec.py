@@ -1,0 +1,80 @@
+"""The declaration of a method, which every path that carries the method follows.
+
+Each path checks a call in the same order: quota, validation, permission.
+"""
+
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final
+
+from statehouse_proto.services import Method
+from statehouse_proto.v2 import common_pb2
+
+from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.rpc.auth.authorization import Caller
+from statehouse_server.rpc.auth.requirements import RequirementsOf
+
+_STALE: Final = common_pb2.CONSISTENCY_STALE
+
+
+@dataclass(frozen=True, slots=True)
+class MethodSpec:
+    """How the server checks and serves one method."""
+
+    method: Method
+    handler: Callable[..., Any]
+    """Takes a request that has passed the checks. It returns the response, or yields responses,
+    which may be encoded. If the client streams, it takes the call's context and the caller."""
+    validate: Callable[[Any], None] | None
+    """Rejects a request that is invalid whatever the state."""
+    requires: RequirementsOf
+    _: KW_ONLY
+    counts_as_read: bool = True
+    """False for commits, which `submission` charges to their own quota."""
+    leader_only: bool = False
+    """Whether only the leader serves it. That also holds for any linearizable read."""
+    first_admin_action: str = ""
+    """If set, only the user `admin` may do this until the cluster has users."""
+    timeout_reason: Reason = Reason.DEADLINE_EXCEEDED
+    """OUTCOME_UNKNOWN if a call that times out may still take effect."""
+    error_prefix: str = ""
+    pass_connection: bool = False
+    """Pass the name of the client's connection to the handler, after the request."""
+    pass_caller: bool = False
+    """Pass the caller to the handler, as the last argument."""
+    large_request: bool = False
+    """Requests may be megabytes, so only a few are read at a time."""
+    expands: bool = False
+    """A decoded request may take ten times its size, so one is processed at a time."""
+    large_response: bool = False
+    """The single response may be megabytes, so it counts against the response budget."""
+    rows: Callable[..., Any] | None = None
+    """Evaluates a range read on a view, so that the exchange can serve a short one."""
+
+    def admit(self, caller: Caller, request: Any) -> None:
+        """Charge a call to its caller's quota, and validate it. Raises RequestError."""
+        if caller.is_restricted and self.counts_as_read:
+            if getattr(request, "consistency", None) == _STALE:
+                caller.require_recent_rules()
+            try:
+                caller.charge_read()
+            except RequestError:
+                self._defer_to_leader(caller, request)
+                raise
+        if self.validate is not None:
+            self.validate(request)
+
+    def authorize(self, caller: Caller, request: Any) -> None:
+        """Raise RequestError unless the caller may make this call. `Caller.recheck` repeats it."""
+        try:
+            caller.require(self.requires(request))
+            if self.first_admin_action:
+                caller.require_first_admin(self.first_admin_action)
+        except RequestError:
+            self._defer_to_leader(caller, request)
+            raise
+
+    def _defer_to_leader(self, caller: Caller, request: Any) -> None:
+        """Redirect a rejected call to the leader, which may have a newer rule that allows it."""
+        if self.leader_only or getattr(request, "consistency", _STALE) != _STALE:
+            caller.require_latest_rules()

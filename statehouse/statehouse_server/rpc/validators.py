@@ -1,0 +1,242 @@
+"""The checks of a request that do not depend on the state. Each raises RequestError."""
+
+from typing import Any
+
+from statehouse_cluster import addresses
+from statehouse_proto.v2 import access_pb2, cluster_pb2, history_pb2, state_pb2
+
+from statehouse_server.core import limits, validation
+from statehouse_server.core.access import VERBS
+from statehouse_server.core.codec import HASH_BYTES
+from statehouse_server.core.errors import invalid_argument, too_large
+from statehouse_server.core.system_records import Erasure
+
+_COLUMNS_MAX = 1000
+_MEMBER_NAME_CHARACTERS_MAX = 256
+
+
+def check_namespace(request: Any) -> None:
+    validation.check_namespace(request.namespace)
+
+
+def check_agent(request: Any) -> None:
+    validation.check_scope(request.namespace, request.agent_id, "")
+
+
+def check_agent_if_named(request: Any) -> None:
+    validation.check_namespace(request.namespace)
+    if request.agent_id:
+        validation.check_name(request.agent_id, "agent_id")
+
+
+def check_agent_prefix(request: Any) -> None:
+    validation.check_namespace(request.namespace)
+    if request.prefix:
+        validation.check_name(request.prefix, "prefix")
+
+
+def check_key(request: Any) -> None:
+    validation.check_names(request.namespace, request.agent_id, request.key)
+
+
+def check_key_prefix(request: Any) -> None:
+    validation.check_scope(request.namespace, request.agent_id, request.prefix)
+
+
+# -- StateService
+
+
+def check_get(request: state_pb2.GetRequest | history_pb2.ExplainRequest) -> None:
+    """Reject invalid names, and a request with both `version` and `at`."""
+    validation.check_names(request.namespace, request.agent_id, request.key)
+    if request.version and request.HasField("at"):
+        raise invalid_argument("version and at are mutually exclusive")
+
+
+def check_get_many(request: state_pb2.GetManyRequest) -> None:
+    """Reject too many keys, and invalid names."""
+    count = len(request.keys)
+    if count > limits.GET_MANY_KEYS_MAX:
+        raise too_large(
+            "get_many_keys_max",
+            count,
+            f"{count} keys in one read; at most {limits.GET_MANY_KEYS_MAX} are allowed: split it",
+        )
+    for key in request.keys:
+        validation.check_names(request.namespace, request.agent_id, key)
+
+
+def check_range(request: state_pb2.ListKeysRequest | state_pb2.ScanRequest) -> None:
+    """Reject invalid names and pages."""
+    validation.check_scope(request.namespace, request.agent_id, request.prefix)
+    validation.check_page(request.prefix, request.page.after)
+    if isinstance(request, state_pb2.ScanRequest) and request.recent:
+        page, maximum = request.page, limits.GET_MANY_KEYS_MAX
+        # The node sorts that many keys in memory.
+        if not page.HasField("limit") or page.limit > maximum or page.after or page.reverse:
+            raise invalid_argument(
+                f"recent keys need a limit of at most {maximum}, and neither reverse nor after"
+            )
+
+
+def check_read_many(request: state_pb2.ReadManyRequest) -> None:
+    """Reject too many queries, and invalid names."""
+    count, maximum = len(request.queries), limits.GET_MANY_KEYS_MAX
+    if count > maximum:
+        raise too_large(
+            "get_many_keys_max",
+            count,
+            f"{count} queries in one read; at most {maximum} are allowed: split it",
+        )
+    for query in request.queries:
+        if query.WhichOneof("what") == "key":
+            validation.check_names(query.namespace, query.agent_id, query.key)
+        else:
+            validation.check_scope(query.namespace, query.agent_id, query.prefix)
+            validation.check_page(query.prefix, query.page.after)
+
+
+def check_list_agents(request: state_pb2.ListAgentsRequest) -> None:
+    check_agent_prefix(request)
+    validation.check_page(request.prefix, request.page.after)
+
+
+def check_wait_for_lease(request: state_pb2.WaitForLeaseRequest) -> None:
+    validation.check_scope(request.namespace, request.agent_id, request.name)
+
+
+def check_replay(request: state_pb2.ReplayRequest) -> None:
+    if request.agent_id:
+        validation.check_scope(request.namespace, request.agent_id, request.prefix)
+    elif request.namespace:
+        validation.check_namespace(request.namespace)
+    if request.prefix:
+        validation.check_name(request.prefix, "prefix")
+    _check_filters(request)
+    if request.last and request.limit:
+        raise invalid_argument("last and limit are mutually exclusive")
+
+
+def _check_filters(request: state_pb2.ReplayRequest) -> None:
+    if request.run_id and request.caused_by:
+        raise invalid_argument("run_id and caused_by are mutually exclusive")
+    if request.run_id and not request.namespace:
+        raise invalid_argument("run_id requires a namespace")
+    if request.HasField("preview_bytes") and (request.with_proof or request.proof_only):
+        raise invalid_argument("a proof needs whole values: omit preview_bytes")
+    has_filter = request.namespace or request.prefix or request.caused_by or request.last
+    if request.proof_only and (has_filter or request.follow):
+        raise invalid_argument(
+            "proof_only covers all events: omit the namespace, the agent, prefix, run_id, "
+            "caused_by, last and follow"
+        )
+    if not request.follow:
+        return
+    if request.HasField("end") or request.limit:
+        raise invalid_argument("follow has no end: omit end and limit")
+    if request.run_id or request.caused_by:
+        raise invalid_argument("run_id and caused_by cannot be followed: omit follow")
+
+
+# -- HistoryService
+
+
+def check_resolve(request: history_pb2.ResolveRequest) -> None:
+    if request.agent_id:
+        validation.check_scope(request.namespace, request.agent_id, "")
+    elif request.namespace:
+        validation.check_namespace(request.namespace)
+
+
+def check_diff(request: history_pb2.DiffRequest) -> None:
+    check_key_prefix(request)
+    validation.check_scope(request.namespace, request.other_agent_id or request.agent_id, "")
+
+
+def check_explain(request: history_pb2.ExplainRequest) -> None:
+    check_get(request)
+    limit = request.limit
+    if limit > limits.EXPLAIN_COMMITS_MAX:
+        raise too_large(
+            "explain_commits_max",
+            limit,
+            f"limit is {limit}, above explain_commits_max = {limits.EXPLAIN_COMMITS_MAX}; ask for "
+            "fewer commits, then explain one of them to continue",
+        )
+
+
+def check_impact(request: history_pb2.ImpactRequest) -> None:
+    check_key(request)
+    if not request.version or 0 < request.last_version < request.version:
+        raise invalid_argument("version must be at least 1, and not above last_version")
+
+
+def check_get_cursor(request: history_pb2.GetCursorRequest) -> None:
+    check_namespace(request)
+    validation.check_name(request.name, "name")
+
+
+def check_preview_erasure(request: history_pb2.PreviewErasureRequest) -> None:
+    check_agent(request)
+    erasure = request.erasure
+    validation.check_erasure(Erasure(erasure.key, erasure.prefix, erasure.before), "")
+
+
+def check_verify(request: history_pb2.VerifyRequest) -> None:
+    if not request.agent_id:
+        if request.namespace:
+            raise invalid_argument(
+                "agent_id is empty; name an agent, or omit the namespace too to verify everything"
+            )
+        return
+    validation.check_scope(request.namespace, request.agent_id, "")
+    if request.after:
+        raise invalid_argument(
+            "after and agent_id are mutually exclusive: an agent is verified from its first event"
+        )
+
+
+def check_activity(request: history_pb2.ActivityRequest) -> None:
+    check_agent(request)
+    if not 1 <= request.columns <= _COLUMNS_MAX:
+        raise invalid_argument(
+            f"columns is {request.columns}; it must be between 1 and {_COLUMNS_MAX}"
+        )
+
+
+# -- ClusterService
+
+
+def check_peer_address(request: Any) -> None:
+    """Validate the host:port syntax. Reachability is checked later, by connecting."""
+    try:
+        addresses.parse(request.peer_address)
+    except ValueError as error:
+        raise invalid_argument(
+            f"peer_address: {str(error)[:200]}; give the address where the node listens for its "
+            "peers"
+        ) from None
+
+
+def check_member(request: Any) -> None:
+    if not request.name:
+        raise invalid_argument("name is empty; name the member, such as n2")
+    check_member_if_named(request)
+
+
+def check_member_if_named(request: Any) -> None:
+    if len(request.name) > _MEMBER_NAME_CHARACTERS_MAX or not request.name.isprintable():
+        raise invalid_argument("name is too long or not printable")
+
+
+def check_copy_state(request: cluster_pb2.CopyStateRequest) -> None:
+    if any(len(fingerprint) != HASH_BYTES for fingerprint in request.known):
+        raise invalid_argument(f"known: each fingerprint must be {HASH_BYTES} bytes")
+
+
+# -- AccessService
+
+
+def check_verb(request: access_pb2.CheckAccessRequest) -> None:
+    if request.verb not in VERBS:
+        raise invalid_argument(f"unknown verb {request.verb!r:.40}; use one of {', '.join(VERBS)}")
