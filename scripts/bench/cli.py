@@ -93,8 +93,8 @@ def _run_section(name: str, section: ModuleType, options: argparse.Namespace) ->
         return False
     print(f"## {name}\n\n{tables.section(report)}\n", flush=True)
     if options.save:
-        report.save(pages.results_file(ROOT / "docs", name))
-        pages.update(ROOT / "docs")
+        report.save(pages.results_file(ROOT, name))
+        pages.update(ROOT)
     log(f"{name} took {time.monotonic() - started_s:.0f} s")
     return True
 
@@ -106,7 +106,7 @@ def main(arguments: list[str]) -> int:
     if unknown := [name for name in requested_names if name not in SECTIONS]:
         parser.error(f"unknown section {unknown[0]}; choose from {', '.join(SECTIONS)}")
     if arguments == ["--render"]:
-        pages.update(ROOT / "docs")
+        pages.update(ROOT)
         return 0
     names = requested_names or [name for name in SECTIONS if name not in OPTIONAL]
     sections = {name: importlib.import_module(f"scripts.bench.sections.{name}") for name in names}

@@ -15,14 +15,15 @@ from scripts.bench.results import Report
 BLOCK: Final = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
 
 
-def results_file(docs: Path, section: str) -> Path:
-    """Return the file that holds a section's results."""
-    return docs / "performance" / "results" / f"{section}.json"
+def results_file(root: Path, section: str) -> Path:
+    """Return the file that holds a section's results, in the repository at `root`."""
+    return root / "scripts" / "results" / "bench" / f"{section}.json"
 
 
-def outdated(docs: Path) -> dict[Path, str]:
+def outdated(root: Path) -> dict[Path, str]:
     """Return the correct text of each page that does not match the saved results."""
-    files = sorted(results_file(docs, "any").parent.glob("*.json"))
+    docs = root / "docs"
+    files = sorted(results_file(root, "any").parent.glob("*.json"))
     texts = {page: page.read_text("utf-8") for page in sorted(docs.rglob("*.md"))}
     # The summaries follow the order in which the main page shows the sections.
     order = [match[2] for match in BLOCK.finditer(texts[docs / "performance.md"])]
@@ -36,9 +37,9 @@ def outdated(docs: Path) -> dict[Path, str]:
     return {page: text for page, text in new_texts.items() if text != texts[page]}
 
 
-def update(docs: Path) -> None:
+def update(root: Path) -> None:
     """Rewrite the pages that do not match the saved results."""
-    for page, text in outdated(docs).items():
+    for page, text in outdated(root).items():
         page.write_text(text, "utf-8")
 
 

@@ -88,7 +88,8 @@ def test_environment_names_the_sections_that_differ():
 
 @pytest.mark.parametrize("quick", [False, True])
 def test_repeating_a_section_updates_the_summary_and_keeps_the_others(tmp_path, quick):
-    page = tmp_path / "performance.md"
+    page = tmp_path / "docs" / "performance.md"
+    page.parent.mkdir()
     blocks = [f"<!-- results: {name} -->\n<!-- end of results -->" for name in ("losses", "a", "b")]
     page.write_text("\nProse.\n".join(blocks))
     _report(COMMITS_ROW).save(pages.results_file(tmp_path, "a"))
@@ -109,4 +110,4 @@ def test_repeating_a_section_updates_the_summary_and_keeps_the_others(tmp_path, 
 
 
 def test_the_docs_match_the_saved_results():
-    assert list(pages.outdated(ROOT / "docs")) == [], "run scripts/bench.py --render"
+    assert list(pages.outdated(ROOT)) == [], "run scripts/bench.py --render"
