@@ -51,9 +51,6 @@ validation:
   anchors: warn
   unrecognized_links: warn
 
-not_in_nav: |
-  /decisions/0*.md
-
 nav:
   - Getting started:
       - Overview: index.md
@@ -96,8 +93,6 @@ nav:
       - architecture.md
       - comparison.md
       - performance.md
-      - performance/notes.md
-      - Design decisions: decisions/README.md
   - Reference:
       - Python API:
           - api/client.md
@@ -125,5 +120,16 @@ nav:
   - Development:
       - contributing.md
       - testing.md
+      - Design:
+          - design/README.md
+          - design/consensus.md
+          - design/state-machine.md
+          - design/history.md
+          - design/data-lifecycle.md
+          - design/requests.md
+          - design/security.md
+          - design/client.md
+          - design/integrations.md
+          - design/performance.md
       - security.md
       - changelog.md

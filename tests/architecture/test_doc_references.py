@@ -21,6 +21,8 @@ CODE_WITHOUT_SPACES = re.compile(r"`([^`\s]+)`")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 INLINE_CODE = re.compile(r"`([^`]+)`")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
+PAGE = re.compile(r"\b(docs/[\w/-]+(?:\.md)?)(?:#([\w-]+))?")
+LOW_SEARCH_RANK = "---\nsearch:\n  boost: 0.1\n---\n"
 
 
 def prose(page):
@@ -66,9 +68,21 @@ def test_no_link_is_broken():
     assert {page: links for page, links in broken.items() if links} == {}
 
 
-def test_decision_index_is_complete():
-    links = LINK.findall((ROOT / "docs/decisions/README.md").read_text("utf-8"))
-    assert links == sorted(path.name for path in (ROOT / "docs/decisions").glob("[0-9]*.md"))
+def test_design_pages_are_listed_and_rank_low_in_search():
+    index = ROOT / "docs/design/README.md"
+    pages = set(index.parent.glob("*.md"))
+    assert pages - {index.parent / link for link in LINK.findall(prose(index))} == {index}
+    assert [page for page in pages if not prose(page).startswith(LOW_SEARCH_RANK)] == []
+
+
+def test_pages_mentioned_in_source_code_exist():
+    directories = ("cluster", "sdk", "statehouse")
+    files = [file for directory in directories for file in (ROOT / directory).rglob("*.py")]
+    mentions = {mention for file in files for mention in PAGE.findall(file.read_text("utf-8"))}
+    assert mentions
+    for path, anchor in mentions:
+        assert (ROOT / path).is_file()
+        assert not anchor or anchor in anchors(ROOT / path), path
 
 
 def server_strings():

@@ -11,7 +11,7 @@ that is too old to be presented is ignored.
 Detection: a copy that predates a restart has either fewer boot IDs or a different ID for that
 restart. A copy taken from a running node has all boot IDs, but its log ends before the last entry
 that the node acknowledged. Both checks need one reachable member that saw the newer state; see
-docs/decisions/0023 for the remaining risk.
+docs/design/consensus.md#rollback-detection for the remaining risk.
 """
 
 from __future__ import annotations

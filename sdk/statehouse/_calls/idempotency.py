@@ -1,4 +1,6 @@
-"""Idempotency keys that the application chooses. See docs/decisions/0041.
+"""Idempotency keys that the application chooses.
+
+See docs/design/client.md#typed-values-idempotency-keys-and-queue-delays.
 
 A keyed transaction also writes a record of its key, on the condition that there is none. The state
 machine therefore admits one commit per key, and the record and the writes are never separated.

@@ -3,7 +3,7 @@
 An erasure destroys the versions that its agent stores. It cannot destroy those that a fork only
 inherits, because the ancestor still needs them. They are masked instead: every read through that
 fork treats them as erased. Masks are not stored; they follow from the erasure records of the forks
-between the reader and the ancestor. See docs/decisions/0035.
+between the reader and the ancestor. See docs/design/data-lifecycle.md#the-scope-of-an-erasure.
 """
 
 from __future__ import annotations

@@ -111,7 +111,10 @@ class Link(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Provenance(Struct, frozen=True, array_like=True, gc=False):
-    """The inputs of a transaction that are not preconditions. See docs/decisions/0044."""
+    """The inputs of a transaction that are not preconditions.
+
+    See docs/design/history.md#observations-and-links.
+    """
 
     observations: tuple[Observation, ...] = ()
     links: tuple[Link, ...] = ()

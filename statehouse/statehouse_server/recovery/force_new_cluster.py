@@ -254,7 +254,8 @@ def take_over(
     Commit numbers are reused from here on, so fencing tokens need a higher epoch. It must also
     exceed the epoch of any other cluster created from the same data, which the data does not
     record. So the new epoch is at least the current time in milliseconds and, in case the clock is
-    wrong, above `after_epoch`, the highest epoch known to the operator (docs/decisions/0033).
+    wrong, above `after_epoch`, the highest epoch known to the operator
+    (docs/design/data-lifecycle.md#freshness-and-epochs).
     """
     recovery.make_sole_member(journal, store, member)
     epoch = max(store.origin.epoch + 1, after_epoch + 1, store.now_us() // 1000)

@@ -3,7 +3,7 @@
 Messages are relayed as bytes, one at a time, so HTTP/2 flow control reaches from the client to the
 serving node. That node authorizes the call and charges the caller's quotas. A call is forwarded at
 most once and never retried here. An error that means "nothing was done" is reported only if the
-serving node sent it, or before anything was sent. See docs/decisions/0046-forwarding.md.
+serving node sent it, or before anything was sent. See docs/design/requests.md#forwarding.
 """
 
 import asyncio

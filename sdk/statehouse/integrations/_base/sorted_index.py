@@ -2,7 +2,8 @@
 
 The index is derived, and kept in the client's memory. The first listing builds it with a scan. Each
 later one updates it by replaying the new events, and then reads only its page. It therefore sees
-the records of every writer, and adds no cost to writes. See decision 0054.
+the records of every writer, and adds no cost to writes.
+See docs/design/integrations.md#sorted-listings.
 
 An index is immutable, so threads and event loops share it without a lock.
 """

@@ -3,7 +3,7 @@
 LangGraph starts `aput_writes` just before the `aput` of the next checkpoint, but calls `aput` only
 once the previous one has returned. A task's result therefore waits for that previous call, if it is
 in flight, and then for one iteration of the event loop. There is no timer, and no call returns
-before its own data is durable. See docs/decisions/0053.
+before its own data is durable. See docs/design/integrations.md#one-commit-per-langgraph-step.
 """
 
 import asyncio

@@ -4,7 +4,8 @@ The store is LangGraph's long-term memory, and the saver is its checkpointer. A 
 the store items that it read, which `explain` shows as provenance.
 
 LangGraph commits checkpoints and task results concurrently, so neither can name the other by its
-commit_ts. Each refers to the other by a key prefix instead (`tx.link`). See docs/decisions/0044.
+commit_ts. Each refers to the other by a key prefix instead (`tx.link`).
+See docs/design/history.md#observations-and-links.
 """
 
 import logging
