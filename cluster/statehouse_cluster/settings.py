@@ -127,8 +127,6 @@ class ClusterSettings:
     """Whether to wait to be added to an existing cluster instead of bootstrapping one."""
     level: int = LEVEL_MIN
     """The highest feature level that this release supports. The state machine defines levels."""
-    peer_level_min: int = LEVEL_MIN
-    """Peers whose release does not support this feature level are rejected."""
     certificates: Certificates | None = None
     """Credentials for mutual TLS between nodes; None for plaintext connections."""
     timing: Timing = field(default_factory=Timing)

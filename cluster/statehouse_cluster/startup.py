@@ -210,7 +210,6 @@ def build_hello(settings: ClusterSettings, identity: Identity) -> Hello:
         boots=identity.boots,
         level=settings.level,
         client_listen=settings.client_listen,
-        serves_read_index=True,
     )
 
 
@@ -340,7 +339,6 @@ def _admission(
         send_probe=lambda address, hello, done: components().links.send_probe(address, hello, done),
         clock=time.monotonic,
         seen=identity.peers,
-        peer_level_min=settings.peer_level_min,
     )
 
 

@@ -11,7 +11,7 @@ from statehouse.models.events import ACTIONS, ErasureChange, Metadata, Operation
 from statehouse.models.history import VerificationResult
 from statehouse.models.state import bytes_of, us_of_datetime
 
-_FORMAT_BYTES: Final = (b"\x01", b"\x02")
+_FORMAT_BYTE: Final = b"\x02"
 
 
 class BodyError(ValueError):
@@ -73,7 +73,7 @@ _MIN_ARRAY_HEADER: Final = b"\x98"
 
 def body_of(data: bytes) -> Body:
     """Decode an event's canonical bytes, or raise BodyError."""
-    if data[:1] not in _FORMAT_BYTES:
+    if data[:1] != _FORMAT_BYTE:
         raise BodyError(f"unknown event format {data[:1].hex() or 'none'}")
     try:
         return _BODY_DECODER.decode(data[1:])
@@ -86,15 +86,13 @@ def has_commit_ts(data: bytes, commit_ts: int) -> bool:
     # The commit_ts follows the format byte and the one-byte array header.
     number = msgspec.msgpack.encode(commit_ts)
     return (
-        data[:1] in _FORMAT_BYTES and data[1:2] >= _MIN_ARRAY_HEADER and data.startswith(number, 2)
+        data[:1] == _FORMAT_BYTE and data[1:2] >= _MIN_ARRAY_HEADER and data.startswith(number, 2)
     )
 
 
 def _hash(previous_hash: bytes, body: bytes) -> bytes:
     """Return the hash of an event."""
-    if body[:1] != _FORMAT_BYTES[0]:
-        body = sha256(body).digest()
-    return sha256(previous_hash + body).digest()
+    return sha256(previous_hash + sha256(body).digest()).digest()
 
 
 GENESIS: Final = bytes(32)

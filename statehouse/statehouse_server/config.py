@@ -24,14 +24,6 @@ from statehouse_server.logs import FORMATS, LEVELS
 _NODE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SECONDS_MIN, _SECONDS_MAX = 0.1, 86_400.0
 _DEFAULT_DATA_DIR = Path("data")
-# Ignoring a former name could start the node without TLS, or with weaker checks than intended.
-_RENAMED_VARIABLES = {
-    "STATEHOUSE_SECURE": "STATEHOUSE_CERTS_DIR",
-    "STATEHOUSE_CLIENTS": "STATEHOUSE_CLIENT_AUTH",
-    "STATEHOUSE_NAMES": "STATEHOUSE_CERT_NAME_PATTERNS",
-    "STATEHOUSE_COMPARE_INTERVAL": "STATEHOUSE_CONSISTENCY_CHECK_INTERVAL",
-    "STATEHOUSE_STALE_WITHOUT_LEADER": "STATEHOUSE_MAX_STALE_READ_TIME",
-}
 
 
 class ConfigError(Exception):
@@ -364,9 +356,6 @@ def load(
         ConfigError: A setting is invalid.
     """
     # Not click's `envvar`: in click 8.2, STATEHOUSE_INSECURE=false would turn the flag on.
-    for former, current in _RENAMED_VARIABLES.items():
-        if environment.get(former):
-            raise ConfigError(f"{former} was renamed to {current}")
     from_file = {} if file is None else _read(file)
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}

@@ -13,7 +13,6 @@ WRITE_TWICE = 6
 def _patch_engine() -> None:
     """Patch the engine before any other module imports it."""
     feature_levels.FEATURE_LEVEL = LEVEL  # type: ignore[misc]  # simulates the future release
-    feature_levels.ACTION_LEVELS = {**feature_levels.ACTION_LEVELS, WRITE_TWICE: LEVEL}  # type: ignore[misc]  # as above
 
     from statehouse_server.core import validation
     from statehouse_server.core.apply import actions, commits, engine
@@ -37,8 +36,23 @@ def _patch_engine() -> None:
     engine.Writes, engine.Commits = Writes, Commits  # type: ignore[misc]  # as above
 
 
+def _gate_the_new_action() -> None:
+    """Reject the new action until the cluster has reached its level."""
+    from statehouse_server.rpc.services import state
+
+    build_submission = state.submission
+
+    def submission(request, backend, *arguments):
+        if any(operation.action == WRITE_TWICE for operation in request.operations):
+            backend.require_level(LEVEL)
+        return build_submission(request, backend, *arguments)
+
+    state.submission = submission  # type: ignore[assignment]  # simulates the future release
+
+
 if __name__ == "__main__":
     _patch_engine()
+    _gate_the_new_action()
     from statehouse_server.daemon import main
 
     main()

@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-import msgspec
 from statehouse_cluster import startup
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.record import JournalFailedError
@@ -26,7 +25,6 @@ from statehouse_cluster.membership.admission import (
 from statehouse_cluster.raft.configuration import Configuration
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
-from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.model import Submission
 from statehouse_server.storage.table_rows import StoreFailedError
 
@@ -102,7 +100,7 @@ class SimulatedNode:
         """Whether there is enough disk space for client writes."""
         self.sync_s = world.options.sync_s
         """The duration of a sync on this disk."""
-        self.level = LEVEL_MIN if world.options.has("old-release") else FEATURE_LEVEL
+        self.level = LEVEL_MIN
         """The highest feature level that its release supports."""
         self._level_needed = LEVEL_MIN
         self.lag_s = 0.0
@@ -204,9 +202,6 @@ class SimulatedNode:
             clock=world.clock,
             seen=identity.peers,
         )
-        admission.me = msgspec.structs.replace(
-            admission.me, serves_read_index=world.options.has("follower-reads")
-        )
         self.links = SimulatedLinks(self, world.network, admission)
         randomness = Random(f"{world.options.seed} {self.host} {self.incarnation}")
         self.snapshots = SnapshotTransfer(
@@ -234,6 +229,8 @@ class SimulatedNode:
             randomness=randomness,
             level=settings.level,
         )
+        if not world.options.has("follower-reads"):
+            raft._read_index_source = lambda: None
         admission.raft, admission.snapshots = raft, self.snapshots
         self.components = startup.Components(
             settings=settings,

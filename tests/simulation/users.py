@@ -326,7 +326,7 @@ class User:
         node = world.nodes[name]
         request = step.request
         if step.name == "Commit":
-            # Users write nothing that needs a later feature level, so no backend is needed.
+            # Only the quotas of a restricted caller need a backend.
             request = submission(state.CommitRequest.FromString(request), backend=None)
         self._resume_later(step.limit_s, status_codes.timed_out(step.address))
         if name in world.network.hidden:

@@ -238,14 +238,6 @@ def test_docs_list_every_setting_with_its_flag_variable_and_default():
 
 
 @pytest.mark.parametrize(
-    ("former", "current"), [("SECURE", "CERTS_DIR"), ("CLIENTS", "CLIENT_AUTH")]
-)
-def test_renamed_variable_is_rejected_rather_than_ignored(former, current):
-    with pytest.raises(ConfigError, match=f"renamed to STATEHOUSE_{current}"):
-        load_config(environment={f"STATEHOUSE_{former}": "value"})
-
-
-@pytest.mark.parametrize(
     ("flags", "advertised"),
     [
         ({"peers": "n1=n1.db:51051,n2=n2.db:51051"}, "n1.db:51051"),

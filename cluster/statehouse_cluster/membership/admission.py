@@ -27,7 +27,7 @@ import msgspec
 
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
-from statehouse_cluster.interfaces import LEVEL_MIN, Member
+from statehouse_cluster.interfaces import Member
 from statehouse_cluster.membership.rollback_detection import (
     RollbackDetector,
     SendProbe,
@@ -42,7 +42,6 @@ from statehouse_cluster.network.handshake import (
     check_hello,
     outdated,
     rejected,
-    unsupported,
 )
 from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.raft.configuration import quorum_size
@@ -74,7 +73,6 @@ class Admission:
         send_probe: Probes another node.
         clock: Monotonic time in seconds.
         seen: What this node last saw of its peers' data directories.
-        peer_level_min: See `ClusterSettings`.
     """
 
     def __init__(
@@ -88,7 +86,6 @@ class Admission:
         send_probe: SendProbe,
         clock: Callable[[], float],
         seen: Iterable[LastSeen] = (),
-        peer_level_min: int = LEVEL_MIN,
     ) -> None:
         self.me = me
         self.raft: RaftNode | None = None
@@ -99,7 +96,6 @@ class Admission:
         self._disconnect = disconnect
         self._send_probe = send_probe
         self._clock = clock
-        self._peer_level_min = peer_level_min
         self._rollback_detector = RollbackDetector(
             seen, send_probe, lambda peers: update(peers=peers)
         )
@@ -148,15 +144,12 @@ class Admission:
         code, text = self._verify(hello, member)
         if code:
             return rejected(reply, code, text, rejected_uuid=hello.uuid)
-        if hello.level < self._peer_level_min:
-            return rejected(reply, "version", unsupported(hello.name, hello.level))
         if hello.level < raft.configuration().level:
             return self._reject_outdated(hello, reply)
         if hello.purpose == "raft":
             raft.accept_peer(member, hello.peer_address)
             raft.set_peer_level(hello.name, hello.level)
             raft.set_client_listen(hello.name, hello.client_listen)
-            raft.set_serves_read_index(hello.name, is_supported=hello.serves_read_index)
             self._unverified_peers.discard(hello.name)
         return reply
 

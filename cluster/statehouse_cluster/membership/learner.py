@@ -18,7 +18,7 @@ from statehouse_cluster.interfaces import (
     MembershipRejectedError,
     NotLeaderError,
 )
-from statehouse_cluster.network.handshake import Hello, HelloReply, Purpose, outdated, unsupported
+from statehouse_cluster.network.handshake import Hello, HelloReply, Purpose, outdated
 from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import Change, Configuration, quorum_size
 from statehouse_cluster.raft.node import RaftNode
@@ -61,8 +61,6 @@ def add_member(
     configuration = consensus.call(lambda raft: raft.configuration())
     reply = _probe_candidate(components, configuration, peer_address)
     member = advertised_member(components, reply, peer_address)
-    if reply.level < components.settings.peer_level_min:
-        raise MembershipRejectedError(unsupported(reply.name, reply.level))
     if reply.level < configuration.level:
         raise MembershipRejectedError(outdated(reply.name, reply.level, configuration.level))
     started = False

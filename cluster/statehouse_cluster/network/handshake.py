@@ -16,7 +16,7 @@ from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import Member
 from statehouse_cluster.network.wire import WireError
 
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = 4
 
 HELLO_BYTES_MAX: Final = 64 * 1024
 """Maximum payload size of a frame that contains a hello or its reply."""
@@ -75,8 +75,6 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """In a probe: what the dialer last saw of the target's data directory."""
     client_listen: Address = ""
     """Where the dialer listens for clients. The host may be a wildcard."""
-    serves_read_index: bool = False
-    """Whether the dialer's release responds to a follower's ReadIndex request."""
 
 
 class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -109,14 +107,9 @@ class ProtocolVersionError(WireError):
     """The peer uses a different protocol version."""
 
     def __init__(self, version: int) -> None:
-        advice = (
-            "upgrade the peer to commit 868b382c first"
-            if version < PROTOCOL_VERSION
-            else "run releases with the same protocol version"
-        )
         super().__init__(
             f"the peer uses protocol version {version}, but this node uses {PROTOCOL_VERSION}; "
-            f"{advice}"
+            f"run releases with the same protocol version"
         )
         self.version = version
 
@@ -160,14 +153,6 @@ def outdated(name: str, level: int, required: int) -> str:
     return (
         f"the cluster has feature level {required}, but {name} supports at most {level}: upgrade "
         f"{name} to a newer release; its data is unchanged"
-    )
-
-
-def unsupported(name: str, level: int) -> str:
-    """Return the error message for a peer below `ClusterSettings.peer_level_min`."""
-    return (
-        f"{name} runs a release with feature level {level}, which is no longer supported as a "
-        "peer: upgrade all members to commit 868b382c first"
     )
 
 

@@ -25,7 +25,7 @@ class Change(Enum):
     REMOVE = "rem"
     RAISE_LEVEL = "lvl"
     UPDATE = "upd"
-    """New addresses for a member. The caller checks that all members support this type."""
+    """New addresses for a member."""
 
 
 _MemberRow = tuple[str, str, str, str]
@@ -35,7 +35,7 @@ _MemberRow = tuple[str, str, str, str]
 class _ConfigurationRow(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[_MemberRow, ...]
     removed: tuple[str, ...]
-    level: int = LEVEL_MIN
+    level: int
 
 
 class _ChangeRow(msgspec.Struct, frozen=True, array_like=True):
@@ -66,8 +66,7 @@ class Configuration(msgspec.Struct, frozen=True):
     def after(self, change: Change, subject: Subject) -> Configuration:
         """Return the configuration with one change applied.
 
-        A removal identifies the member by UUID, because its name may be reused. Entries written by
-        release 0.1.0 have no UUID, and remove whichever member has the name at that log index.
+        A removal identifies the member by UUID, because its name may be reused.
         """
         if isinstance(subject, int):
             return msgspec.structs.replace(self, level=max(self.level, subject))
@@ -80,7 +79,7 @@ class Configuration(msgspec.Struct, frozen=True):
             members = tuple(sorted((*others, member), key=lambda m: m.name))
             return Configuration(members, self.removed, self.level)
         existing = self.get(member.name)
-        if existing is None or member.uuid not in ("", existing.uuid):
+        if existing is None or member.uuid != existing.uuid:
             return self
         removed = (*(u for u in self.removed if u != existing.uuid), existing.uuid)
         return Configuration(others, removed[-_REMOVED_UUIDS_MAX:], self.level)

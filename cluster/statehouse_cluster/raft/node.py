@@ -1282,7 +1282,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         leader = self.leader_name()
         if leader is None or not (self.has_live_leader() and self.is_member()):
             return None
-        return leader if self._progress.peek(leader).serves_read_index else None
+        return leader
 
     def _serve_follower_reads(self) -> None:
         reads, leader, applied = (
@@ -1499,10 +1499,6 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def set_client_listen(self, name: str, address: str) -> None:
         """Record where a peer listens for clients."""
         self._progress[name].client_listen = address
-
-    def set_serves_read_index(self, name: str, *, is_supported: bool) -> None:
-        """Record whether a peer responds to ReadIndex requests. Older releases do not."""
-        self._progress[name].serves_read_index = is_supported
 
     def peer_closed(self, name: str) -> None:
         """Handle a connection closed by the peer. If it was the leader, start an election soon."""

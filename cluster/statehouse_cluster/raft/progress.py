@@ -53,9 +53,6 @@ class Progress:
     client_listen: str = ""
     """Where the peer listens for clients, from its handshake; empty if unknown."""
 
-    serves_read_index: bool = False
-    """Whether the peer responds to a follower's ReadIndex request, from its handshake."""
-
     committed_as_leader: tuple[int, int] = (0, 0)
     """The highest (term, commit index) that the peer has sent while it was the leader.
 

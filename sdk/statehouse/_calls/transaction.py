@@ -366,7 +366,7 @@ class BaseTransaction:
 
         `explain` and `impact` follow it like a read, but it is not a precondition: the transaction
         commits even if the key has changed since. The commit omits such an input if the user may
-        not read its agent, or if the cluster is below feature level 7. It keeps the first 1,024;
+        not read its agent. It keeps the first 1,024;
         if there were more, its metadata has `extra["provenance.truncated"]`.
 
         Args:

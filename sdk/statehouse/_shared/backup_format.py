@@ -23,9 +23,9 @@ from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
 from statehouse._shared.object_store import ObjectPath
 
-FORMAT: Final = 2
-STORE_FORMAT: Final = 4
-FEATURE_LEVEL: Final = 7
+FORMAT: Final = 3
+STORE_FORMAT: Final = 5
+FEATURE_LEVEL: Final = 1
 """The highest store format and feature level that this release can restore."""
 STALE: Final = (
     "STALE: it was taken with --stale, so it may lack commits and erasures that were acknowledged "
@@ -327,6 +327,11 @@ def parse_manifest(name: str, text: bytes, sums: bytes) -> Manifest:
 
 def _manifest_of(path: str, document: dict[str, Any]) -> Manifest:
     kind, version = document.pop("kind", None), document.pop("format", None)
+    if kind == _MANIFEST_KIND and version in range(FORMAT):
+        raise BackupError(
+            f"{path} has format {version}, an unreleased development format; nothing was changed. "
+            "The commit that wrote it still reads it"
+        )
     if kind != _MANIFEST_KIND or version != FORMAT:
         raise BackupError(
             f"{path} has format {version}, but this release reads {FORMAT}: use the release that "

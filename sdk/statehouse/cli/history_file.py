@@ -27,8 +27,6 @@ from statehouse.models.state import bytes_of
 
 KIND = "statehouse history"
 FORMAT = 2
-_READABLE_FORMATS = (1, FORMAT)
-"""Release 0.1.0 wrote format 1, which has no salts."""
 
 
 class HistoryFileError(ValueError):
@@ -68,9 +66,9 @@ def read(file: IO[str]) -> tuple[Header, Iterator[ReplayEvent]]:
         ) from None
     if header.get("kind") != KIND:
         raise HistoryFileError("not a history file; create one with `statehousectl dump --history`")
-    if header.get("format") not in _READABLE_FORMATS:
+    if header.get("format") != FORMAT:
         raise HistoryFileError(
-            f"unsupported format {header.get('format')!r}, expected 1 or {FORMAT}; use "
+            f"unsupported format {header.get('format')!r}, expected {FORMAT}; use "
             "the release that wrote it"
         )
     try:

@@ -357,8 +357,7 @@ class Proof:
     """The inputs needed to recompute an event's hash.
 
     The hash is `SHA-256(previous_hash + SHA-256(body))`, and the body holds `SHA-256(salt + value)`
-    for each value. Events written by release 0.1.0 have no salts, and their hash is
-    `SHA-256(previous_hash + body)`.
+    for each value.
 
     Attributes:
         previous_hash: The hash of the preceding event.

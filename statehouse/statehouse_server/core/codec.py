@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from statehouse_server.core.feature_levels import FEATURE_LEVEL, LEVEL_MIN, TOO_OLD, outdated
+from statehouse_server.core.feature_levels import FEATURE_LEVEL, LEVEL_MIN, outdated
 from statehouse_server.core.model import EventBody, Origin, Rejected, Submission, Transaction
 
 HASH_BYTES = 32
@@ -35,19 +35,14 @@ def event_hash(previous: bytes, body: bytes) -> bytes:
     """Hashes an event together with the hash of the previous one.
 
     The body is hashed separately first, so 32 bytes can stand in for an event that was trimmed or
-    that a reader may not see. Events of feature level 1 are no longer written, but a converted
-    history still contains them; their body is hashed directly.
+    that a reader may not see.
     """
-    if not body.startswith(_EVENT_FORMAT_1):
-        body = sha256(body).digest()
-    return sha256(previous + body).digest()
+    return sha256(previous + sha256(body).digest()).digest()
 
 
-STORE_FORMAT: Final = 4
-_ENTRY_FORMAT_1, _ENTRY_FORMAT = b"\x01", b"\x02"
-_EVENT_FORMAT_1: Final = b"\x01"
+STORE_FORMAT: Final = 5
+_ENTRY_FORMAT: Final = b"\x02"
 _EVENT_FORMAT: Final = b"\x02"
-_EVENT_FORMATS: Final = (_EVENT_FORMAT, _EVENT_FORMAT_1)
 
 
 class CodecError(Exception):
@@ -59,7 +54,7 @@ class EntryBody(Struct, frozen=True, array_like=True, gc=False):
 
     committed_at_us: int
     submissions: tuple[bytes, ...]
-    level: int = 1
+    level: int = LEVEL_MIN
     """The cluster's feature level from this entry on."""
     seed: bytes = b""
     """Random bytes from which the salts of the entry's values are derived."""
@@ -84,7 +79,7 @@ class Head(Struct, frozen=True, array_like=True, gc=False):
     """Clients without a session that started before this commit_ts are rejected."""
     results_from: int = 0
     """The lowest log index that may still have stored results."""
-    level: int = 1
+    level: int = LEVEL_MIN
     """The feature level: the rules by which entries are applied."""
     claims: int = 0
     """The number of agents with an exclusive write lease (a claim)."""
@@ -201,7 +196,7 @@ def encode_submission(submission: Submission) -> bytes:
     """Encodes the command that a node proposes."""
     if submission.provenance is not None:
         return _encode(submission)
-    # Omit the unset trailing fields, which keeps the encoding of earlier feature levels.
+    # Omit the unset trailing fields, to keep the log small.
     return _encode(msgspec.structs.astuple(submission)[: -1 if submission.read_at else -2])
 
 
@@ -219,8 +214,6 @@ def encode_entry_body(body: EntryBody) -> bytes:
 
 def decode_entry_body(payload: bytes) -> EntryBody:
     header = payload[:1]
-    if header == _ENTRY_FORMAT_1:
-        raise CodecError(f"log entry of feature level 1: {TOO_OLD}")
     if header != _ENTRY_FORMAT:
         raise CodecError(
             f"log entry of unknown format {header.hex() or 'none'}; this release supports only "
@@ -253,8 +246,8 @@ def encode_event_fields(fields: tuple[object, ...]) -> bytes:
 
 def decode_event(row: bytes) -> EventBody:
     """Decodes an event row: its hash, then its canonical bytes."""
-    if row[HASH_BYTES : HASH_BYTES + 1] not in _EVENT_FORMATS:
-        raise CodecError("event row of unknown format; this release supports only 01 and 02")
+    if row[HASH_BYTES : HASH_BYTES + 1] != _EVENT_FORMAT:
+        raise CodecError("event row of unknown format; this release supports only 02")
     # Inlined `decoded`: replays spend most of their time here.
     try:
         return _decode_event(row[HASH_BYTES + 1 :])
@@ -276,7 +269,6 @@ def decode_latest(row: bytes) -> Latest:
 
 _RECORD_HEADER = Packed(">BQ")
 RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
-_SALTED: Final = 0x80
 _ERASED: Final = 0x40
 ERASED: Final = b"erased"
 """Sentinel for an erased value. Compare with `is`: a client may store the same bytes."""
@@ -294,16 +286,15 @@ OMITTED: Final = _Omitted()
 """Sentinel for a value that was not read. Compare with `is`: a stored value may be empty."""
 
 
-def encode_record_header(kind: int, committed_at_us: int, *, salted: bool) -> bytes:
+def encode_record_header(kind: int, committed_at_us: int) -> bytes:
     """Encodes the header of a record row, which is followed by the salt and the value.
 
-    Tombstones have neither, and values of feature level 1 have no salt. The digest in the event
-    covers everything after the header.
+    Tombstones have neither. The digest in the event covers everything after the header.
     """
-    return _RECORD_HEADER.pack(kind | _SALTED if salted and kind else kind, committed_at_us)
+    return _RECORD_HEADER.pack(kind, committed_at_us)
 
 
-_HEADER_BYTE_BY_KIND: Final = (b"\x00", b"\x81", b"\x82")
+_HEADER_BYTE_BY_KIND: Final = (b"\x00", b"\x01", b"\x02")
 """The first byte of a new record row, by kind."""
 
 
@@ -320,7 +311,7 @@ def decode_record_header(row: bytes) -> tuple[int, int]:
     kind, committed_at_us = _RECORD_HEADER.unpack_from(row)
     if kind & (_ERASED | TRIMMED):
         return kind & TRIMMED, committed_at_us
-    return kind & ~_SALTED, committed_at_us
+    return kind, committed_at_us
 
 
 def erased_record(row: bytes) -> bytes:
@@ -345,13 +336,12 @@ def record_value(row: bytes) -> bytes:
     """Returns the value of a record row, or the sentinel `ERASED` or `TRIMMED_VALUE`."""
     if row[0] & (_ERASED | TRIMMED):
         return ERASED if row[0] & _ERASED else TRIMMED_VALUE
-    return row[_VALUE_OFFSET:] if row[0] & _SALTED else row[RECORD_HEADER_BYTES:]
+    return row[_VALUE_OFFSET:]
 
 
 def record_salt(row: bytes) -> bytes:
     """Returns the salt of a record row; empty if it has none."""
-    flags = row[0] & (_SALTED | _ERASED | TRIMMED)
-    return row[RECORD_HEADER_BYTES:_VALUE_OFFSET] if flags == _SALTED else b""
+    return b"" if row[0] & (_ERASED | TRIMMED) else row[RECORD_HEADER_BYTES:_VALUE_OFFSET]
 
 
 _VALUE_OFFSET: Final = RECORD_HEADER_BYTES + SALT_BYTES
@@ -385,8 +375,7 @@ def decode_expiry_clients(row: bytes) -> ExpiryClients:
 
 
 def encode_session(session: Session) -> bytes:
-    # Omit an unset user, which keeps the encoding of earlier feature levels.
-    return _encode(session if session.user else msgspec.structs.astuple(session)[:-1])
+    return _encode(session)
 
 
 def decode_session(row: bytes) -> Session:

@@ -89,7 +89,7 @@ class Mask:
         version, commit_ts, kind, committed_at_us = latest
         if kind in (_TOMBSTONE, codec.TRIMMED) or not self.covers(name, commit_ts):
             return None
-        header = codec.encode_record_header(kind, committed_at_us, salted=False)
+        header = codec.encode_record_header(kind, committed_at_us)
         return (version, commit_ts, _TOMBSTONE, committed_at_us), codec.erased_record(header)
 
 

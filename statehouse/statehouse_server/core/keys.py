@@ -19,7 +19,7 @@ SUFFIX_BYTES = _SUFFIX.size
 
 
 class Table(IntEnum):
-    """The tables of a store. Their `column_family` names are stored: never change one."""
+    """The tables of a store. Their names are those of the column families: never change one."""
 
     META = 0
     """name -> store metadata."""
@@ -79,19 +79,6 @@ class Table(IntEnum):
 
     The agent's state at that point is retained until the label or fork changes.
     """
-
-    @property
-    def column_family(self) -> str:
-        """The table's name in RocksDB."""
-        return _FORMER_NAMES.get(self, self.name)
-
-
-_FORMER_NAMES = {
-    Table.RESULTS: "RECEIPTS",
-    Table.RESULT_EXPIRIES: "RECEIPT_GROUPS",
-    Table.GENERATIONS: "LIVES",
-}
-"""Existing databases have these column families, so renamed tables keep their names on disk."""
 
 
 META_FORMAT = b"format"

@@ -172,7 +172,7 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     read_at: int = 0
     """The earliest commit_ts at which a version in a precondition was read; 0 if unknown."""
     provenance: Provenance | None = None
-    """The leader filters it by feature level and by the user's permissions."""
+    """The leader filters it by the user's permissions."""
 
 
 class Ancestor(Struct, frozen=True, array_like=True, gc=False):
@@ -286,7 +286,7 @@ class EventOperationRow(Struct, frozen=True, array_like=True, gc=False):
     version: int
     kind: int
     digest: bytes
-    """SHA-256 of salt + value. Events of feature level 1 have no salt."""
+    """SHA-256 of salt + value."""
 
 
 class ActionRow(Struct, frozen=True, array_like=True, gc=False):
@@ -305,8 +305,7 @@ class ActionRow(Struct, frozen=True, array_like=True, gc=False):
 class EventBody(Struct, frozen=True, array_like=True, gc=False):
     """The part of an event that its hash covers, besides the previous hash.
 
-    Events of feature level 1 end with `operations`. Add new fields at the end, and never change the
-    nested structs.
+    Add new fields at the end, and never change the nested structs.
     """
 
     commit_ts: int

@@ -90,7 +90,7 @@ class NodeFiles:
 
 
 def _restrict_permissions(directory: Path) -> None:
-    """Remove access for other users, which earlier versions allowed."""
+    """Remove access for other users, which a directory made by an operator may allow."""
     mode = directory.stat().st_mode
     if mode & 0o007:
         # A volume may belong to another user; the files this version creates are private anyway.

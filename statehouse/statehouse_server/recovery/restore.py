@@ -18,8 +18,7 @@ from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, SnapshotRejectedError
 
-from statehouse_server.core.codec import STORE_FORMAT, Head
-from statehouse_server.core.feature_levels import TOO_OLD
+from statehouse_server.core.codec import Head
 from statehouse_server.core.model import Rejected
 from statehouse_server.core.system_records import Rule
 from statehouse_server.recovery.erasures import related_exports, repeat_erasures
@@ -145,8 +144,6 @@ def _record_rules(store: StateStore, rules: Sequence[tuple[str, Rule]]) -> None:
 
 def _check_restorable(backup: Location, manifest: Manifest, at: int | datetime | None) -> None:
     check_supported(str(backup), manifest)
-    if manifest.store_format < STORE_FORMAT:
-        raise BackupError(f"{backup} cannot be restored: {TOO_OLD}")
     end = _EPOCH + timedelta(microseconds=manifest.complete_until_us)
     if isinstance(at, datetime) and at > end:
         raise BackupError(

@@ -67,9 +67,6 @@ class Backend(Protocol):
     def require_level(self, level: int) -> None:
         """Raise if the cluster has not reached this feature level."""
 
-    def has_level(self, level: int) -> bool:
-        """Whether the cluster has reached this feature level. Raises as `require_leading`."""
-
     def require_leading(self) -> None:
         """Raise unless this node is the leader and has applied all earlier commits."""
 

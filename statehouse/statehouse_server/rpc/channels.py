@@ -270,7 +270,7 @@ def addresses_of(member: MemberStatus) -> list[str]:
     The advertised address may be valid only outside the cluster's network, like a published port.
     """
     candidates = [member.member.client_address]
-    with suppress(addresses.AddressError):  # Older releases report no listen address.
+    with suppress(addresses.AddressError):  # It is unknown until the member connects.
         listen = addresses.parse(member.client_listen)
         if listen.is_wildcard():
             listen = listen._replace(host=addresses.parse(member.member.peer_address).host)

@@ -100,11 +100,11 @@ class Database:
             self._db = Rdict(
                 str(path),
                 options.database(create),
-                {table.column_family: options.table(table, self.sizes) for table in tables},
+                {table.name: options.table(table, self.sizes) for table in tables},
                 AccessType.read_only(False) if read_only else AccessType.read_write(),
             )
-            self._tables = [self._db.get_column_family(t.column_family) for t in tables]
-            self._handles = [self._db.get_column_family_handle(t.column_family) for t in tables]
+            self._tables = [self._db.get_column_family(t.name) for t in tables]
+            self._handles = [self._db.get_column_family_handle(t.name) for t in tables]
         except Exception as error:
             raise StoreOpenError(
                 f"the database in {path} cannot be opened: {error}; {_opening_advice(path, error)}"
@@ -407,7 +407,7 @@ def _has_other_tables(path: Path) -> bool:
         names = set(Rdict.list_cf(str(path)))
     except Exception:
         return False  # unreadable
-    return names - {"default"} != {table.column_family for table in Table}
+    return names - {"default"} != {table.name for table in Table}
 
 
 def _failure_advice(error: Exception) -> str:

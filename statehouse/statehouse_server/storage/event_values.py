@@ -29,7 +29,7 @@ _VALUES_MAX = limits.READ_AHEAD_EVENTS_MAX
 # Enum member lookups are slow, and every operation needs this one.
 _RECORDS = Table.RECORDS
 _TOMBSTONE = Kind.TOMBSTONE.value
-_TOMBSTONE_ROW = codec.encode_record_header(_TOMBSTONE, 0, salted=False)
+_TOMBSTONE_ROW = codec.encode_record_header(_TOMBSTONE, 0)
 _TRIMMED_ROW = trimmed_record(_TOMBSTONE_ROW, with_digest=False)
 # A replay usually touches the same few keys repeatedly.
 _key_prefix = lru_cache(maxsize=4096)(latest_key)

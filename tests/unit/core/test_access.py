@@ -1,7 +1,6 @@
 """Users and roles: their encoding, and the checks that prevent an admin lockout."""
 
 import pytest
-from msgspec import structs
 from statehouse_server.core import access, system_records
 from statehouse_server.core.access import NAMESPACE, Grant, Quota, Revocation, Role, Token, User
 from statehouse_server.core.errors import Reason
@@ -171,23 +170,6 @@ def test_assigned_role_cannot_be_removed():
     ]
     assert "is assigned to zoe; unassign" in results[2].message
     assert "no role 'billing'" in cluster.rejection(User("ada", ("billing",)))
-
-
-def test_assigned_role_can_be_removed_at_an_earlier_level():
-    billing, deletion = Role("billing", (Grant(("read",)),)), Role("billing", deleted=True)
-    cluster = Cluster()
-    changes = ADMIN, billing, User("ada", ("billing",)), deletion
-    body = entry_body(*[cluster.writer.submit(system_operation(record)) for record in changes])
-    (results,) = cluster.store.apply(structs.replace(body, level=4))
-    assert all(isinstance(outcome, Committed) for outcome in results)
-
-
-def test_users_are_rejected_at_an_earlier_level():
-    store, writer = MemoryStore(), Writer()
-    body = entry_body(writer.submit(system_operation(ADMIN)))
-    body = type(body)(body.committed_at_us, body.submissions, 2, body.seed)
-    assert "feature level" in store.apply(body)[0][0].message
-    assert store.head.commit_ts == 0
 
 
 def test_grant_matches_names_literally():

@@ -92,12 +92,12 @@ def test_submission_round_trips(born_at, acknowledged, raw):
 
 @given(numbers, st.lists(byte_strings))
 def test_log_entry_round_trips(committed_at_us, submissions):
-    body = EntryBody(committed_at_us, tuple(submissions), 2, SEED)
+    body = EntryBody(committed_at_us, tuple(submissions), 1, SEED)
     assert codec.decode_entry_body(codec.encode_entry_body(body)) == body
 
 
-@pytest.mark.parametrize("body", [EntryBody(5, (), 1, SEED), EntryBody(5, (), 2, b"")])
-def test_log_entry_below_level_2_or_without_seed_is_rejected(body):
+@pytest.mark.parametrize("body", [EntryBody(5, (), 0, SEED), EntryBody(5, (), 1, b"")])
+def test_log_entry_below_the_first_level_or_without_seed_is_rejected(body):
     with pytest.raises(CodecError, match="malformed log entry"):
         codec.decode_entry_body(codec.encode_entry_body(body))
 
@@ -160,7 +160,7 @@ def test_corrupt_transaction_is_rejected_or_decodes_differently(original, data):
 
 
 def test_unknown_format_is_rejected_with_a_clear_error():
-    payload = codec.encode_entry_body(EntryBody(1, (), 2, SEED))
+    payload = codec.encode_entry_body(EntryBody(1, (), 1, SEED))
     with pytest.raises(CodecError, match="unknown format 03"):
         codec.decode_entry_body(b"\x03" + payload[1:])
     with pytest.raises(CodecError, match="run a newer release"):
@@ -183,22 +183,18 @@ def test_an_event_hash_covers_the_event_before_it():
     assert event_hash(first, b"\x02two") != event_hash(GENESIS, b"\x02two")
 
 
-def test_level_1_events_are_hashed_directly():
-    assert event_hash(GENESIS, b"\x01one") == sha256(bytes(32) + b"\x01one").digest()
-
-
 def test_value_digest_is_sha_256():
     assert value_digest(b"v") == sha256(b"v").digest()
 
 
 def test_headers_for_all_kinds_match_individual_encoding():
-    headers = [codec.encode_record_header(kind, 5, salted=True) for kind in Kind]
+    headers = [codec.encode_record_header(kind, 5) for kind in Kind]
     assert list(codec.encode_record_headers(5)) == headers
 
 
-@pytest.mark.parametrize("salt", [b"", b"s" * 16])
-def test_record_consists_of_header_salt_and_value(salt):
-    row = codec.encode_record_header(1, 5, salted=bool(salt)) + salt + b"value"
+def test_record_consists_of_header_salt_and_value():
+    salt = b"s" * 16
+    row = codec.encode_record_header(1, 5) + salt + b"value"
     assert codec.decode_record_header(row) == (1, 5)
     assert codec.record_salt(row) == salt
     assert codec.record_value(row) == b"value"

@@ -91,9 +91,9 @@ def test_key_truncated_inside_a_name_is_corruption():
 
 
 def test_table_names_never_change():
-    assert [table.column_family for table in Table] == [
+    assert [table.name for table in Table] == [
         *("META", "EVENTS", "RECORDS", "LATEST", "AGENT_EVENTS", "TIMES"),
-        *("RECEIPTS", "RECEIPT_GROUPS", "SESSIONS", "AGENTS", "NAMESPACES"),
-        *("FORKS", "RUNS", "CAUSES", "LIVE", "EXPIRIES", "LEASES", "LIVES", "ERASURES"),
+        *("RESULTS", "RESULT_EXPIRIES", "SESSIONS", "AGENTS", "NAMESPACES"),
+        *("FORKS", "RUNS", "CAUSES", "LIVE", "EXPIRIES", "LEASES", "GENERATIONS", "ERASURES"),
         *("TRIMMED", "PINS"),
     ]

@@ -1,7 +1,6 @@
 """System records: their encoding, and when each kind may be committed."""
 
 import pytest
-from msgspec import structs
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table
@@ -226,15 +225,6 @@ class TestLabels:
             rejected(store, writer.submit(system_operation(Label("l", 4))))[0]
             is Reason.FUTURE_POINT
         )
-
-    def test_own_commit_label_is_a_future_point_at_an_earlier_level(self, store, writer):
-        submission = writer.submit(
-            system_operation(Label("l", system_records.OWN_COMMIT)), write("k")
-        )
-        ((result,),) = store.apply(structs.replace(entry_body(submission), level=2))
-        assert Reason(result.reason) is Reason.FUTURE_POINT
-        # Earlier releases store a result here, and all members must agree.
-        assert store.count(Table.SESSIONS) == store.count(Table.RESULTS) == 1
 
     def test_one_transaction_may_set_and_delete(self, store, writer):
         deletion, recreate = system_operation(Label("l", 0)), system_operation(Label("l", 1))

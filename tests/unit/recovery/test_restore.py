@@ -239,15 +239,6 @@ def faults(store):
         return [row.fault for row in view.verify() if row and row.fault]
 
 
-def test_backup_of_release_0_1_0_is_rejected(tmp_path):
-    store = make_store(tmp_path, write("k"))
-    old = back_up(store, tmp_path / "n1", tmp_path / "old", store_format=3)
-    with pytest.raises(BackupError, match="run commit 868b382c"):
-        restore(old, tmp_path / "new", **NODE_OPTIONS)
-    assert not (tmp_path / "new").exists()
-    store.close()
-
-
 @pytest.mark.parametrize(
     "overrides", [{"store_format": STORE_FORMAT + 1}, {"level": FEATURE_LEVEL + 1}]
 )

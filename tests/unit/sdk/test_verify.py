@@ -4,7 +4,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import repeat
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -73,9 +72,6 @@ bodies = st.builds(
 
 
 def encoded(body):
-    if body.level == 1:
-        # The format of release 0.1.0, which a converted history still contains.
-        return b"\x01" + msgspec.msgpack.encode(astuple(body)[:8])
     return codec.encode_event_fields(astuple(body))
 
 
@@ -106,7 +102,7 @@ def test_body_decodes_as_the_server_encoded_it(body):
 
 @given(st.binary(max_size=80))
 def test_invalid_body_is_rejected_with_a_clear_error(data):
-    for invalid_body in (data, b"\x01" + data, b"\x01\x98" + data):
+    for invalid_body in (data, b"\x01" + data, b"\x02\x98" + data):
         with pytest.raises(BodyError):
             body_of(invalid_body)
 
@@ -173,9 +169,9 @@ def operation_row(operation, stored, salt):
     )
 
 
-def make_history(level=2):
+def make_history():
     """All events with their proofs, in order."""
-    salt = b"s" * 16 if level > 1 else b""
+    salt = b"s" * 16
     events, previous = [], codec.GENESIS
     for number, operations in enumerate(OPERATIONS_BY_COMMIT):
         stored = ENCODED_VALUES.get(number, (None,) * len(operations))
@@ -196,7 +192,6 @@ def make_history(level=2):
                 ),
                 (),
                 rows,
-                level,
             )
         )
         event_hash = codec.event_hash(previous, body)
@@ -216,9 +211,8 @@ def make_history(level=2):
     return events
 
 
-@pytest.mark.parametrize("level", [1, 2])
-def test_intact_history_verifies(level):
-    events = make_history(level)
+def test_intact_history_verifies():
+    events = make_history()
     result = check_events(events, complete=True)
     assert result.ok, result
     assert (result.events, result.through, result.chain_hash) == (8, 8, events[-1].hash)
@@ -270,7 +264,7 @@ FORGERIES = {
     "the previous hash": lambda event: replace(
         event, proof=replace(event.proof, previous_hash=b"\x01" * 32)
     ),
-    "the body": lambda event: replace(event, proof=replace(event.proof, body=b"\x01\x98")),
+    "the body": lambda event: replace(event, proof=replace(event.proof, body=b"\x02\x98")),
     "no proof": lambda event: replace(event, proof=None),
     "missing stored values": lambda event: replace(event, proof=replace(event.proof, stored=())),
 }
@@ -303,7 +297,7 @@ def test_body_of_another_event_is_detected():
 
 
 def test_malformed_body_with_a_valid_hash_is_detected():
-    body = b"\x01\x98"
+    body = b"\x02\x98"
     event = replace(
         make_history()[0], proof=Proof(GENESIS, body), hash=codec.event_hash(GENESIS, body)
     )

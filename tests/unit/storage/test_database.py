@@ -97,7 +97,7 @@ def test_database_with_other_tables_is_rejected(tmp_path):
     options.create_if_missing(True)
     older = Rdict(str(tmp_path / "db"), options)
     for table in list(Table)[:-1]:
-        older.create_column_family(table.column_family, Options(raw_mode=True))
+        older.create_column_family(table.name, Options(raw_mode=True))
     older.close()
     with pytest.raises(StoreOpenError, match="another format: run the version that wrote it"):
         Database(tmp_path / "db")

@@ -1,14 +1,13 @@
-"""Reads recorded by `observe`, with feature levels, retries and retention."""
+"""Reads recorded by `observe`, with retries and retention."""
 
 import pytest
 from msgspec import structs
 from statehouse_server.core import codec
-from statehouse_server.core.feature_levels import PROVENANCE_LEVEL
 from statehouse_server.core.model import Event, Observation, Provenance
 from statehouse_server.core.system_records import Rule
 
 from tests.oracle.stores import InMemory
-from tests.oracle.writing import Writer, entry_body, system_operation, write
+from tests.oracle.writing import system_operation, write
 from tests.unit.storage.test_trimming import History
 
 
@@ -23,18 +22,6 @@ def with_observation(encoded, version, read_at):
     provenance = Provenance((Observation("default", "a", "limit", version, read_at),))
     submission = structs.replace(codec.decode_submission(encoded), provenance=provenance)
     return codec.encode_submission(submission)
-
-
-def test_below_its_level_provenance_does_not_change_the_chain(tmp_path):
-    without_provenance, hashes = Writer().submit(write("k")), []
-    for level in (PROVENANCE_LEVEL - 1, PROVENANCE_LEVEL):
-        for submission in (without_provenance, with_observation(without_provenance, 0, 0)):
-            store = InMemory(tmp_path)
-            store.apply(structs.replace(entry_body(submission), level=level))
-            with store.view() as view:
-                hashes.append(view.chain_head)
-    assert hashes[0] == hashes[1]
-    assert hashes[2] != hashes[3]
 
 
 def test_a_retry_matches_although_the_leader_kept_other_observations(history):

@@ -219,7 +219,7 @@ class TestFormat:
     @pytest.mark.parametrize(
         ("key", "row", "expected"),
         [
-            (META_FORMAT, b"5", "format '5', and this release supports only 4"),
+            (META_FORMAT, b"99", "format '99', and this release supports only"),
             (META_FORMAT, None, "format none"),
             (META_STATE, b"\xff", "corrupt: malformed state row"),
             (META_STATE, None, "has lost its metadata"),

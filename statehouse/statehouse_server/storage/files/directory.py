@@ -22,7 +22,6 @@ from threading import RLock
 import msgspec
 from statehouse_platform.files import lock, sync, sync_directory
 
-from statehouse_server.core.feature_levels import TOO_OLD
 from statehouse_server.storage.table_rows import REPLACE_MEMBER, StoreFailedError, StoreOpenError
 
 _CURRENT_FILE = "current.json"
@@ -35,13 +34,11 @@ class _Current(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ready: bool
     durable_index: int
     checksum: int
-    erased_through: int = 0
+    erased_through: int
 
     def computed_checksum(self) -> int:
         fields = [self.format, self.generation, self.ready, self.durable_index]
-        if self.erased_through:
-            fields.append(self.erased_through)
-        return zlib.crc32(msgspec.json.encode(fields))
+        return zlib.crc32(msgspec.json.encode([*fields, self.erased_through]))
 
 
 class StoreDirectory:
@@ -64,7 +61,9 @@ class StoreDirectory:
             )
         else:
             sync_directory(path.parent)
-            self._current = _Current(_FORMAT, 1, ready=False, durable_index=0, checksum=0)
+            self._current = _Current(
+                _FORMAT, 1, ready=False, durable_index=0, checksum=0, erased_through=0
+            )
             self._write()
         self._remove_previous()
 
@@ -90,7 +89,7 @@ class StoreDirectory:
 
     def mark_ready(self) -> None:
         """Records that the new database is complete and synced."""
-        self._write(format=_FORMAT, ready=True)
+        self._write(ready=True)
 
     def mark_durable(self, index: int) -> None:
         """Records that the database is synced up to this applied index."""
@@ -164,9 +163,7 @@ def _read(file: Path) -> _Current:
         raise StoreOpenError(f"{file} cannot be read: {error}; {REPLACE_MEMBER}") from error
     if current.checksum != current.computed_checksum():
         raise StoreOpenError(f"{file} is corrupt: checksum mismatch; {REPLACE_MEMBER}")
-    if current.format < _FORMAT:
-        raise StoreOpenError(f"{file} has format {current.format}: {TOO_OLD}")
-    if current.format > _FORMAT:
+    if current.format != _FORMAT:
         raise StoreOpenError(
             f"{file} has format {current.format}, and this release supports only {_FORMAT}; "
             "run the version that wrote it"

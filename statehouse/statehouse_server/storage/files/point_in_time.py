@@ -233,7 +233,7 @@ class _Rollback:
             or not system_record.commit_ts
         ):
             return
-        points = pins.points_of(agents, agent, system_record, self._event(commit_ts).level)
+        points = pins.points_of(agents, agent, system_record)
         generation = agents.current(agent)
         if all(self._is_complete(agents, *point) for point in points):
             self._puts += pins.rows_of(points, key, commit_ts)

@@ -225,9 +225,8 @@ class Verification:
         records = chain(list(islice(records, 1)), records)
         for row, body, operations in walk():
             commit_ts, time_us = body.commit_ts, body.committed_at_us
-            salted = body.level > 1
             for operation in operations:
-                header = codec.encode_record_header(operation.kind, time_us, salted=salted)
+                header = codec.encode_record_header(operation.kind, time_us)
                 expected += hash(
                     secret + key_of_record(operation, commit_ts) + header + operation.digest
                 )
@@ -314,8 +313,7 @@ class Verification:
             return 0  # Trimmed since this scan began.
         if row is None:
             raise _MismatchError(f"{version} is not in the database")
-        salted = body.level > 1
-        header = codec.encode_record_header(operation.kind, body.committed_at_us, salted=salted)
+        header = codec.encode_record_header(operation.kind, body.committed_at_us)
         summary = codec.record_summary(row)
         if summary[:_HEADER] != header:
             raise _MismatchError(f"{version} has a different kind or timestamp than its event")

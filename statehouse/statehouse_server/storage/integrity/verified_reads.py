@@ -261,10 +261,9 @@ class ReadVerifier:
             before = self._events.hash_at(commit_ts - 1)
             if event_hash(before, row[HASH_BYTES:]) != row[:HASH_BYTES]:
                 return {}
-        time_us, salted, header = body.committed_at_us, body.level > 1, codec.encode_record_header
+        time_us, header = body.committed_at_us, codec.encode_record_header
         return {
-            key_of_record(operation, commit_ts): header(operation.kind, time_us, salted=salted)
-            + operation.digest
+            key_of_record(operation, commit_ts): header(operation.kind, time_us) + operation.digest
             for operation in body.operations
         }
 

@@ -55,14 +55,12 @@ class Lineage:
         removals: bool = True,
         erasures: bool = False,
         trims: bool = False,
-        masks: bool = False,
     ) -> None:
         """The flags let reads skip checks that cannot apply.
 
         `removals`: an agent was ever removed. `erasures`: an erasure is in progress. `trims`:
-        history was ever trimmed. `masks`: erasures may hide versions that forks inherit.
+        history was ever trimmed.
         """
-        self._masks = masks
         self.trims = trims
         self.erasures = erasures
         self._rows = rows
@@ -173,7 +171,7 @@ class Lineage:
 
     def _masked(self, segments: tuple[LineageSegment, ...]) -> tuple[LineageSegment, ...]:
         """Gives each ancestor the mask of the erasures in the forks that lead to it."""
-        if not self._masks or len(segments) == 1:
+        if len(segments) == 1:
             return segments
         masked = [segments[0]]
         for segment in segments[1:]:

@@ -2,9 +2,7 @@
 
 from types import SimpleNamespace
 
-import msgspec
-import pytest
-from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
+from statehouse_cluster.disk.incarnation import BootHistory
 from statehouse_cluster.interfaces import Member
 from statehouse_cluster.membership.admission import Admission
 from statehouse_cluster.network.handshake import Hello, HelloReply
@@ -58,30 +56,3 @@ def test_peers_can_vouch_for_member_whose_removal_is_uncommitted():
 
 def test_peers_can_vouch_for_member_not_yet_in_this_log():
     assert reply_codes(Configuration((A, NEW, C)), OLD) == ["wrong-uuid", "unconfirmed"]
-
-
-@pytest.mark.parametrize(("level", "code"), [(4, "version"), (5, "")])
-def test_member_below_the_minimum_peer_level_is_rejected(level, code):
-    hello = msgspec.structs.replace(hello_of(C), purpose="snapshot", level=level)
-    admission = Admission(
-        hello_of(A),
-        adopt=lambda cluster_id: None,
-        report=lambda line: None,
-        disconnect=lambda name: None,
-        update=lambda **changes: None,
-        send_probe=lambda address, hello, done: None,
-        clock=lambda: 0.0,
-        seen=[LastSeen(C.uuid, 1, hello.boots.current)],
-        peer_level_min=5,
-    )
-    admission.raft = SimpleNamespace(
-        removed=False,
-        is_member=lambda: True,
-        configuration=lambda: Configuration((A, C)),
-        applied_configuration=lambda: Configuration((A, C)),
-        learners=dict,
-        reported_position=lambda name: (0, 0),
-    )
-    reply = admission.admit(hello)
-    assert reply.code == code
-    assert ("commit 868b382c" in reply.text) == bool(code)

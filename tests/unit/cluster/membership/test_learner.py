@@ -95,7 +95,6 @@ def test_learner_added_after_timeout_is_dropped(others, monkeypatch):
     monkeypatch.setattr(learner, "_probe_candidate", lambda *_: reply)
     components = SimpleNamespace(
         snapshots=SimpleNamespace(forget=lambda name: None),
-        settings=SimpleNamespace(peer_level_min=9),
     )
     thread = BusyRaft(raft)
     with pytest.raises(TimeoutError):
@@ -104,15 +103,6 @@ def test_learner_added_after_timeout_is_dropped(others, monkeypatch):
         with suppress(MembershipBusyError):
             action(raft)
     assert learners == others
-
-
-def test_node_below_the_minimum_peer_level_is_not_added(monkeypatch):
-    reply = SimpleNamespace(name="n4", uuid="u", peer_address="n4:1", client_address="", level=4)
-    monkeypatch.setattr(learner, "_probe_candidate", lambda *_: reply)
-    thread = SimpleNamespace(call=lambda action: Configuration((N1,)))
-    components = SimpleNamespace(settings=SimpleNamespace(peer_level_min=5))
-    with pytest.raises(MembershipRejectedError, match=r"n4 runs .* level 4.*commit 868b382c"):
-        learner.add_member(thread, components, "n4:1", lambda step: None)
 
 
 def validate(node, monkeypatch, *members):

@@ -45,11 +45,6 @@ def test_a_member_is_found_by_its_name():
     assert cluster("n1", "n2").get("n9") is None
 
 
-def test_removal_by_name_records_the_uuid():
-    removed = cluster("n1", "n2").after(Change.REMOVE, Member("n2", "", "", ""))
-    assert removed.removed == ("uuid of n2",)
-
-
 def test_removal_does_not_affect_a_later_member_with_the_same_name():
     old = cluster("n1", "n2").after(Change.REMOVE, member("n2"))
     readded = old.after(Change.ADD, member("n2", "a new disk"))
@@ -104,11 +99,6 @@ def test_feature_level_never_decreases_and_survives_membership_changes():
     assert raised.after(Change.RAISE_LEVEL, 3) == raised
     assert raised.after(Change.REMOVE, member("n2")).level == 4
     assert raised.after(Change.ADD, member("n3")).level == 4
-
-
-def test_a_configuration_of_an_earlier_release_has_the_first_level():
-    stored = msgspec.msgpack.encode(((("n1", "u", "p", "c"),), ()))
-    assert decode_configuration(stored) == Configuration((Member("n1", "u", "p", "c"),), (), 2)
 
 
 @pytest.mark.parametrize("change", [["add", 3], ["lvl", ["n1", "u", "p", "c"]]])

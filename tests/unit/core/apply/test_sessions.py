@@ -6,7 +6,6 @@ import pytest
 from msgspec import structs
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.feature_levels import OWNER_LEVEL
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Metadata
 
@@ -291,8 +290,8 @@ def _record_result(clients, observed, txn, result):
     client.open.pop(txn.sequence, None)
 
 
-def send_as(store, user, txn, level=OWNER_LEVEL):
-    entry = structs.replace(entry_body(submission(txn, user=user)), level=level)
+def send_as(store, user, txn):
+    entry = entry_body(submission(txn, user=user))
     return store.apply(entry)[0][0]
 
 
@@ -302,13 +301,3 @@ def test_client_id_belongs_to_its_first_user(store):
         assert send_as(store, "eve", make_txn(sequence)).reason == Reason.OP_ID_EXPIRED
     assert send_as(store, "ada", make_txn(1)) == first
     assert send_as(store, "ada", make_txn(2)).commit_ts == 2
-
-
-def test_retry_that_spans_the_upgrade_to_owners_commits_once(store):
-    first = send_as(store, "ada", make_txn(1), OWNER_LEVEL - 1)
-    assert b"ada" not in store.rows.get(Table.SESSIONS, client_id(1))
-    assert send_as(store, "ada", make_txn(1)) == first
-    assert send_as(store, "ada", make_txn(2)).commit_ts == 2
-    assert send_as(store, "ada", make_txn(1)) == first
-    assert send_as(store, "eve", make_txn(3)).reason == Reason.OP_ID_EXPIRED
-    assert store.head.commit_ts == 2

@@ -1,12 +1,10 @@
 """Validation of provenance fields, and the scan limit of `impact`."""
 
 import time
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from statehouse_server.core import limits
-from statehouse_server.core.feature_levels import PROVENANCE_LEVEL
 from statehouse_server.core.model import Submission
 
 from statehouse import AsyncStatehouse, TrimmedError
@@ -32,26 +30,6 @@ def test_the_client_continues_a_long_scan_and_reports_progress(tmp_path, monkeyp
             )
             assert [reader.commit_ts for reader in impact.readers] == [2, 8]
             assert reports == [(3, 7), (6, 7), (7, 7)]
-
-    run(scenario)
-
-
-def test_during_an_upgrade_a_transaction_commits_without_its_provenance(tmp_path):
-    async def scenario():
-        async with serving(tmp_path) as node:
-            await node.commit(("a", "k", b"1"))
-            consensus, proposed = node.consensus, []
-            consensus._status = replace(consensus._status, level=PROVENANCE_LEVEL - 1)
-            build_payload = consensus.machine.build_payload
-            consensus.machine.build_payload = lambda *entry: (
-                proposed.append(entry) or build_payload(*entry)
-            )
-            response = await node.commit(
-                ("b", "k", b"1"), observations=[OBSERVATION | {"key": "input"}]
-            )
-            assert response.commit_ts == 2
-            (((command,), _),) = proposed
-            assert b"input" not in command
 
     run(scenario)
 

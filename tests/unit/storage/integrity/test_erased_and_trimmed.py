@@ -222,7 +222,7 @@ def test_missing_event_is_reported_if_no_rule_ever_existed(history):
 def test_erasure_does_not_mask_a_forged_delete_outside_its_scope(history):
     history.erase(before=3)
     key, at_us = latest_key("default", "a", "k"), history.now_us
-    deleted = codec.encode_record_header(Kind.TOMBSTONE.value, at_us, salted=False)
+    deleted = codec.encode_record_header(Kind.TOMBSTONE.value, at_us)
     latest = codec.encode_latest(4, 6, Kind.TOMBSTONE.value, at_us)
     forged = [(Table.RECORDS, record_key(key, 6, 4), deleted), (Table.LATEST, key, latest)]
     assert history.faults() == []

@@ -1,10 +1,8 @@
 """Erasing a fork hides its inherited values from all reads, but not in its ancestor."""
 
 import pytest
-from msgspec import structs
 from statehouse_server.core.codec import ERASED
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.feature_levels import MASKED_ERASURE_LEVEL, REMOVING_ERASURE_LEVEL
 from statehouse_server.core.keys import Table, agent_key, agent_of
 from statehouse_server.core.system_records import Erasure, Fork, Label, Removal, Rule
 from statehouse_server.storage.mvcc import erasure_preview
@@ -15,33 +13,30 @@ from tests.oracle.writing import START_US, Writer, add, entry_body, system_opera
 
 
 class History:
-    """A store, and commits to it at one feature level."""
+    """A store, and commits to it."""
 
-    def __init__(self, **entry_fields):
-        self.store, self._writer, self._entry_fields = MemoryStore(), Writer(), entry_fields
+    def __init__(self):
+        self.store, self._writer = MemoryStore(), Writer()
 
     def commit(self, *operations):
-        ((result,),) = self._apply(entry_body(self._writer.submit(*operations)))
+        ((result,),) = self.store.apply(entry_body(self._writer.submit(*operations)))
         while self.store.head.erasures:
-            self._apply(entry_body(erases=True))
+            self.store.apply(entry_body(erases=True))
         return result
-
-    def _apply(self, entry):
-        return self.store.apply(structs.replace(entry, **self._entry_fields))
 
     def trim(self):
         day_us = 24 * 60 * 60 * 1_000_000
         for at_us in (START_US + day_us, START_US + 2 * day_us):
-            self._apply(entry_body(self._writer.submit(write("tick")), at_us=at_us))
+            self.store.apply(entry_body(self._writer.submit(write("tick")), at_us=at_us))
             for _ in range(4):
-                self._apply(entry_body(at_us=at_us, trims=True))
+                self.store.apply(entry_body(at_us=at_us, trims=True))
 
     def fork(self, parent, agent):
         self.commit(system_operation(Fork(parent, self.store.head.commit_ts), agent=agent))
 
 
-def erased_between_two_forks(**entry_fields):
-    history = History(**entry_fields)
+def erased_between_two_forks():
+    history = History()
     history.commit(write("k", b"41"))
     history.commit(write("k", b"42"))
     history.fork("a", "f")
@@ -68,12 +63,9 @@ def test_no_read_through_the_fork_returns_an_inherited_value(agent):
         assert (event.salts, event.context.before[0].value) == ([b""], b"")
 
 
-@pytest.mark.parametrize(
-    ("level", "total"), [(MASKED_ERASURE_LEVEL, 1), (MASKED_ERASURE_LEVEL - 1, 43)]
-)
-def test_increment_does_not_build_on_a_masked_value(level, total):
-    history = erased_between_two_forks(level=level)
-    assert history.commit(add("k", 1, agent="g")).results[0].number == total
+def test_increment_does_not_build_on_a_masked_value():
+    history = erased_between_two_forks()
+    assert history.commit(add("k", 1, agent="g")).results[0].number == 1
 
 
 def test_a_later_generation_inherits_everything_again():
@@ -88,15 +80,14 @@ def test_a_later_generation_inherits_everything_again():
 
 
 @pytest.mark.parametrize(
-    ("level", "erasure", "removed"),
+    ("erasure", "removed"),
     [
-        (REMOVING_ERASURE_LEVEL - 1, Erasure(), "a"),
-        (REMOVING_ERASURE_LEVEL, Erasure(key="k"), "a"),
-        (REMOVING_ERASURE_LEVEL, Erasure(), "f"),
+        (Erasure(key="k"), "a"),
+        (Erasure(), "f"),
     ],
 )
-def test_a_removal_may_only_follow_a_complete_erasure_of_its_agent(level, erasure, removed):
-    history = erased_between_two_forks(level=level)
+def test_a_removal_may_only_follow_a_complete_erasure_of_its_agent(erasure, removed):
+    history = erased_between_two_forks()
     result = history.commit(system_operation(erasure), system_operation(Removal(), agent=removed))
     assert result.reason == Reason.INVALID_ARGUMENT
 
