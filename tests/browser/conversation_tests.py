@@ -203,7 +203,7 @@ def test_hostile_text_in_a_recorded_call_is_inert(open_console, directory, tmp_p
         Statehouse(directory / "refund-data", namespace="calls") as client,
         record("desk", "one", client=client) as recorder,
     ):
-        call = recorder.begin_call(request, lambda: None)
+        call = recorder.begin_call(request)
         recorder.wait(call.end({"status": 200, "body": {"choices": [{"message": answer}]}}))
     paths = {"run": "/run?ns=calls&run=one", "call": "/call?ns=calls&id=desk&run=one&call=1"}
     for path in paths.values():

@@ -73,18 +73,6 @@ def test_error_in_a_stream_is_replayed_and_then_retried(kind, provider, statehou
         assert agent.stream("hello") == "m: HELLO"
 
 
-def test_stream_error_that_was_recorded_as_done_is_retried(provider, statehouse, monkeypatch):
-    agent = OpenAI(provider.url)
-    provider.endings.append(STREAM_ERROR_EVENTS[OpenAI])
-    with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("statehouse.recorder.providers.error_text", lambda _: "")
-        with pytest.raises(openai.APIError), record("scout", "trip", client=statehouse):
-            agent.stream("hello")
-    assert Run.load("scout", "trip", statehouse).calls[0].is_reusable
-    with record("scout", "trip", client=statehouse):
-        assert agent.stream("hello") == "m: HELLO"
-
-
 @pytest.mark.parametrize("kind", [OpenAIResponses, Anthropic])
 def test_stream_without_its_last_event_has_failed(kind, provider, statehouse):
     provider.endings.append("")

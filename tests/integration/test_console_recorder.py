@@ -28,7 +28,7 @@ def record_conversation(recorder, *questions):
         messages = [*messages, {"role": "user", "content": question}]
         body = {"model": "m", "messages": messages, "tools": TOOLS}
         request = CallRequest(MODEL, "m", {"target": "POST /chat/completions", "body": body})
-        call = recorder.begin_call(request, lambda: None)
+        call = recorder.begin_call(request)
         if isinstance(call, recording.PendingCall):
             recorder.wait(call.end({"status": 200, "body": {"choices": [{"message": ANSWER}]}}))
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 FORMAT: Final = 2
-"""The storage format of runs and calls. A call without a "format" field has format 1."""
+"""The storage format of runs."""
 
 MODEL: Final = "model"
 TOOL: Final = "tool"

@@ -252,6 +252,11 @@ def _billing(call: Call, prices: Prices | None) -> dict[str, Any]:
 
 
 def _check_format(info: dict[str, Any], source: str) -> None:
+    if info["format"] < FORMAT:
+        raise InvalidRequestError(
+            f"{source}: this run has an unreleased development format. The commit that wrote it "
+            "still reads it"
+        )
     if info["format"] > FORMAT:
         raise InvalidRequestError(f"{source}: a newer release wrote this run; upgrade to read it")
 

@@ -27,7 +27,6 @@ from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, 
 from statehouse.recorder.connection import connect
 from statehouse.recorder.digests import new_salt
 from statehouse.recorder.prices import Prices, check, totals_with
-from statehouse.recorder.providers import error_text
 from statehouse.recorder.recording import (
     Recorder,
     current_tool_call,
@@ -376,19 +375,13 @@ def _start_recording(
         raise InvalidRequestError(
             f"run {run_id!r} of agent {agent_id!r} is complete: replay it, or record another one"
         )
-    reusable_calls = [call for call in stored_run.calls if _is_reusable(call)]
+    reusable_calls = [call for call in stored_run.calls if call.has_response and call.is_reusable]
     last_number = max((call.number for call in stored_run.calls), default=0)
     options = options | {"since": stored_run.commit_ts, "last_number": last_number}
     options["earlier"] = without_retries(stored_run.calls)
     info = {name: value for name, value in stored_run.info.items() if name != "left_out"}
     tape = Tape(reusable_calls, live=True, resuming=True)
     return _begin_run(client, names, tape, info, "run resumed", **options)
-
-
-def _is_reusable(call: Call) -> bool:
-    # Earlier releases recorded a stream that contains an error as done.
-    has_error = call.kind == MODEL and error_text(call.response or {})
-    return call.has_response and call.is_reusable and not has_error
 
 
 def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) -> None:
@@ -434,7 +427,9 @@ def _start_fork(
     if skipped_numbers and state == "start":
         # The latest attempt continued from a checkpoint, but the block starts from the beginning.
         reused_calls = [
-            call for call in earlier_calls if call in reused_calls or _is_reusable(call)
+            call
+            for call in earlier_calls
+            if call in reused_calls or (call.has_response and call.is_reusable)
         ]
         options = options | {"earlier": without_retries(earlier_calls)}
     elif skipped_numbers:

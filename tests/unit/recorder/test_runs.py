@@ -635,13 +635,14 @@ def test_prices_are_corrected_afterwards(client, agent_id):
         run.reprice({}, client)
 
 
-def test_missing_run_and_newer_format_are_rejected(client, agent_id, tmp_path):
+def test_missing_run_and_other_formats_are_rejected(client, agent_id, tmp_path):
     with pytest.raises(NotFoundError, match="trip"):
         Run.load(agent_id, "trip", client)
-    newer_run = {"agent_id": "a", "run_id": "r", "rows": {"": {"format": 99}}}
-    (tmp_path / "later.json").write_text(json.dumps(newer_run))
-    with pytest.raises(InvalidRequestError, match="newer release"):
-        Run.read(tmp_path / "later.json")
+    for version, message in ((99, "newer release"), (1, "unreleased development format")):
+        run = {"agent_id": "a", "run_id": "r", "rows": {"": {"format": version}}}
+        (tmp_path / "run.json").write_text(json.dumps(run))
+        with pytest.raises(InvalidRequestError, match=message):
+            Run.read(tmp_path / "run.json")
 
 
 def test_redacted_arguments_are_distinguished(client, agent_id, travel_agent):

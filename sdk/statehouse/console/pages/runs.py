@@ -1,7 +1,6 @@
 """The page of one run with its agents and recorded calls."""
 
 import asyncio
-import re
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -31,8 +30,6 @@ LATENCY_MS_MAX: Final = 1e11
 """About three years. A larger latency cannot be a real measurement."""
 YEAR_MAX: Final = 9990
 """Leaves a margin before `datetime` overflows."""
-_LEGACY_TOOL_CALL_PREVIEW: Final = re.compile(r"(-> [\w.-]+ ?)+")
-"""How earlier releases previewed a response that only calls tools."""
 
 
 class CallInfo(dict[str, Any]):
@@ -236,8 +233,6 @@ def parse_call(agent_id: str, key: str, info: Any, commit_ts: int) -> Call | Non
         return None
     if started_at.tzinfo is None or started_at.year > YEAR_MAX:
         return None
-    if _LEGACY_TOOL_CALL_PREVIEW.fullmatch(preview := str(info.get("answered"))):
-        info = info | {"answered": re.sub(r"-> (\S+)", r"[calls \1]", preview)}
     match info.get("latency_ms"):
         case int() | float() as latency_ms if 0 <= latency_ms < LATENCY_MS_MAX:
             return Call(agent_id, key, CallInfo(info), started_at, latency_ms, commit_ts)

@@ -36,10 +36,5 @@ def test_invalid_record_is_not_a_call(info):
     assert parse_call("a", "k", info, 1) is None
 
 
-def test_tool_call_preview_of_an_earlier_release_has_no_arrow():
-    call = parse_call("a", "k", {"asked_at": NOON.isoformat(), "answered": "-> a -> b"}, 1)
-    assert call.info["answered"] == "[calls a] [calls b]"
-
-
 def test_axis_of_zero_length():
     assert Axis(NOON, NOON).percent(NOON) == "0.00%"
