@@ -60,6 +60,9 @@ class BreakAfter:
 
 
 CALLS = {"commit": "Commit", "get": "Get", "get_many": "GetMany"}
+RANGE_READS = {"list_keys": "ListKeys", "scan": "Scan"}
+CHUNK_ROWS_MAX = 2
+"""The rows in one message. As on a real node, a longer result needs its own stream."""
 
 CODES = {
     common.REASON_NOT_LEADER: grpc.StatusCode.FAILED_PRECONDITION,
@@ -77,7 +80,8 @@ class FakeNode:
         self.calls = []
         self.messages = []
         """The number of calls in each Exchange message received."""
-        self.supports_exchange = True
+        self.streams = []
+        """The methods that were called as a stream of their own."""
         self.lag = 0
         """How many commits this node is behind."""
         self.lifecycle = "serving"
@@ -148,8 +152,6 @@ class FakeNode:
 
     def handle_exchange(self, requests, context):
         """Handle calls in order. A transport failure ends the stream; a stall skips one reply."""
-        if not self.supports_exchange:
-            context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such method")
         for request in requests:
             self.messages.append(len(request.calls))
             for call in request.calls:
@@ -159,20 +161,17 @@ class FakeNode:
 
     def _handle_call(self, call, context):
         kind = call.WhichOneof("call")
-        if kind not in CALLS:
-            # Like an older release, so that scans use their own streams.
-            self.calls.append("unknown")
-            text = f"call {call.id} is of an unknown kind"
-            error = common.ErrorDetails(reason=common.REASON_INVALID_ARGUMENT, message=text)
-            return state.Reply(id=call.id, error=error)
-        method = CALLS[kind]
+        method = CALLS.get(kind) or RANGE_READS[kind]
+        if kind in RANGE_READS and self._is_long(getattr(call, kind)):
+            return state.Reply(id=call.id, needs_stream=True)
         self.calls.append(method)
         step = self._scripts[method].popleft() if self._scripts[method] else None
         if isinstance(step, Stall) and not step.after:
             return None
         try:
             self._inject_fault(step, context)
-            response = getattr(self, f"_{method}")(getattr(call, kind))
+            handler, request = getattr(self, f"_{method}"), getattr(call, kind)
+            response = next(handler(request, context)) if kind in RANGE_READS else handler(request)
         except Rejection as error:
             code, _ = _code_of(error.details).value
             return state.Reply(id=call.id, error=error.details, code=code)
@@ -182,7 +181,17 @@ class FakeNode:
             return None
         return state.Reply(id=call.id, **{kind: response})
 
+    def _is_long(self, request):
+        shared_state = self.owner.state
+        try:
+            at = self._point(request)
+        except Rejection:
+            return False
+        records = shared_state.live(request.namespace, request.agent_id, request.prefix, at)
+        return len(records) > CHUNK_ROWS_MAX
+
     def handle_stream(self, method, request, context):
+        self.streams.append(method)
         self.calls.append(method)
         step = self._scripts[method].popleft() if self._scripts[method] else None
         try:
@@ -304,8 +313,8 @@ class FakeNode:
         shared_state = self.owner.state
         at = self._point(request)
         records = shared_state.live(request.namespace, request.agent_id, request.prefix, at)
-        for start in range(0, max(len(records), 1), 2):
-            yield state.ScanResponse(records=records[start : start + 2], served_at=at)
+        for start in range(0, max(len(records), 1), CHUNK_ROWS_MAX):
+            yield state.ScanResponse(records=records[start : start + CHUNK_ROWS_MAX], served_at=at)
 
     def _ListAgents(self, request, context):
         self._check_leader(request.consistency)

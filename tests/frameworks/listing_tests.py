@@ -22,7 +22,7 @@ from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, Statehouse, UpgradeNeededError
+from statehouse import AsyncStatehouse, Statehouse
 
 SIZES = (30, 100)
 
@@ -138,15 +138,8 @@ def test_checkpoint_page_cost_is_independent_of_thread_count(url, records_read):
     assert_constant(costs)
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_store_pages_are_in_order_of_updates(client, monkeypatch, is_old_node):
+def test_store_pages_are_in_order_of_updates(client):
     """Imports and TTL renewals make update order differ from commit order."""
-
-    async def unsupported(*_, **__):
-        raise UpgradeNeededError("upgrade")
-
-    if is_old_node:
-        monkeypatch.setattr(AsyncStatehouse, "recent_keys", unsupported)
     rng, warm_store, model = random.Random(2), StatehouseStore(client), {}
     namespaces = [("u",), ("u", "a"), ("u", "b"), ("v",)]
     for _ in range(60):

@@ -1930,7 +1930,6 @@ class AsyncStatehouse:
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
             HistoryRewrittenError: Verification failed.
-            UpgradeNeededError: The node's release does not support this call.
         """
         page = requests.page(prefix, limit, "", reverse=False)
         fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}

@@ -80,7 +80,6 @@ class AsyncCluster:
 
         Raises:
             MembershipError: No member responds there, or it still runs at its old address.
-            UpgradeNeededError: A member runs a release that cannot update addresses.
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """

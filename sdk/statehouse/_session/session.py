@@ -629,7 +629,6 @@ class Session:
             route = routes.to_member(address, self._endpoints.gateway())
         with suppress(FailedAttempt):
             status = await self._status_at(route, timeout_s)
-            # An older release ignores the route, and responds with its own status.
             if self._is_member_at(address, status):
                 with self._lock:
                     self._endpoints.unreachable(address)

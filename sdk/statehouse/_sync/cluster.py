@@ -81,7 +81,6 @@ class Cluster:
 
         Raises:
             MembershipError: No member responds there, or it still runs at its old address.
-            UpgradeNeededError: A member runs a release that cannot update addresses.
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """

@@ -15,7 +15,6 @@ from statehouse.cli.settings import Settings, command
 from statehouse.errors import (
     HistoryReplacedError,
     MembershipError,
-    ProtocolError,
     StatehouseError,
     UnavailableError,
 )
@@ -313,10 +312,6 @@ def _test_write(settings: Settings, name: str) -> int:
     """Return the index of a new log entry. On an idle cluster, nothing else reveals a hung disk."""
     try:
         return settings.client.cluster.commit_no_op()
-    except ProtocolError:
-        # As in a rolling upgrade, which replaces the leader last.
-        click.echo("warning: a node runs an older release, so no disk was tested", err=True)
-        return 0
     except UnavailableError as error:
         raise click.ClickException(f"do not stop {name}: a test write failed: {error}") from None
 

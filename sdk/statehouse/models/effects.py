@@ -35,7 +35,7 @@ class Effect(Model):
         error: The failure message if the state is `failed`. If the state is `done`, it is empty or
             says why the result could not be stored.
         commit_ts: The commit that recorded this state.
-        idempotency_key: The key passed to the action. Empty in records from earlier releases.
+        idempotency_key: The key passed to the action.
     """
 
     run_id: str

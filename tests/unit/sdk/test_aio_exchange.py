@@ -276,7 +276,6 @@ class TestStreamEnd:
             with pytest.raises(ReplyLost) as caught:
                 await future
             assert caught.value.error.code() is grpc.StatusCode.UNAVAILABLE
-            assert not caught.value.unknown_method
         with pytest.raises(ExchangeClosed):
             stream.start_get()
 
@@ -287,14 +286,6 @@ class TestStreamEnd:
         with pytest.raises(ReplyLost) as caught:
             await future
         assert caught.value.error is None
-
-    @with_stream
-    async def test_unimplemented_exchange_differs_from_a_broken_stream(self, stream, monkeypatch):
-        future = stream.start_get()
-        stream.wire.end(grpc.StatusCode.UNIMPLEMENTED)
-        with pytest.raises(ReplyLost) as caught:
-            await future
-        assert caught.value.unknown_method
 
     @with_stream
     async def test_close_fails_calls_in_flight(self, stream, monkeypatch):

@@ -23,7 +23,7 @@ from statehouse.errors import (
 from statehouse.models.state import StateResult
 from statehouse_proto.v2 import common_pb2 as common
 
-from tests.fakes.fake_cluster import Reject, Stall
+from tests.fakes.fake_cluster import CHUNK_ROWS_MAX, Reject, Stall
 
 
 async def put(client, key="k", value=1):
@@ -215,14 +215,16 @@ class TestCancellation:
 
     @with_client
     async def test_cancelled_list_releases_its_stream(self, client, fake):
-        await put(client)
+        keys = [f"k{number}" for number in range(CHUNK_ROWS_MAX + 1)]
+        for key in keys:
+            await client.put("a", key, 1)
         fake.nodes[0].script("ListKeys", Stall())
         list_task = asyncio.create_task(client.list_keys("a"))
         await until(lambda: fake.nodes[0].count("ListKeys") == 1)
         list_task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await list_task
-        assert await client.list_keys("a") == ["k"]
+        assert await client.list_keys("a") == keys
 
     @with_client
     async def test_waiting_for_an_election_can_be_cancelled(self, client, fake):

@@ -107,7 +107,7 @@ def test_other_files_and_modified_format_number_are_rejected(tmp_path):
     with path.open("wb") as file:
         writer = Writer(file)
         writer.finish(Manifest(**MANIFEST_FIELDS, files=()))
-    path.write_bytes(path.read_bytes().replace(b'"format": 2', b'"format": 3'))
+    path.write_bytes(path.read_bytes().replace(b'"format": 3', b'"format": 4'))
     assert "corrupt" in error_message(path)
 
 

@@ -11,12 +11,12 @@ from statehouse._sync.client import Statehouse
 from statehouse._transport import blocking_exchange as exchange_module
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse._transport.framing import ExchangeClosed, ReplyLost, TooLargeForExchange
-from statehouse.errors import ConflictError, OutcomeUnknownError, StatehouseError
+from statehouse.errors import ConflictError, StatehouseError
 from statehouse.limits import EXCHANGE_CALLS_MAX, MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.fake_cluster import Break, DropResponse, Reject, Stall
+from tests.fakes.fake_cluster import Reject, Stall
 
 
 class StreamError(grpc.RpcError, grpc.Call):
@@ -177,14 +177,8 @@ class TestOneStream:
             error = caller.end()
             assert isinstance(error, ReplyLost)
             assert (error.error and error.error.code()) == code
-            assert not error.unknown_method
         with pytest.raises(ExchangeClosed):
             exchange.call("get", state.GetRequest(), 1.0)
-
-    def test_unimplemented_exchange_differs_from_a_broken_stream(self, wire, exchange):
-        caller = Caller(exchange)
-        wire.end(grpc.StatusCode.UNIMPLEMENTED)
-        assert caller.end().unknown_method
 
     def test_close_ends_calls_and_messages(self, wire, exchange):
         caller = Caller(exchange)
@@ -331,40 +325,6 @@ class TestThroughTheClient:
         while "statehouse-exchange" in {thread.name for thread in threading.enumerate()} - before:
             assert time.monotonic() < deadline_s
             time.sleep(0.01)
-
-
-class TestNodeWithoutExchange:
-    @pytest.fixture(autouse=True)
-    def without_exchange(self, fake):
-        for node in fake.nodes:
-            node.supports_exchange = False
-
-    def test_falls_back_to_unary_calls(self, client, fake):
-        assert put(client) == 1
-        assert client.get_state("a", "k").value == 1
-        assert fake.nodes[0].messages == []
-        assert fake.nodes[0].count("Commit") == 1
-
-    def test_lost_response_is_retried_without_a_duplicate_write(self, client, fake):
-        fake.nodes[0].script("Commit", DropResponse())
-        assert put(client) == 1
-        assert set(fake.state.executed.values()) == {1}
-
-    def test_unknown_outcome_is_reported(self, client, fake):
-        put(client)
-        fake.nodes[0].script("Commit", DropResponse(grpc.StatusCode.UNKNOWN))
-        with pytest.raises(OutcomeUnknownError):
-            put(client)
-
-    def test_exchange_is_tried_again_after_the_node_is_upgraded(self, client, fake):
-        put(client)
-        fake.nodes[0].supports_exchange = True
-        put(client)
-        assert fake.nodes[0].messages == []
-        fake.nodes[0].script("Commit", Break())
-        put(client)
-        put(client)
-        assert fake.nodes[0].messages != []
 
 
 def test_client_and_server_limits_match():

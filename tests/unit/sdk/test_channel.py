@@ -20,12 +20,12 @@ from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse.config import Credentials, resolve
 from statehouse.errors import DeadlineExceededError, UnavailableError
 
-from tests.fakes.fake_cluster import Break, FakeCluster, Stall
+from tests.fakes.fake_cluster import CHUNK_ROWS_MAX, Break, FakeCluster, Stall
 from tests.helpers.relay import Relay
 
 NODE_SCRIPT = """
 import sys
-from tests.fakes.fake_cluster import FakeCluster
+from tests.fakes.fake_cluster import CHUNK_ROWS_MAX, FakeCluster
 print(FakeCluster(1).url, flush=True)
 sys.stdin.read()
 """
@@ -212,11 +212,13 @@ def test_channel_is_replaced_after_a_dns_failure(monkeypatch):
         assert transport.channel(address) is not first
 
 
-def test_scans_use_streams_on_a_node_whose_exchange_rejects_them(connect):
+def test_short_scans_use_the_exchange_and_long_ones_a_stream(connect):
     fake = FakeCluster(1)
     with connect(fake.url) as client:
-        client.put("a", "k", 1)
-        for _ in range(3):
-            assert [result.value for result in client.scan_prefix("a", "")] == [1]
-        assert (fake.nodes[0].count("unknown"), fake.nodes[0].count("Scan")) == (1, 3)
+        for number in range(CHUNK_ROWS_MAX + 1):
+            client.put("a", f"k{number}", number)
+        assert [result.value for result in client.scan_prefix("a", "k1")] == [1]
+        assert fake.nodes[0].streams == []
+        assert len(client.scan_prefix("a", "k")) == CHUNK_ROWS_MAX + 1
+        assert fake.nodes[0].streams == ["Scan"]
     fake.stop()

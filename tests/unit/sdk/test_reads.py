@@ -1,13 +1,9 @@
 """Batch reads, previews and event context, against a real node."""
 
-import asyncio
 import json
 
 import pytest
-from statehouse._calls import history, reads
-from statehouse._wire import requests
-from statehouse.errors import HistoryRewrittenError, InvalidRequestError, UpgradeNeededError
-from statehouse_proto.v2 import common_pb2, history_pb2, state_pb2
+from statehouse.errors import HistoryRewrittenError, InvalidRequestError
 from statehouse_server.core.keys import Table, agent_key
 
 from statehouse import AsyncStatehouse, Get, Head, Preview, Scan
@@ -54,25 +50,6 @@ def test_batch_read_across_agents_uses_one_commit(run_with_client):
             await client.read(Scan("b", "episode/", after="x"))
 
     run_with_client(scenario)
-
-
-def test_older_release_supports_batch_reads_but_not_per_query_points():
-    class Session:
-        async def collect(self, _):
-            responses = [state_pb2.Answer(record=state_pb2.Record(key="goal", exists=True))]
-            return [state_pb2.ReadManyResponse(answers=responses, served_at=7)]
-
-    def read(query):
-        return asyncio.run(
-            reads.read_many(
-                Session(), state_pb2.ReadManyRequest(queries=[requests.query("n", query)])
-            )
-        )
-
-    ((result,), _) = read(Get("a", "goal"))
-    assert result.served_at == 7
-    with pytest.raises(UpgradeNeededError, match="each point in its own call"):
-        read(Get("a", "goal", at=1))
 
 
 def test_long_values_are_truncated_and_report_their_size(run_with_client):
@@ -268,12 +245,6 @@ def test_verified_reads_reject_data_modified_on_disk(tmp_path):
                 assert raised.value.commit_ts == 1
 
     run(scenario)
-
-
-def test_unverified_empty_history_is_rejected():
-    request = history_pb2.VersionsRequest(verified=common_pb2.Verified())
-    with pytest.raises(UpgradeNeededError):
-        history._VersionsPosition(request).new_items(history_pb2.VersionsResponse())
 
 
 def test_recent_keys_are_the_live_keys_written_last(statehouse):

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 
 from langgraph.store.base import GetOp, ListNamespacesOp, PutOp, SearchOp
 
-from statehouse import AsyncStatehouse, Get, Preview, Scan, UpgradeNeededError
+from statehouse import AsyncStatehouse, Get, Preview, Scan
 from statehouse._values.names import RESERVED
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.sorted_index import Entry, Indexes, Source, in_pages, query_bytes
@@ -171,12 +171,9 @@ async def _recent(
     a renewed TTL. Items older than the last key read are dropped, because unread ones may be newer.
     """
     agent_id, limit = agent_of(source.namespace), max(limit, 1)
-    try:
-        rows: list[Any] = await client.recent_keys(
-            agent_id, source.prefix, limit=limit, preview_bytes=_PREVIEW_BYTES
-        )
-    except UpgradeNeededError:
-        return [], False
+    rows: list[Any] = await client.recent_keys(
+        agent_id, source.prefix, limit=limit, preview_bytes=_PREVIEW_BYTES
+    )
     by_key = {row.key: row for row in rows if is_item(row.key)}
     if truncated := [key for key, row in by_key.items() if isinstance(row.value, Preview)]:
         by_key |= await client.get_many(agent_id, truncated, at=rows[0].served_at)
