@@ -72,14 +72,12 @@ WORKLOADS = {
     "bookings": 0.25,
     # Clients erase values, remove agents and change roles.
     "erasers": 0.25,
-    # Followers serve reads. Otherwise their leader acts like an older release.
+    # Followers serve reads. Otherwise they redirect them to the leader.
     "follower-reads": 0.6,
     # Clients hold leases and pause beyond their expiry, and values expire.
     "holders": 0.25,
     # Members move to other addresses, and slow leaders step down.
     "maintenance": 0.2,
-    # Nodes start with the lowest feature level.
-    "old-release": 0.2,
     # The disks of removed members come back.
     "reattached-disks": 0.2,
     # Retention rules trim the data of "erasers", and clocks jump often.

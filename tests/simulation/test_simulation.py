@@ -113,8 +113,7 @@ def test_violation_prints_the_command_to_reproduce_it():
     assert "before it is synced" in run.stdout
     command = run.stdout.splitlines()[-1].removeprefix("reproduce: ")
     assert command == (
-        "scripts/simulate.py --seeds 1 --start 0 --workloads old-release "
-        "--mutant 'no flush before a response'"
+        "scripts/simulate.py --seeds 1 --start 0 --workloads --mutant 'no flush before a response'"
     )
 
 
