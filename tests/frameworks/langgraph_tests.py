@@ -262,32 +262,55 @@ def move_to_host(monkeypatch):
     return move
 
 
-def test_a_thread_moves_to_a_host_whose_clock_is_behind(saver, move_to_host):
+async def test_a_thread_moves_to_a_host_whose_clock_is_behind(saver, move_to_host):
     app = two_steps(saver)
-    for ahead_s in (60, 0, 0):
+    for turn, ahead_s in enumerate((2, 1, 0)):
         move_to_host(ahead_s)
-        app.invoke({"log": [str(ahead_s)]}, THREAD)
-    assert app.get_state(THREAD).values["log"][::3] == ["60", "0", "0"]
+        if turn == 1:
+            await app.ainvoke({"log": [str(ahead_s)]}, THREAD)
+        else:
+            app.invoke({"log": [str(ahead_s)]}, THREAD)
+    assert app.get_state(THREAD).values["log"][::3] == ["2", "1", "0"]
 
 
 def test_a_branch_on_a_host_whose_clock_is_behind_becomes_the_latest(saver, move_to_host):
     app = two_steps(saver)
     app.invoke({"log": ["start"]}, THREAD)
     start = app.get_state(THREAD).config
-    move_to_host(60)
+    move_to_host(1)
     app.invoke({"log": ["abandoned"]}, THREAD)
     move_to_host(0)
     app.invoke({"log": ["branch"]}, start)
     assert app.get_state(THREAD).values["log"][::3] == ["start", "branch"]
 
 
-def test_a_turn_that_would_be_lost_is_rejected(saver, move_to_host):
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("is_branch", [False, True])
+def test_a_turn_that_would_be_lost_is_rejected(saver, move_to_host, is_branch, durability):
     app = two_steps(saver)
+    app.invoke({"log": ["start"]}, THREAD)
+    start = app.get_state(THREAD).config
     move_to_host(365 * 86400)
     app.invoke({"log": ["next year"]}, THREAD)
     move_to_host(0)
-    with pytest.raises(InvalidRequestError, match="older than that of its parent"):
-        app.invoke({"log": ["today"]}, THREAD)
+    with pytest.raises(InvalidRequestError, match="ahead of this host's clock"):
+        app.invoke({"log": ["today"]}, start if is_branch else THREAD, durability=durability)
+    assert app.get_state(THREAD).values["log"][::3] == ["start", "next year"]
+
+
+def test_a_thread_from_a_host_that_is_ahead_does_not_affect_others(saver, move_to_host):
+    app, elsewhere = two_steps(saver), two_steps(InMemorySaver())
+    ahead = {"configurable": {"thread_id": "ahead"}}
+    move_to_host(3600)
+    app.invoke({"log": []}, ahead)
+    move_to_host(0)
+    app.get_state(ahead)
+    for turn in ("one", "two"):
+        for graph in (app, elsewhere):
+            graph.invoke({"log": [turn]}, THREAD)
+        move_to_host(0)
+    for graph in (app, elsewhere):
+        assert graph.get_state(THREAD).values["log"][::3] == ["one", "two"]
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
@@ -298,10 +321,9 @@ def test_a_made_up_checkpoint_id_does_not_affect_other_threads(saver, move_to_ho
     mallory = {"thread_id": "mallory"}
     if is_stored:
         saver.put({"configurable": mallory}, empty_checkpoint() | {"id": made_up}, {}, {})
-    clock = ids._last_v6_timestamp
     for names in (mallory, mallory | {"checkpoint_id": made_up}):
         assert (saver.get_tuple({"configurable": names}) is not None) == is_stored
-    assert ids._last_v6_timestamp == clock
+    assert ids.uuid6().time < ids.UUID(made_up).time
     app.invoke({"log": ["two"]}, THREAD)
     assert app.get_state(THREAD).values["log"][::3] == ["one", "two"]
 
@@ -310,6 +332,25 @@ def test_a_run_from_an_unknown_checkpoint_id_is_stored(saver):
     app, made_up = two_steps(saver), "ffffffff-ffff-6fff-bfff-ffffffffffff"
     app.invoke({"log": []}, {"configurable": {"thread_id": "t", "checkpoint_id": made_up}})
     assert app.get_state(THREAD).values == {"log": ["first", "second"]}
+
+
+def test_a_running_thread_does_not_bring_back_an_erased_channel(saver):
+    class Notes(TypedDict):
+        secret: str
+        status: str
+
+    client, key = saver._clients.blocking, "langgraph/channel//secret/000000"
+
+    def erase(state):
+        client.erase("t", key=key, timeout=0)
+        return {"status": "done"}
+
+    graph = StateGraph(Notes).add_node(erase).add_edge(START, "erase").compile(saver)
+    graph.invoke({"secret": "555-0100"}, THREAD, durability="sync")
+    # The outcome is the same as if the erasure had come just after the run.
+    assert not client.get_state("t", key).exists
+    with pytest.raises(LostValueError, match="channel secret"):
+        graph.get_state(THREAD)
 
 
 class NonceCipher:

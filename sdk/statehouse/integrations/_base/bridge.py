@@ -1,6 +1,8 @@
 """Converts between the blocking and the asyncio client, for integrations that serve both kinds."""
 
+import asyncio
 import copy
+import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
@@ -25,6 +27,7 @@ __all__ = [
     "new_blocking_client",
     "run_blocking",
     "run_inline",
+    "sleep",
     "without_root_spans",
 ]
 
@@ -69,6 +72,14 @@ async def run_blocking(client: AsyncStatehouse, function: Callable[[], object]) 
         function()
     else:
         await in_thread(function)
+
+
+async def sleep(client: AsyncStatehouse, seconds: float) -> None:
+    """Wait: by blocking for an `inline_view`, and otherwise on the event loop."""
+    if isinstance(client._session, InlineSession):
+        time.sleep(seconds)
+    else:
+        await asyncio.sleep(seconds)
 
 
 def without_root_spans(client: Client) -> Client:

@@ -1,53 +1,68 @@
 """Keeps the ids of a thread's checkpoints increasing when the clocks of its hosts differ.
 
 LangGraph takes the highest id for the latest checkpoint, and generates ids (UUIDv6, RFC 9562) from
-one clock per process. A host whose clock is behind would store turns that are never read again. So
-that clock follows stored ids, as a hybrid logical clock does (Kulkarni et al., 2014), but only
-within a maximum offset from the cluster's time. Ids that a request only names never move it.
+one clock per process. A host whose clock is behind would store turns that are never read again.
+That clock serves all threads and savers of the process, so nothing here adjusts it. Instead, a read
+waits out a small offset, like Spanner's commit wait (Corbett et al., 2012), and a checkpoint that
+would still be lost is rejected.
 """
 
-from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Final
 
 from langgraph.checkpoint.base import id as ids
 
-from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse import AsyncStatehouse, Get, InvalidRequestError, Scan
+from statehouse.integrations._base.bridge import sleep
 from statehouse.integrations.langgraph.layout import GraphKeys
 
-OFFSET_MAX: Final = timedelta(days=1)
-"""How far an id may be ahead of its commit. It covers a host with the wrong time zone."""
+WAIT_S_MAX: Final = 5.0
+"""The largest offset between two hosts' clocks that is waited out."""
 
-_UUID_EPOCH: Final = datetime(1582, 10, 15, tzinfo=UTC)
-_TICKS_PER_US: Final = 10
+_TICKS_PER_S: Final = 10_000_000
 
 
-def follow(record: Any) -> None:
-    """Generate ids above that of a stored checkpoint, unless it is too far ahead of its commit."""
-    ticks = _ticks_of(record.value["id"])
-    if ticks is None or ticks <= (ids._last_v6_timestamp or 0):
-        return
-    generated_at = _UUID_EPOCH + timedelta(microseconds=ticks // _TICKS_PER_US)
-    if generated_at <= record.committed_at + OFFSET_MAX:
-        ids._last_v6_timestamp = ticks
+async def wait_for_clock(client: AsyncStatehouse, latest_id: str) -> None:
+    """Wait until this host generates ids above a thread's latest, unless that takes too long."""
+    if 0 < (ahead_s := _ahead_s(latest_id)) <= WAIT_S_MAX:
+        await sleep(client, ahead_s)
 
 
 async def check_order(
-    client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str, parent_id: str | None
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    checkpoint_id: str,
+    parent_id: str | None,
+    *,
+    is_parent_latest: bool,
 ) -> None:
-    """Reject a new checkpoint whose id is older than its parent's, so that it would be lost."""
-    if not parent_id or checkpoint_id >= parent_id:
+    """Reject a new checkpoint that would be lost behind its parent or behind a later clock's."""
+    if not parent_id or _ticks_of(checkpoint_id) is None:
         return
-    if _ticks_of(checkpoint_id) is None or _ticks_of(parent_id) is None:
+    precedes_parent = checkpoint_id < parent_id and _ticks_of(parent_id) is not None
+    if is_parent_latest and not precedes_parent:
         return
-    key, parent_key = graph.checkpoint(checkpoint_id), graph.checkpoint(parent_id)
-    records = await client.get_many(graph.thread, [key, parent_key], preview_bytes=0)
-    if records[parent_key].exists and not records[key].exists:
+    own, parent, latest = await client.read(
+        Get(graph.thread, graph.checkpoint(checkpoint_id)),
+        Get(graph.thread, graph.checkpoint(parent_id)),
+        Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
+    )
+    if own.exists or not latest:
+        return
+    latest_id = latest[0].value["id"]
+    ahead_s = _ahead_s(latest_id)
+    # A later id that is not ahead of this clock is that of a concurrent run, which may win.
+    if (precedes_parent and parent.exists) or (checkpoint_id < latest_id and ahead_s > 0):
         raise InvalidRequestError(
             f"thread {graph.thread}: checkpoint {checkpoint_id} was not stored, because its id is"
-            f" older than that of its parent, {parent_id}, and the thread would not continue from"
-            " it. Correct the clock of the host that wrote the parent, then retry once that id's"
-            " time has passed, or continue in a new thread"
+            f" older than that of {latest_id}, and the thread would not continue from it. That id"
+            f" is {ahead_s:.0f} s ahead of this host's clock. Synchronize the hosts' clocks and"
+            " retry once that time has passed, or continue in a new thread"
         )
+
+
+def _ahead_s(checkpoint_id: str) -> float:
+    """Return how far an id is ahead of those that this process generates, or 0."""
+    return max((_ticks_of(checkpoint_id) or 0) - ids.uuid6().time, 0) / _TICKS_PER_S
 
 
 def _ticks_of(checkpoint_id: str) -> int | None:

@@ -173,7 +173,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await check_thread_id(client, graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
-        await checkpoint_ids.check_order(client, graph, checkpoint["id"], parent_id)
+        cached = self._states.get(graph)
+        is_parent_latest = cached is not None and cached.checkpoint_id == parent_id
+        await checkpoint_ids.check_order(
+            client, graph, checkpoint["id"], parent_id, is_parent_latest=is_parent_latest
+        )
         new_checkpoint = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
         inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
         new_checkpoint = new_checkpoint.with_small_metadata(self.codec)
@@ -279,9 +283,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             record, records = await client.read(
                 Get(graph.thread, graph.checkpoint(checkpoint_id)), latest
             )
-            # A branch from an old checkpoint must also sort after the latest one.
-            for stored in filter(None, (record, *records)):
-                checkpoint_ids.follow(stored)
+            if records:  # A branch from an old checkpoint must also sort after the latest one.
+                await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
             return (await load(client, self.codec, graph, record)) if record.exists else None
         records, newest, channels, last_writes = await client.read(
             latest,
@@ -296,7 +299,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             )
         if not records:
             return None
-        checkpoint_ids.follow(records[0])
+        await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
         if newest.commit_ts != records[0].commit_ts:  # Later checkpoints were deleted.
             return await load(client, self.codec, graph, records[0])
         # Only a run that did not finish has pending writes, and needs a second read.
@@ -439,7 +442,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         Raises:
             InvalidRequestError: The thread id is reserved for another integration, or the
-                checkpoint's id is older than its parent's.
+                checkpoint's id is older than its parent's or than one from a clock that is ahead.
             StaleOwnerError: Another client has claimed the thread.
         """
         return self._clients.run(self._put, config, checkpoint, metadata, new_versions)
