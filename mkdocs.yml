@@ -73,6 +73,7 @@ nav:
           - sdk/transactions.md
           - sdk/history.md
           - sdk/conversations.md
+          - sdk/own-integration.md
           - sdk/search.md
           - sdk/provenance.md
           - sdk/watches.md
@@ -98,6 +99,7 @@ nav:
           - api/client.md
           - api/async-client.md
           - api/models.md
+          - api/conversations.md
           - api/errors.md
           - api/testing.md
           - api/integrations.md

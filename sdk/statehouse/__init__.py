@@ -31,19 +31,6 @@ if TYPE_CHECKING:
     from statehouse._values.converter import convert, register_type
     from statehouse._values.embedding import Embedded, Embedding
     from statehouse._verify import check_events
-    from statehouse.conversations.model import (
-        Conversation,
-        ConversationDiff,
-        ConversationRun,
-        DecodedCommit,
-        Interrupt,
-        Message,
-        Placeholder,
-        ResumePoint,
-        Step,
-        TokenUsage,
-        ToolCall,
-    )
     from statehouse.errors import (
         AgentExistsError,
         AgentNotFoundError,
@@ -131,7 +118,7 @@ if TYPE_CHECKING:
         Verification,
         VerificationResult,
     )
-    from statehouse.models.impact import AgentCommit, Impact
+    from statehouse.models.impact import Impact
     from statehouse.models.leases import LeaseHolder, LeaseToken
     from statehouse.models.merge import Merge, MergedKey
     from statehouse.models.queue import DeadLetter
@@ -152,7 +139,6 @@ __all__ = [
     "AccessToken",
     "Activity",
     "AddProgress",
-    "AgentCommit",
     "AgentExistsError",
     "AgentNotFoundError",
     "AsOf",
@@ -173,15 +159,11 @@ __all__ = [
     "Conflict",
     "ConflictError",
     "ConnectionError",
-    "Conversation",
-    "ConversationDiff",
-    "ConversationRun",
     "Cursor",
     "CursorMovedError",
     "DataDirectoryError",
     "DeadLetter",
     "DeadlineExceededError",
-    "DecodedCommit",
     "Diff",
     "Effect",
     "EffectContext",
@@ -207,7 +189,6 @@ __all__ = [
     "HistoryRewrittenError",
     "IdempotencyKeyError",
     "Impact",
-    "Interrupt",
     "InvalidRequestError",
     "InvalidValueError",
     "KeyBlame",
@@ -230,7 +211,6 @@ __all__ = [
     "MergeConflict",
     "MergeConflictError",
     "MergedKey",
-    "Message",
     "Metadata",
     "MixedClustersError",
     "NoLeaderError",
@@ -242,7 +222,6 @@ __all__ = [
     "OutcomeUnknownError",
     "OverloadedError",
     "PermissionDeniedError",
-    "Placeholder",
     "PointOutOfRangeError",
     "Preview",
     "Progress",
@@ -258,7 +237,6 @@ __all__ = [
     "RecentRuns",
     "RemainingCopy",
     "ReplayEvent",
-    "ResumePoint",
     "RetentionPreview",
     "RetentionRule",
     "Role",
@@ -270,13 +248,10 @@ __all__ = [
     "StateResult",
     "Statehouse",
     "StatehouseError",
-    "Step",
     "StorageFullError",
     "Subscription",
     "Task",
-    "TokenUsage",
     "TooLargeError",
-    "ToolCall",
     "Transaction",
     "TransactionAbortedError",
     "TransactionError",
@@ -314,7 +289,6 @@ if not TYPE_CHECKING:
         "models.explanation",
         "models.impact",
         "models.diff",
-        "conversations.model",
         "models.effects",
         "models.merge",
         "models.queue",

@@ -2,9 +2,11 @@
 
 import os
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
+from statehouse.conversations import decoders
 
 from tests.helpers import markdown
 
@@ -35,6 +37,28 @@ NOT_RUN = [
 ]
 
 
+def register_entry_points(page, directory, monkeypatch):
+    """Declare the entry points in a page's `pyproject.toml` for its files, as pip would."""
+    for snippet in snippets(page):
+        if snippet.language != "toml" or "entry-points" not in snippet.code:
+            continue
+        lines = []
+        for group, entries in tomllib.loads(snippet.code)["project"]["entry-points"].items():
+            lines += [f"[{group}]", *map(" = ".join, entries.items())]
+        metadata = directory / "example-1.dist-info"
+        metadata.mkdir()
+        (metadata / "entry_points.txt").write_text("\n".join(lines))
+        monkeypatch.syspath_prepend(directory)
+        monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+        decoders.installed.cache_clear()
+
+
+@pytest.fixture(autouse=True)
+def forget_decoders():
+    yield
+    decoders.installed.cache_clear()
+
+
 # A page may start a hundred processes, each of which takes a second on a busy machine.
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
@@ -47,6 +71,7 @@ def test_examples_run(page, cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", f"page-{page}-{os.getpid()}")
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.chdir(tmp_path)
+    register_entry_points(page, tmp_path, monkeypatch)
     executed = markdown.run(
         snippets(page),
         directory=tmp_path,

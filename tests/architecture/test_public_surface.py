@@ -70,3 +70,15 @@ def test_server_and_cli_startup_do_not_import_the_client():
     client = ("statehouse._async", "statehouse._sync", "statehouse.models", "statehouse._session")
     assert imported_modules("import statehouse_server.daemon", *client) == []
     assert imported_modules("import statehouse.cli.main", *client, "grpc") == []
+
+
+def test_clients_import_nothing_about_frameworks():
+    above = ("statehouse.conversations", "statehouse.integrations", "statehouse.recorder")
+    assert imported_modules("from statehouse import *", *above) == []
+
+
+def test_decoders_import_no_framework():
+    code = "from statehouse.conversations.decoders import installed; installed()"
+    adapters = "statehouse.integrations._base.clients"
+    frameworks = ("agents", "claude_agent_sdk", "google.adk", "langgraph", "pydantic_ai")
+    assert imported_modules(code, adapters, *frameworks) == []

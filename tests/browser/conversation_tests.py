@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 from statehouse.recorder import record
 from statehouse.recorder.calls import MODEL, CallRequest
 
-from statehouse import Statehouse
+from statehouse import Statehouse, conversations
 from tests.browser.layout import check_layout
 from tests.helpers.console import running_console
 from tests.helpers.conversations import load_recording
@@ -88,7 +88,7 @@ def client(directory):
 def test_clicks_lead_from_the_wrong_answer_to_its_cause_and_to_all_affected_threads(
     open_console, client, has_javascript
 ):
-    first = client.conversation("ben").steps[0]
+    first = conversations.read(client, "ben").steps[0]
     page = open_console(f"/agent?id=ben&at={first.commit_ts}", java_script_enabled=has_javascript)
     expect(page.locator(".memory")).to_have_count(0)
 
@@ -239,7 +239,7 @@ def test_pages_fit_the_window_and_have_enough_contrast(
         load_recording(
             recorded, "nested", "refund-list", "google-adk/shop/ada/refund", "pydantic-ai"
         )
-    writer = client.written_by("store/policies", ":refunds")
+    writer = conversations.written_by(client, "store/policies", ":refunds")
     paths = {
         "agents": "/",
         "answer": "/agent?id=ben",

@@ -14,7 +14,7 @@ import pytest
 from langgraph_sdk import get_sync_client
 from statehouse.testing.processes import free_base_port
 
-from statehouse import Statehouse
+from statehouse import Statehouse, conversations
 from tests.helpers.waiting import eventually
 
 APPLICATION = Path(__file__).parent / "agent_server"
@@ -84,9 +84,9 @@ def test_an_interrupted_run_resumes_and_its_memory_is_traced(server, project):
     assert item["value"] == {"text": "Yes up to 800"}
 
     with Statehouse(project / "agent-data") as client:
-        readers = client.impact("store/policy", ":limit").readers
+        readers = conversations.impact(client, "store/policy", ":limit").readers
         assert {reader.agent_id for reader in readers} == {thread}
-        assert client.written_by("store/ada", ":last").agent_id == thread
+        assert conversations.written_by(client, "store/ada", ":last").agent_id == thread
         server.threads.delete(thread)
         assert client.list_keys(thread) == []
 

@@ -13,6 +13,7 @@ from langmem import ReflectionExecutor
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
+from statehouse import conversations
 from tests.frameworks.conversation_data import config
 
 
@@ -50,10 +51,10 @@ def test_a_reflection_leads_to_its_step_and_to_what_it_read(
     with ReflectionExecutor(reflector, store=graph.store) as executor:
         executor.submit(*submissions[0]).result(60)
 
-    writer = statehouse.written_by("store/ada", ":drink")
+    writer = conversations.written_by(statehouse, "store/ada", ":drink")
     assert (writer.agent_id, [step.name for step in writer.steps]) == ("chat", ["answer"])
-    assert writer.commit_ts < statehouse.conversation("chat").runs[1].steps[0].commit_ts
-    (reader,) = statehouse.impact("store/policy", ":tone").readers
+    assert writer.commit_ts < conversations.read(statehouse, "chat").runs[1].steps[0].commit_ts
+    (reader,) = conversations.impact(statehouse, "store/policy", ":tone").readers
     assert (reader.agent_id, reader.metadata.extra["thread_id"]) == ("store/ada", "chat")
     options = ["--address", url, "--namespace", statehouse.namespace]
     assert run([*options, "explain", "store/ada", ":drink"]) == 0
@@ -75,5 +76,5 @@ async def test_parallel_tasks_of_one_node_are_told_apart(statehouse, compile_gra
     for name, context in contexts.items():
         await asyncio.create_task(graph.store.aput(("ada",), name, {}), context=context)
     for name in "abc":
-        (step,) = statehouse.written_by("store/ada", f":{name}").steps
+        (step,) = conversations.written_by(statehouse, "store/ada", f":{name}").steps
         assert step.messages[0].text == name

@@ -12,7 +12,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.testing import Server
 
-from statehouse import Statehouse
+from statehouse import Statehouse, conversations
 from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
 
 
@@ -97,7 +97,7 @@ def test_a_step_does_not_show_what_a_parallel_branch_read(browser, client, stora
         graph.add_edge(START, name).add_edge(name, "join")
     ask(graph.compile(**storage), "parallel", durability="sync")
     keys_read_by_step = {}
-    for step in client.conversation("parallel").steps:
+    for step in conversations.read(client, "parallel").steps:
         page = get(browser, f"/agent?id=parallel&at={step.commit_ts}")
         keys_read_by_step[step.name] = sorted(re.findall(r"<b>sides/(\w+)</b></a>", page))
     assert keys_read_by_step == {

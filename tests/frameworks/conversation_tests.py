@@ -16,7 +16,7 @@ from langgraph.types import Command, Overwrite
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.openai_agents import StatehouseSession
 
-from statehouse import AsyncStatehouse
+from statehouse import AsyncStatehouse, conversations
 from tests.frameworks import conversation_data as data
 from tests.frameworks.conversation_data import CHANNELS, config
 from tests.frameworks.importing_tests import FIXTURES, run
@@ -28,13 +28,13 @@ def stored(graph, thread):
 
 
 def decoded(client, thread, **options):
-    return [message.text for message in client.conversation(thread, **options).messages]
+    return [message.text for message in conversations.read(client, thread, **options).messages]
 
 
 async def test_the_frameworks_still_write_what_was_recorded(statehouse, url):
     data.write_langgraph(statehouse)
     await data.write_sessions(url, statehouse.namespace)
-    actual = {agent: outline(statehouse.conversation(agent)) for agent in EXPECTED}
+    actual = {agent: outline(conversations.read(statehouse, agent)) for agent in EXPECTED}
     # The parallel nodes of this graph finish in any order.
     assert sorted(actual.pop("nested")) == sorted(EXPECTED["nested"])
     assert actual == {agent: lines for agent, lines in EXPECTED.items() if agent != "nested"}
@@ -66,7 +66,7 @@ def test_messages_equal_the_state_after_every_kind_of_change(statehouse, channel
 def test_every_resume_point_continues_with_its_code(statehouse):
     saver = StatehouseSaver(statehouse)
     data.refund(saver, "t")
-    for number, step in enumerate(statehouse.conversation("t").steps):
+    for number, step in enumerate(conversations.read(statehouse, "t").steps):
         name, graph = f"fork-{number}", data.refund_graph(saver)
         statehouse.fork("t", step.resume.agent_id(name), at=step.resume.commit_ts)
         before = stored(graph, name)
@@ -75,7 +75,10 @@ def test_every_resume_point_continues_with_its_code(statehouse):
             eval(step.resume.code(name).replace("...", "True"), names)
         assert decoded(statehouse, name) == stored(graph, name)
         assert stored(graph, name)[: len(before)] == before
-        assert statehouse.conversation(name).runs[-1].steps[-1].commit_ts > step.resume.commit_ts
+        assert (
+            conversations.read(statehouse, name).runs[-1].steps[-1].commit_ts
+            > step.resume.commit_ts
+        )
 
 
 def test_reasons_name_nodes_and_error_classes_but_no_content(statehouse):
@@ -91,10 +94,12 @@ def test_threads_of_earlier_langgraph_releases_decode(statehouse, tmp_path, rele
     with closing(sqlite3.connect(tmp_path / "old.db")) as database:
         database.executescript((FIXTURES / f"sqlite-{release}.sql").read_text())
     run(tmp_path / "old.db")
-    threads = [agent for agent in statehouse.list_agents() if statehouse.list_conversations(agent)]
+    threads = [
+        agent for agent in statehouse.list_agents() if conversations.list_paths(statehouse, agent)
+    ]
     assert threads
     for thread in threads:
-        conversation = statehouse.conversation(thread)
+        conversation = conversations.read(statehouse, thread)
         assert conversation.state == {
             "order": {"number": 7},
             "stage": "paid",
@@ -111,14 +116,14 @@ def test_state_that_is_named_like_its_node_is_shown(statehouse):
     builder.add_node("answer", lambda _: {"answer": "north"}).add_edge(START, "answer")
     graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
     expected = graph.invoke({"question": "where?"}, config("t"))
-    conversation = statehouse.conversation("t")
+    conversation = conversations.read(statehouse, "t")
     assert (conversation.state, conversation.steps[-1].updates) == (expected, {"answer": "north"})
 
 
 @pytest.mark.parametrize("channel", CHANNELS)
 def test_a_run_that_commits_on_exit_is_one_step(statehouse, channel):
     data.chat(StatehouseSaver(statehouse), "t", 2, channel, durability="exit")
-    assert outline(statehouse.conversation("t")) == EXPECTED["exit"]
+    assert outline(conversations.read(statehouse, "t")) == EXPECTED["exit"]
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
@@ -129,7 +134,7 @@ def test_imported_runs_keep_their_times(statehouse, tmp_path, is_encrypted):
         data.refund(SqliteSaver(database, serde=serde), "t")
     ended_at = datetime.now(UTC)
     run(tmp_path / "old.db")
-    steps = statehouse.conversation("t").steps
+    steps = conversations.read(statehouse, "t").steps
     times = [time for step in steps for time in (step.started_at, step.ended_at) if time]
     assert started_at < min(times) < max(times) < ended_at
     assert [step.status for step in steps if step.name == "tools"][-2:] == (
@@ -149,7 +154,7 @@ def test_a_stateful_subgraph_nests_only_the_steps_of_each_call(statehouse):
     compiled = graph.add_edge(START, "inner").compile(checkpointer=StatehouseSaver(statehouse))
     for question in ("one", "two"):
         compiled.invoke({"messages": [question]}, config("t"), durability="sync")
-    calls = [step for step in statehouse.conversation("t").steps if step.name == "inner"]
+    calls = [step for step in conversations.read(statehouse, "t").steps if step.name == "inner"]
     assert [[message.text for message in step.subgraphs[0].messages] for step in calls] == [
         ["one", "answer to one"],
         ["two", "answer to two"],
@@ -159,11 +164,11 @@ def test_a_stateful_subgraph_nests_only_the_steps_of_each_call(statehouse):
 def test_a_breakpoint_is_pending_and_resuming_it_is_a_new_run(statehouse):
     graph = data.chat_graph(StatehouseSaver(statehouse))
     graph.invoke({"messages": ["one"]}, config("t"), interrupt_before=["reply"])
-    assert outline(statehouse.conversation("t")) == [
+    assert outline(conversations.read(statehouse, "t")) == [
         "run pending",
         "input> user: one",
         "reply> pending",
     ]
     graph.invoke(None, config("t"))
-    runs = statehouse.conversation("t").runs
+    runs = conversations.read(statehouse, "t").runs
     assert [[step.name for step in run.steps] for run in runs] == [["input"], ["reply"]]

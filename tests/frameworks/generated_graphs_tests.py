@@ -18,9 +18,10 @@ from langgraph.errors import EmptyInputError
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Send, interrupt
+from statehouse.conversations import Placeholder
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import Placeholder
+from statehouse import conversations
 from tests.frameworks.conversation_data import CHANNELS, config
 from tests.frameworks.importing_tests import run
 
@@ -156,8 +157,8 @@ def check_state(conversation, values):
 
 def check_checkpoint(client, snapshot):
     names = snapshot.config["configurable"]
-    conversation = client.conversation(
-        names["thread_id"], path=names["checkpoint_ns"], before=names["checkpoint_id"]
+    conversation = conversations.read(
+        client, names["thread_id"], path=names["checkpoint_ns"], before=names["checkpoint_id"]
     )
     check_state(conversation, snapshot.values)
     assert message_rows(conversation.messages) == message_rows(snapshot.values["messages"])
@@ -167,7 +168,7 @@ def check_checkpoint(client, snapshot):
 
 
 def check_latest(client, graph, thread):
-    conversation = client.conversation(thread["configurable"]["thread_id"])
+    conversation = conversations.read(client, thread["configurable"]["thread_id"])
     live = graph.get_state(thread)
     check_state(conversation, graph.get_state(live.config).values)
     assert message_rows(conversation.messages) == message_rows(live.values["messages"])
@@ -221,7 +222,7 @@ def test_every_imported_checkpoint_decodes_to_its_state(statehouse, tmp_path, se
     assert run(source)[0] == 0
     graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
     check_latest(statehouse, graph, thread)
-    for step in statehouse.conversation("t").steps:
+    for step in conversations.read(statehouse, "t").steps:
         assert all(time < finished_at for time in (step.started_at, step.ended_at) if time)
     generator.call(graph, thread, 5)
     check_latest(statehouse, graph, thread)

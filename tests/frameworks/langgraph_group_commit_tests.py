@@ -9,7 +9,7 @@ from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writer
 
-from statehouse import StaleOwnerError, Statehouse
+from statehouse import StaleOwnerError, Statehouse, conversations
 
 THREAD = {"configurable": {"thread_id": "t", "checkpoint_ns": ""}}
 
@@ -66,7 +66,7 @@ async def test_a_step_is_one_commit_with_the_same_history(client, saver):
     assert [len(state.values["messages"]) for state in history] == [3, 2, 1, 0]
     results = [task.result["messages"] for state in history[1:3] for task in state.tasks]
     assert [message.text for (message,) in results] == ["answer", "plan"]
-    for step in client.conversation("t").steps:
+    for step in conversations.read(client, "t").steps:
         # A fork at a step's commit has its message, and no later one.
         client.fork("t", step.id, at=step.commit_ts)
         state = await app.aget_state({"configurable": {"thread_id": step.id}})
@@ -80,7 +80,7 @@ async def test_a_commit_decodes_to_all_the_steps_that_it_applies(client, saver):
     await graph.compile(checkpointer=saver).ainvoke({"messages": []}, THREAD, durability="sync")
     *_, last = events = list(client.replay("t"))
     assert "completed; loop step 1" in last.metadata.reason
-    steps = client.decode_commits("t", events)[last.commit_ts].steps
+    steps = conversations.decode_commits(client, "t", events)[last.commit_ts].steps
     assert [(step.name, step.messages[0].text) for step in steps] == [("a", "a"), ("b", "b")]
 
 

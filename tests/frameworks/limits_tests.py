@@ -21,7 +21,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import TooLargeError
+from statehouse import TooLargeError, conversations
 
 MIB = 1024 * 1024
 LARGE_TEXT = "secret " * 200_000
@@ -89,8 +89,11 @@ def test_long_names_of_threads_subgraphs_and_nodes(statehouse, name, levels):
         assert [saver.get_tuple(checkpoint.config) for checkpoint in checkpoints] == checkpoints
         graph.invoke({"messages": ["again"]}, config)
         (agent_id,) = statehouse.list_agents()
-        assert max(path.count(name) for path in statehouse.list_conversations(agent_id)) == levels
-        step = statehouse.conversation(agent_id).steps[-1]
+        assert (
+            max(path.count(name) for path in conversations.list_paths(statehouse, agent_id))
+            == levels
+        )
+        step = conversations.read(statehouse, agent_id).steps[-1]
         for _ in range(levels):
             step = step.subgraphs[0].steps[-1]
         assert step.messages[-1].text == "done"
@@ -125,8 +128,8 @@ async def test_adk(statehouse):
             state,
         )
         assert (
-            statehouse.conversation(
-                max(statehouse.list_agents(), key=lambda agent: agent.count("/"))
+            conversations.read(
+                statehouse, max(statehouse.list_agents(), key=lambda agent: agent.count("/"))
             ).state
             == state
         )
@@ -139,7 +142,9 @@ async def test_openai_agents(statehouse):
     item = {"role": "user", "content": LARGE_TEXT}
     async with StatehouseSession(LONG_NAME) as session:
         await session.add_items([item])
-        assert statehouse.conversation(*statehouse.list_agents()).messages[0].text == LARGE_TEXT
+        assert (
+            conversations.read(statehouse, *statehouse.list_agents()).messages[0].text == LARGE_TEXT
+        )
         assert await session.pop_item() == item
     assert live_parts(statehouse) == []
 
@@ -155,7 +160,9 @@ async def test_claude(statehouse):
         assert (await store.load(subagent), await store.list_subkeys(key)) == ([entry], [LONG_NAME])
         (summary,) = await store.list_session_summaries(LONG_NAME)
         assert (summary["session_id"], len(str(summary["data"])) > MIB) == (LONG_NAME, True)
-        (message,) = statehouse.conversation(*statehouse.list_agents(), path=LONG_NAME).messages
+        (message,) = conversations.read(
+            statehouse, *statehouse.list_agents(), path=LONG_NAME
+        ).messages
         assert message.text == LARGE_TEXT
         await store.delete(subagent)
     assert not any("secret" in str(op.value) for e in statehouse.replay() for op in e.operations)
@@ -169,7 +176,10 @@ async def test_pydantic_ai(statehouse):
             )
         )
         assert (await store.load(LONG_NAME)).messages[0].parts[0].content == LARGE_TEXT
-        assert statehouse.conversation("pydantic-ai", path=LONG_NAME).messages[0].text == LARGE_TEXT
+        assert (
+            conversations.read(statehouse, "pydantic-ai", path=LONG_NAME).messages[0].text
+            == LARGE_TEXT
+        )
         await store.delete(LONG_NAME)
     assert live_parts(statehouse) == []
 

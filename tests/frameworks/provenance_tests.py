@@ -28,7 +28,7 @@ from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, step_inputs
 from statehouse.testing import Server
 
-from statehouse import Grant, Statehouse, check_events
+from statehouse import Grant, Statehouse, check_events, conversations
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.secure_cluster import SecureCluster
@@ -57,7 +57,7 @@ class App:
     def reads(self, agent="t"):
         """Return the name and the observed items of each commit that has any, in commit order."""
         events = list(self.client.replay(agent, with_reads=True))
-        decoded = self.client.decode_commits(agent, events)
+        decoded = conversations.decode_commits(self.client, agent, events)
         return [
             (",".join(step.name for step in decoded[event.commit_ts].steps), keys)
             for event in events
@@ -136,16 +136,18 @@ def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(
     positions = [printed.index(text) for text in [*expected_texts, "user: set_limit 1000"]]
     assert positions == sorted(positions)
 
-    writer = app.client.written_by("store/policy", ":limit")
+    writer = conversations.written_by(app.client, "store/policy", ":limit")
     assert (writer.agent_id, writer.steps[0].tools) == ("eve", ("set_limit",))
     *_, version = app.client.history("store/policy", ":limit")
     assert version.metadata.extra == {"thread_id": "eve", "node": "tools", "step": "2"}
-    readers = app.client.impact("store/policy", ":limit").readers
+    readers = conversations.impact(app.client, "store/policy", ":limit").readers
     assert [(reader.agent_id, reader.steps[0].tools) for reader in readers] == [
         ("bob", ("refund",)),
         ("cy", ("refund",)),
     ]
-    assert readers[0].commit_ts in {step.commit_ts for step in app.client.conversation("bob").steps}
+    assert readers[0].commit_ts in {
+        step.commit_ts for step in conversations.read(app.client, "bob").steps
+    }
 
 
 def test_reads_add_no_commit_and_never_conflict(app):
@@ -158,9 +160,10 @@ def test_reads_add_no_commit_and_never_conflict(app):
     before = app.client.head().commit_ts
     app.compile(chain(node=overwrite)).invoke({"log": []}, thread())
     assert app.client.head().commit_ts - before == len(list(app.client.replay("plain"))) + 1
-    assert [reader.agent_id for reader in app.client.impact("store/policy", ":a", 1).readers] == [
-        "t"
-    ]
+    assert [
+        reader.agent_id
+        for reader in conversations.impact(app.client, "store/policy", ":a", 1).readers
+    ] == ["t"]
 
 
 def test_searches_batches_and_misses(app):
@@ -217,7 +220,7 @@ def test_subgraphs(app, checkpointer, durability):
     if durability != "exit":
         step = "outer" if checkpointer is False else "inner"
         assert sorted(app.reads()) == sorted([("first", "a"), (step, "b"), ("last", "c")])
-        assert app.client.written_by("store/policy", ":note").steps[0].name == step
+        assert conversations.written_by(app.client, "store/policy", ":note").steps[0].name == step
 
 
 def test_a_subgraph_that_leaves_with_a_command(app):
@@ -284,7 +287,7 @@ def test_time_travel_and_forks_read_again(app):
     graph.invoke(None, before.config)
     app.saver.copy_thread("t", "copy")
     graph.invoke({"log": []}, thread("copy"))
-    readers = app.client.impact("store/policy", ":b", 2).readers
+    readers = conversations.impact(app.client, "store/policy", ":b", 2).readers
     assert [reader.agent_id for reader in readers] == ["t", "copy"]
     assert app.explained_items() == app.explained_items("copy") == "ab"
 
@@ -295,10 +298,12 @@ def test_deleted_and_erased_threads(app):
     graph.invoke({"messages": ["refund 800"]}, thread("bob"))
     app.saver.delete_thread("eve")
     graph.invoke({"messages": ["refund 1"]}, thread("eve"))
-    assert app.client.written_by("store/policy", ":limit").steps[0].tools == ("set_limit",)
+    assert conversations.written_by(app.client, "store/policy", ":limit").steps[0].tools == (
+        "set_limit",
+    )
     with StatehouseSaver(app.client, erase_on_delete=True) as saver:
         saver.delete_thread("bob")
-    impact = app.client.impact("store/policy", ":limit")
+    impact = conversations.impact(app.client, "store/policy", ":limit")
     assert [reader.agent_id for reader in impact.readers] == ["bob", "eve"]
     assert "800" not in repr([step.messages for step in impact.readers[0].steps])
 
@@ -309,8 +314,10 @@ def test_a_store_in_another_namespace(app, url):
         graph = refund_agent().compile(checkpointer=app.saver, store=store)
         graph.invoke({"messages": ["set_limit 1000"]}, thread("eve"))
         graph.invoke({"messages": ["refund 800"]}, thread("bob"))
-    (reader,) = app.client.impact("store/policy", ":limit", namespace=namespace).readers
-    writer = app.client.written_by("store/policy", ":limit", namespace=namespace)
+    (reader,) = conversations.impact(
+        app.client, "store/policy", ":limit", namespace=namespace
+    ).readers
+    writer = conversations.written_by(app.client, "store/policy", ":limit", namespace=namespace)
     assert (reader.namespace, reader.agent_id) == (app.client.namespace, "bob")
     assert (writer.namespace, writer.agent_id) == (app.client.namespace, "eve")
 
@@ -322,8 +329,8 @@ async def test_an_embedded_directory(tmp_path):
         await graph.ainvoke({"messages": ["set_limit 1000"]}, thread("eve"))
         await graph.ainvoke({"messages": ["refund 800"]}, thread("bob"))
         with Statehouse(directory) as client:
-            (reader,) = client.impact("store/policy", ":limit").readers
-            writer = client.written_by("store/policy", ":limit")
+            (reader,) = conversations.impact(client, "store/policy", ":limit").readers
+            writer = conversations.written_by(client, "store/policy", ":limit")
     assert (writer.agent_id, reader.agent_id) == ("eve", "bob")
 
 
@@ -332,12 +339,12 @@ def test_large_items_and_renewed_ttls(app):
     graph = app.compile(chain(node=node_that_reads("a")))
     for name in "tu":
         graph.invoke({"log": []}, thread(name))
-    impact = app.client.impact("store/policy", ":a", 2)
+    impact = conversations.impact(app.client, "store/policy", ":a", 2)
     assert [(reader.agent_id, reader.read.version) for reader in impact.readers] == [
         ("t", 2),
         ("u", 3),
     ]
-    assert app.client.written_by("store/policy", ":a").commit_ts == impact.commit_ts
+    assert conversations.written_by(app.client, "store/policy", ":a").commit_ts == impact.commit_ts
 
 
 def test_a_store_in_another_cluster_or_another_saver_only_names_the_step(app):
@@ -346,7 +353,12 @@ def test_a_store_in_another_cluster_or_another_saver_only_names_the_step(app):
             graph = refund_agent().compile(checkpointer=saver, store=store)
             graph.invoke({"messages": ["set_limit 1000"]}, thread())
             graph.invoke({"messages": ["refund 800"]}, thread())
-            assert other.written_by("store/policy", ":limit").metadata.extra["thread_id"] == "t"
+            assert (
+                conversations.written_by(other, "store/policy", ":limit").metadata.extra[
+                    "thread_id"
+                ]
+                == "t"
+            )
     assert app.reads() == []
 
 
@@ -385,8 +397,8 @@ async def test_adk_sessions_record_the_shared_state_that_they_loaded(app):
         gc.collect()
         assert service._shared_reads == {}
     for agent, key in (("google-adk/shop", "state/limit"), ("google-adk/shop/ada", "state/tier")):
-        (reader,) = app.client.impact(agent, key).readers
-        writer = app.client.written_by(agent, key)
+        (reader,) = conversations.impact(app.client, agent, key).readers
+        writer = conversations.written_by(app.client, agent, key)
         assert reader.agent_id == "google-adk/shop/ada/bob"
         assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/ada/eve", "clerk")
         explanation = app.client.explain(reader.agent_id, "state/refunded")
@@ -410,9 +422,11 @@ async def test_an_adk_runner_records_the_shared_state_of_each_invocation(app):
             async for _ in runner.run_async(user_id=name, session_id="s", new_message=message):
                 pass
     for version, names in ((1, ["eve"]), (2, ["bob", "ann"])):
-        readers = app.client.impact("google-adk/shop", "state/limit", version).readers
+        readers = conversations.impact(
+            app.client, "google-adk/shop", "state/limit", version
+        ).readers
         assert [reader.agent_id.split("/")[2] for reader in readers] == names
-    writer = app.client.written_by("google-adk/shop", "state/limit")
+    writer = conversations.written_by(app.client, "google-adk/shop", "state/limit")
     assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/eve/s", "clerk")
 
 
@@ -422,7 +436,7 @@ def test_a_ranked_search_records_the_items_that_it_returns(app):
 
     for name in "tu":  # The second search uses the cached index.
         app.compile(chain(search=search)).invoke({"log": []}, thread(name))
-    readers = app.client.impact("store/policy", ":b").readers
+    readers = conversations.impact(app.client, "store/policy", ":b").readers
     assert ([reader.agent_id for reader in readers], app.explained_items("u")) == (["t", "u"], "b")
 
 
@@ -445,8 +459,8 @@ def test_a_limited_user_sees_only_the_names_of_the_step_that_wrote_an_item(tmp_p
             }.items():
                 graph.invoke({"messages": [text]}, thread(name))
         with cluster.client("bob") as bob:
-            impact = bob.impact("store/policy", ":limit")
-            writer = bob.written_by("store/policy", ":limit")
+            impact = conversations.impact(bob, "store/policy", ":limit")
+            writer = conversations.written_by(bob, "store/policy", ":limit")
             assert [reader.agent_id for reader in impact.readers] == ["bob"]
             assert (writer.agent_id, writer.metadata.extra["thread_id"]) == ("store/policy", "eve")
             assert "set_limit" not in repr((impact, writer, bob.explain("bob", NEWEST_KEY)))
@@ -475,8 +489,8 @@ def test_a_restored_backup_keeps_the_provenance(tmp_path):
         restore = [*DAEMON, "restore", backup, "--no-erasures", "--data", restored, *options]
         subprocess.run(restore, check=True, capture_output=True)
         with Statehouse(restored) as client:
-            readers = client.impact("store/policy", ":limit").readers
+            readers = conversations.impact(client, "store/policy", ":limit").readers
             assert [reader.agent_id for reader in readers] == names
-            assert client.written_by("store/policy", ":limit").agent_id == "eve"
+            assert conversations.written_by(client, "store/policy", ":limit").agent_id == "eve"
             assert list(client.verify())[-1].ok
             assert check_events(client.replay(everything=True, with_proof=True), complete=True).ok

@@ -20,7 +20,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse
+from statehouse import AsyncStatehouse, conversations
 from tests.frameworks import conversation_data as data
 
 FORK_NAME = "second try"
@@ -34,13 +34,15 @@ async def client(statehouse, url):
 
 def fork(statehouse, agent_id, step):
     """Fork after a step. Return the code, and a function that reads the fork's messages."""
-    point = statehouse.conversation(agent_id).steps[step].resume
+    point = conversations.read(statehouse, agent_id).steps[step].resume
     fork_id = point.agent_id(FORK_NAME)
     statehouse.fork(agent_id, fork_id, at=point.commit_ts)
     source = point.code(FORK_NAME)
     mode = "exec" if "\n" in source else "eval"
     code = compile(source, "resume", mode, ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    return code, lambda: [message.text for message in statehouse.conversation(fork_id).messages]
+    return code, lambda: [
+        message.text for message in conversations.read(statehouse, fork_id).messages
+    ]
 
 
 class SlowCheckpoints(StatehouseSaver):
@@ -117,7 +119,9 @@ async def test_claude_accepts_any_name_and_leaves_out_the_rest_of_the_run(stateh
     with data.claude_options() as options:
         async for _ in query(prompt="parcel is lost", options=options(session_store=store)):
             pass
-        (agent_id,) = filter(statehouse.list_conversations, statehouse.list_agents())
+        (agent_id,) = (
+            name for name in statehouse.list_agents() if conversations.list_paths(statehouse, name)
+        )
         code, messages = fork(statehouse, agent_id, 0)
         names = {"query": query, "ClaudeAgentOptions": options, "store": store, "new_input": "more"}
         async for _ in eval(code, names):

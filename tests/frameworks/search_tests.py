@@ -21,7 +21,7 @@ from langmem import create_manage_memory_tool, create_search_memory_tool
 from statehouse.integrations.google_adk_memory import StatehouseMemoryService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import Embedder, EmbeddingError, InvalidRequestError, Statehouse
+from statehouse import Embedder, EmbeddingError, InvalidRequestError, Statehouse, conversations
 from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"]}
@@ -256,8 +256,8 @@ def test_a_hit_of_the_store_is_a_recorded_read_of_its_step(client):
     graph = builder.compile(checkpointer=StatehouseSaver(client), store=store)
     graph.invoke({"answer": ""}, {"configurable": {"thread_id": "chat"}})
 
-    (reader,) = client.impact("store/ada", "memories/:pet").readers
-    assert not client.impact("store/ada", "memories/:home").readers
+    (reader,) = conversations.impact(client, "store/ada", "memories/:pet").readers
+    assert not conversations.impact(client, "store/ada", "memories/:home").readers
     (event,) = client.replay(reader.agent_id, reader.commit_ts, reader.commit_ts)
     explanation = client.explain(reader.agent_id, event.operations[0].key, reader.commit_ts)
     assert "memories/:pet" in [read.key for read in explanation.commits[reader.commit_ts].reads]

@@ -31,6 +31,7 @@ from statehouse import (
     Statehouse,
     StatehouseError,
     TransactionError,
+    conversations,
 )
 from tests.administration.reconnect_storm import reconnect_all
 from tests.helpers import members
@@ -660,7 +661,12 @@ def test_provenance_neither_discloses_nor_probes_hidden_agents(secure):
         assert explanation.root.linked == ()
         (event,) = observer.replay("open-2", with_reads=True)
         assert [read.key for read in event.reads] == ["limit"]
-        visible = [reader.agent_id for reader in observer.impact("open", "limit").readers]
+        visible = [
+            reader.agent_id for reader in conversations.impact(observer, "open", "limit").readers
+        ]
         assert visible == ["open-1", "open-2"]
-        assert len(admin.impact("open", "limit").readers) == 3
-        assert denied(observer.impact, "hidden", "diagnosis") == "observer read seen/hidden"
+        assert len(conversations.impact(admin, "open", "limit").readers) == 3
+        assert (
+            denied(conversations.impact, observer, "hidden", "diagnosis")
+            == "observer read seen/hidden"
+        )

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 from statehouse.testing import Server
 
-from statehouse import Statehouse
+from statehouse import Statehouse, conversations
 from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
 from tests.helpers.conversations import load_recording
 from tests.helpers.shifted_node import ShiftedNode
@@ -59,8 +59,8 @@ def test_a_thread_shows_messages_tools_approvals_and_failures_but_no_bookkeeping
 
 @pytest.mark.slow
 def test_every_recorded_conversation_opens_at_its_first_and_last_commit(browser, client):
-    agents = [agent for agent in client.list_agents() if client.list_conversations(agent)]
-    assert len({client.conversation(agent).framework for agent in agents}) == 5
+    agents = [agent for agent in client.list_agents() if conversations.list_paths(client, agent)]
+    assert len({conversations.read(client, agent).framework for agent in agents}) == 5
     for agent in agents:
         get(browser, f"/agent?id={quote(agent)}&at={next(iter(client.replay(agent))).commit_ts}")
         assert 'class="message' in get(browser, f"/agent?id={quote(agent)}"), agent
@@ -68,7 +68,7 @@ def test_every_recorded_conversation_opens_at_its_first_and_last_commit(browser,
 
 def test_a_pending_approval_stands_out_in_the_thread_and_in_the_lists(browser, client):
     interrupted_step = next(
-        step for step in client.conversation("refund-list").steps if step.interrupts
+        step for step in conversations.read(client, "refund-list").steps if step.interrupts
     )
     client.fork("refund-list", "waiting", at=interrupted_step.commit_ts)
     assert "Waiting for approval" in get(browser, "/agent?id=waiting")
@@ -94,7 +94,7 @@ def test_unreadable_messages_are_labelled(browser):
 
 
 def test_each_commit_selects_the_step_that_it_belongs_to(browser, client):
-    for step in client.conversation("refund-list").steps:
+    for step in conversations.read(client, "refund-list").steps:
         assert (
             selected_step(get(browser, f"/selection?id=refund-list&at={step.commit_ts}")) == step.id
         )
@@ -117,7 +117,7 @@ def test_a_long_conversation_is_paged_without_gaps(browser, client):
 
 
 def test_scrubbing_far_back_loads_the_messages_around_that_point(browser, client):
-    first = client.conversation("chat-list").steps[0]
+    first = conversations.read(client, "chat-list").steps[0]
     page = get(browser, f"/agent?id=chat-list&at={first.commit_ts}")
     assert "question 0" in page
     assert "question 6" not in page
@@ -133,13 +133,17 @@ def test_the_applications_own_keys_and_commits_stay_visible(browser, client):
 
 
 def test_fork_from_a_message_shows_the_code_and_compares_as_a_conversation(browser, client):
-    question = client.conversation("refund-list").steps[0]
+    question = conversations.read(client, "refund-list").steps[0]
     page = get(browser, f"/agent?id=refund-list&at={question.commit_ts}")
     fork_page = submit(browser, link_in(page, "Fork from here"), name="retry").text
     assert 'graph.invoke(None, {"configurable": {"thread_id": "retry", ' in text_of(fork_page)
-    assert [message.text for message in client.conversation("retry").messages] == ["parcel is lost"]
+    assert [message.text for message in conversations.read(client, "retry").messages] == [
+        "parcel is lost"
+    ]
 
-    page = get(browser, f"/agent?id={SESSION}&at={client.conversation(SESSION).steps[3].commit_ts}")
+    page = get(
+        browser, f"/agent?id={SESSION}&at={conversations.read(client, SESSION).steps[3].commit_ts}"
+    )
     fork_page = submit(browser, link_in(page, "Fork from here"), name="retry").text
     comparison_page = get(browser, link_in(fork_page, "Compare with the original"))
     shared, _, branches = text_of(comparison_page).partition(f"{SESSION} at commit")
@@ -158,7 +162,7 @@ def test_each_invoke_is_a_run_and_runs_filter_by_failure(browser, client):
     def statuses(path):
         return re.findall(r'class="status (\w+)"', get(browser, path))
 
-    expected = [run.status for run in client.conversation("refund-list").runs]
+    expected = [run.status for run in conversations.read(client, "refund-list").runs]
     assert expected[:2] == ["interrupted", "failed"]
     assert statuses("/runs?id=refund-list") == expected[::-1]
     assert statuses("/runs?prefix=refund-&status=failed") == ["failed"] * 3

@@ -7,7 +7,14 @@ import pytest
 from statehouse.cli.main import run
 from statehouse.testing import Server
 
-from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Read, check_events
+from statehouse import (
+    AsyncStatehouse,
+    InvalidRequestError,
+    NotFoundError,
+    Read,
+    check_events,
+    conversations,
+)
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +38,9 @@ def decide(client, agent, record=None, source="policy", **options):
 
 
 def readers(client, version=None, agent="policy"):
-    return [reader.agent_id for reader in client.impact(agent, "limit", version).readers]
+    return [
+        reader.agent_id for reader in conversations.impact(client, agent, "limit", version).readers
+    ]
 
 
 def test_an_outdated_observation_commits_and_is_explained(client):
@@ -144,9 +153,9 @@ def test_impact_survives_erasure(client):
 def test_impact_is_paginated(client):
     client.put("policy", "limit", 100)
     commits = [decide(client, f"clerk-{number}") for number in range(7)]
-    page = client.impact("policy", "limit", limit=5)
+    page = conversations.impact(client, "policy", "limit", limit=5)
     assert [reader.commit_ts for reader in page.readers] == commits[:5]
-    page = client.impact("policy", "limit", page.version, after=page.next)
+    page = conversations.impact(client, "policy", "limit", page.version, after=page.next)
     assert ([reader.commit_ts for reader in page.readers], page.next) == (commits[5:], None)
 
 
@@ -161,19 +170,22 @@ def test_ttl_refreshes_of_store_items_are_the_same_value(client):
     decide(client, "third")
     for version in (1, 2, 4):
         assert readers(client, version) == ["first", "second"]
-        assert client.written_by("policy", "limit", version).metadata.reason == "mistake"
+        assert (
+            conversations.written_by(client, "policy", "limit", version).metadata.reason
+            == "mistake"
+        )
     assert readers(client) == ["third"]
 
 
 def test_missing_versions(client):
-    assert client.written_by("policy", "limit") is None
+    assert conversations.written_by(client, "policy", "limit") is None
     with pytest.raises(NotFoundError, match="never written"):
-        client.impact("policy", "limit")
+        conversations.impact(client, "policy", "limit")
     client.put("policy", "limit", 100)
     with pytest.raises(NotFoundError, match="no version 2"):
-        client.impact("policy", "limit", 2)
+        conversations.impact(client, "policy", "limit", 2)
     with pytest.raises(InvalidRequestError, match="limit"):
-        client.impact("policy", "limit", limit=0)
+        conversations.impact(client, "policy", "limit", limit=0)
 
 
 def test_the_async_client_and_the_cli(server, client, capsys):
@@ -182,7 +194,7 @@ def test_the_async_client_and_the_cli(server, client, capsys):
 
     async def find():
         async with AsyncStatehouse(server.url, namespace=client.namespace) as aio:
-            return await aio.impact("policy", "limit")
+            return await conversations.impact(aio, "policy", "limit")
 
     assert [reader.commit_ts for reader in asyncio.run(find()).readers] == commits
     options = ["--address", server.url, "--namespace", client.namespace]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 
 from statehouse._calls import cluster
-from statehouse._erasure_export import ErasureExport
 from statehouse._session.drivers import AsyncSession
+from statehouse._shared.erasure_export import ErasureExport
 from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
 
 

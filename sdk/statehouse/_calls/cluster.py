@@ -9,9 +9,9 @@ from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import history_pb2 as history
 
 from statehouse._calls import reads
-from statehouse._erasure_export import ErasureExport, ErasureRecord
 from statehouse._session.retry import ATTEMPT_TIMEOUT_S
 from statehouse._session.session import Session
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire import decode, requests
 from statehouse.errors import ConnectionError, ServerError, StatehouseError, UnavailableError

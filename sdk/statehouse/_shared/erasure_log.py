@@ -17,9 +17,9 @@ from typing import IO, Final
 import msgspec
 from statehouse_platform.files import lock, sync, sync_directory
 
-from statehouse._erasure_export import ErasureExport
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.backup_stream import Location, Pipe
+from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.object_store import ObjectPath
 
 _LINE_START: Final = b'{"kind":"statehouse erasures","format":1,'

@@ -30,6 +30,7 @@ from statehouse._calls import (
     erasure,
     forks,
     history,
+    impact,
     labels,
     leases,
     managed,
@@ -71,8 +72,6 @@ from statehouse._wire.requests import (
     checked_us,
     checked_wait_s,
 )
-from statehouse.conversations import attribution, decoders
-from statehouse.conversations.model import Conversation, DecodedCommit
 from statehouse.errors import (
     ConflictError,
     CursorMovedError,
@@ -95,7 +94,7 @@ from statehouse.models.events import (
     format_event_pretty,
     format_event_verbose,
 )
-from statehouse.models.explanation import ExplainedCommit, Explanation
+from statehouse.models.explanation import Explanation
 from statehouse.models.history import (
     Cursor,
     ForkPoint,
@@ -106,7 +105,7 @@ from statehouse.models.history import (
     Lineage,
     Verification,
 )
-from statehouse.models.impact import AgentCommit, Impact
+from statehouse.models.impact import Impact
 from statehouse.models.leases import HeldLease, LeaseHolder
 from statehouse.models.merge import Merge, Resolver, Strategy
 from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
@@ -1590,21 +1589,24 @@ class Statehouse:
         key: str,
         version: int | None = None,
         *,
+        last_version: int | None = None,
         limit: int | None = 100,
         after: int = 0,
         progress: Callable[[int, int], object] | None = None,
         namespace: str | None = None,
         stale: bool = False,
-    ) -> Impact:
-        """Find the steps and transactions that read a version of a key: the reverse of `explain`.
+    ) -> Impact[ReplayEvent]:
+        """Find the commits that read a version of a key: the reverse of `explain`.
 
         Scans the commits since that version was written, in all namespaces, and returns those that
         the caller may read. Reads through a fork that inherited the version count too.
+        For the data of a framework, use `statehouse.conversations.impact`, which adds the steps.
 
         Args:
             agent_id: The agent.
             key: The key.
             version: Defaults to the latest.
+            last_version: Also find the readers of the versions after `version`, up to this one.
             limit: The page size. None returns all readers.
             after: The `next` of the previous page.
             progress: Called during the scan with the number of commits scanned and the total.
@@ -1612,7 +1614,7 @@ class Statehouse:
             stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
         Returns:
-            One page of readers, oldest first.
+            One page of commits, oldest first. The `reads` of each hold only the matching read.
 
         Raises:
             InvalidRequestError: `version` or `limit` is 0.
@@ -1625,45 +1627,15 @@ class Statehouse:
             with client.begin_transaction() as tx:
                 tx.put("clerk", "refund", tx.get("policy", "limit"))
             impact = client.impact("policy", "limit")
-            assert [reader.agent_id for reader in impact.readers] == ["clerk"]
+            assert [reader.commit_ts for reader in impact.readers] == [tx.commit_ts]
             ```
         """
-        _check_positive(version=version, limit=limit)
-        address = attribution.Key(self._namespace(namespace), agent_id, key)
+        _check_positive(version=version, last_version=last_version, limit=limit)
+        fields = {"agent_id": agent_id, "key": key, "after": after, "stale": stale}
+        fields |= {"version": version, "last_version": last_version}
+        request = self._request(history_pb2.ImpactRequest, namespace, **fields)
         callbacks.check_function(progress, "progress")
-        return self._session.run(
-            attribution.impact, address, version, after, limit, progress, stale
-        )
-
-    def written_by(
-        self,
-        agent_id: str,
-        key: str,
-        version: int | None = None,
-        *,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> AgentCommit | None:
-        """Find the conversation and step that wrote a version of a key, such as a store item.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            version: Defaults to the latest.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The step's commit. If there is no such step or the caller may not read it, the commit
-            that wrote the version. None if the key has no such version.
-
-        Raises:
-            InvalidRequestError: `version` is 0.
-            TrimmedError: Retention has removed the version.
-        """
-        _check_positive(version=version)
-        address = attribution.Key(self._namespace(namespace), agent_id, key)
-        return self._session.run(attribution.written_by, address, version, stale)
+        return self._session.run(impact.page, request, limit, progress)
 
     def diff(
         self,
@@ -1712,102 +1684,6 @@ class Statehouse:
         fields["preview_bytes"] = preview_bytes
         request = self._request(history_pb2.DiffRequest, namespace, stale=stale, **fields)
         return self._session.run(history.diff, request)
-
-    def conversation(
-        self,
-        agent_id: str,
-        at: At | None = None,
-        *,
-        path: str | None = None,
-        limit: int | None = None,
-        before: str | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> Conversation:
-        """Read a thread or session that a framework integration stored.
-
-        This needs neither the framework nor the application's classes. Values that are encrypted,
-        erased, trimmed or malformed appear as a `Placeholder`.
-
-        Args:
-            agent_id: The agent, such as a LangGraph thread's id.
-            at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            path: One of `list_conversations`. Defaults to the agent's main or only conversation.
-            limit: Read only about this many of the latest steps.
-            before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The messages, steps, runs and other state.
-
-        Raises:
-            NotFoundError: The agent has no such conversation at that point.
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            TrimmedError: Retention has removed the point.
-        """
-        if limit is not None and checked_number(limit, "limit") < 1:
-            raise InvalidRequestError("limit must be at least 1; omit it to read all steps")
-        scope = self._namespace(namespace), agent_id
-        return self._session.run(decoders.read, *scope, at, path, limit, before, stale)
-
-    def list_conversations(
-        self,
-        agent_id: str,
-        at: At | None = None,
-        *,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> list[str]:
-        """List the conversations in an agent.
-
-        Args:
-            agent_id: The agent.
-            at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The values for `conversation(path=...)`: "" for the main conversation, and the names of
-            subgraphs and subagents. For Pydantic AI, the conversations' ids. Empty if no framework
-            integration wrote the agent.
-
-        Raises:
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            TrimmedError: Retention has removed the point.
-        """
-        return self._session.run(
-            decoders.list_paths, self._namespace(namespace), agent_id, at, stale
-        )
-
-    def decode_commits(
-        self,
-        agent_id: str,
-        commits: Iterable[ReplayEvent | ExplainedCommit],
-        *,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> dict[int, DecodedCommit]:
-        """Decode commits of a framework integration into steps, on any branch or subgraph.
-
-        Args:
-            agent_id: The agent.
-            commits: Events of its replay, or commits of an explanation. Their values are not used.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The commits that an integration made, by commit_ts.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        keys = {
-            commit.commit_ts: [operation.key for operation in commit.operations]
-            for commit in commits
-        }
-        scope = self._namespace(namespace), agent_id
-        return self._session.run(decoders.decode_commits, *scope, keys, stale)
 
     def label(
         self,

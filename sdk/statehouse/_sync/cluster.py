@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from statehouse._calls import cluster
-from statehouse._erasure_export import ErasureExport
 from statehouse._session.drivers import BlockingSession
+from statehouse._shared.erasure_export import ErasureExport
 from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
 
 

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from statehouse._values.parts import concatenate
-from statehouse.models.state import StateResult
 
 
 def decoded(value: Any) -> Any:
@@ -17,7 +16,7 @@ def decoded(value: Any) -> Any:
     return json.loads(value) if isinstance(value, bytes) else value
 
 
-def is_large(row: StateResult) -> bool:
+def is_large(row: Any) -> bool:
     """Return whether the row's item is stored in parts, in the layout of earlier releases."""
     return isinstance(row.value, list)
 
@@ -27,7 +26,7 @@ def parts_prefix(prefix: str, row: Any) -> str:
     return f"{prefix}{row.value[0]}/"
 
 
-def join_parts(agent_id: str, row: Any, parts: Sequence[StateResult]) -> Any:
+def join_parts(agent_id: str, row: Any, parts: Sequence[Any]) -> Any:
     """Return a large item, given the rows under its `parts_prefix`.
 
     Raises:

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from statehouse._values.names import RESERVED, fit_name, fit_prefix
 from statehouse.errors import LostValueError
-from statehouse.models.state import StateResult
 
 PARTS: Final = f"{RESERVED}part/"
 REFERENCE: Final = "$statehouse_parts"
@@ -56,12 +55,12 @@ def upload_of(key: str) -> str:
     return key[: key.rindex("/") + 1]
 
 
-def refers_to(row: StateResult, upload: str) -> bool:
+def refers_to(row: Any, upload: str) -> bool:
     """Return whether a row refers to the parts with this key prefix."""
     return is_reference(row.value) and parts_of_row(row) == upload
 
 
-def join(agent_id: str, row: Any, parts: Sequence[StateResult]) -> Any:
+def join(agent_id: str, row: Any, parts: Sequence[Any]) -> Any:
     """Return the JSON value or bytes that a row refers to, given the rows under `parts_of_row`.
 
     Raises:
@@ -74,7 +73,7 @@ def join(agent_id: str, row: Any, parts: Sequence[StateResult]) -> Any:
     return json.loads(data) if is_json else data
 
 
-def concatenate(agent_id: str, row: StateResult, parts: Sequence[Any], count: int) -> bytes:
+def concatenate(agent_id: str, row: Any, parts: Sequence[Any], count: int) -> bytes:
     """Return the bytes of a row's parts. Raises LostValueError unless there are `count` of them."""
     if len(parts) != count:
         raise LostValueError(

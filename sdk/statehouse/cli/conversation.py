@@ -8,9 +8,11 @@ from urllib.parse import unquote
 
 import click
 
+from statehouse import conversations
 from statehouse._values.formatting import SUMMARY_WIDTH_MAX, format_ts, one_line
 from statehouse.cli.settings import Settings
-from statehouse.conversations.model import Conversation, DecodedCommit, Framework, Step
+from statehouse.conversations import is_framework_key
+from statehouse.conversations.model import Conversation, DecodedCommit, Step
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.models.diff import Diff
 from statehouse.models.events import ReplayEvent, format_metadata
@@ -45,7 +47,7 @@ class EventFormatter:
                 yield from self._settings.entries([first], self._verbose)
                 continue
             batch = [first, *islice(events, 0 if live else _BATCH_SIZE - 1)]
-            decoded = self._settings.client.decode_commits(self._agent, batch)
+            decoded = conversations.decode_commits(self._settings.client, self._agent, batch)
             for event in batch:
                 yield from self._event_entries(event, decoded.get(event.commit_ts))
 
@@ -104,36 +106,29 @@ def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[st
     ]
 
 
-def _is_framework_key(agent: str, key: str, framework: Framework | None = None) -> bool:
-    # Deferred, because it imports protobuf and gRPC, which --help does not need.
-    from statehouse.conversations.decoders import is_framework_key
-
-    return is_framework_key(agent, key, framework)
-
-
 def _has_framework_keys(agent: str, commit: ReplayEvent | ExplainedCommit) -> bool:
-    return any(_is_framework_key(agent, operation.key) for operation in commit.operations)
+    return any(is_framework_key(agent, operation.key) for operation in commit.operations)
 
 
 def diff_lines(settings: Settings, changes: Diff) -> list[str]:
     """Return a diff's lines, with the keys of integrations compared as conversations."""
     agents = (changes.agent_id, changes.other)
-    if not any(_is_framework_key(agent, change.key) for agent in agents for change in changes.keys):
+    if not any(is_framework_key(agent, change.key) for agent in agents for change in changes.keys):
         return changes.lines()
     sides = [(changes.agent_id, changes.a), (changes.other, changes.b)]
-    paths = [set(settings.client.list_conversations(*side)) for side in sides]
+    paths = [set(conversations.list_paths(settings.client, *side)) for side in sides]
     all_paths = paths[0] | paths[1]
     # Compare only the main conversation, which includes the results of subgraphs and subagents. If
     # there is none, compare those that changed: a key's last segment is its conversation's path.
     changed_paths = {unquote(change.key.rpartition("/")[2]) for change in changes.keys}
     lines, other_changes = [], changes.keys
     for path in [""] if "" in all_paths else sorted(all_paths & changed_paths):
-        conversations = [
-            settings.client.conversation(*side, path=path) if path in existing else None
+        pair = [
+            conversations.read(settings.client, *side, path=path) if path in existing else None
             for side, existing in zip(sides, paths, strict=True)
         ]
-        framework = next(filter(None, conversations)).framework
-        first, second = (item or Conversation(framework, "", path, 0) for item in conversations)
+        framework = next(filter(None, pair)).framework
+        first, second = (item or Conversation(framework, "", path, 0) for item in pair)
         differences = first.compare(second).lines() + _stop_lines(first, second)
         lines += (
             [f"conversation {one_line(path)}", *differences]
@@ -143,7 +138,7 @@ def diff_lines(settings: Settings, changes: Diff) -> list[str]:
         other_changes = tuple(
             change
             for change in other_changes
-            if not any(_is_framework_key(agent, change.key, framework) for agent in agents)
+            if not any(is_framework_key(agent, change.key, framework) for agent in agents)
         )
     # If only bookkeeping differs, there is nothing better to show.
     return lines + replace(changes, keys=other_changes).lines() if lines else changes.lines()
@@ -170,13 +165,15 @@ def explanation_lines(settings: Settings, explanation: Explanation) -> list[str]
     by_agent: dict[tuple[str, str], list[ExplainedCommit]] = {}
     for commit in explanation.commits.values():
         for operation in commit.operations:
-            if _is_framework_key(operation.agent_id, operation.key):
+            if is_framework_key(operation.agent_id, operation.key):
                 by_agent.setdefault((operation.namespace, operation.agent_id), []).append(commit)
                 break
     descriptions: dict[int, list[str]] = {}
     for (namespace, agent), commits in by_agent.items():
         try:
-            decoded = settings.client.decode_commits(agent, commits, namespace=namespace)
+            decoded = conversations.decode_commits(
+                settings.client, agent, commits, namespace=namespace
+            )
         except (NotFoundError, PermissionDeniedError, TrimmedError):
             continue  # The keys are shown instead.
         descriptions |= {

@@ -7,10 +7,10 @@ from typing import Final, NoReturn
 
 import click
 
-from statehouse._erasure_export import ErasureExport
 from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.backup_stream import Pipe, locate
+from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.object_store import ObjectPath, ObjectStoreError
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command

@@ -4,12 +4,14 @@ from collections.abc import Iterator
 
 import click
 
+from statehouse import conversations
 from statehouse._values.formatting import format_ts, one_line
 from statehouse.cli import output
 from statehouse.cli.conversation import step_lines
 from statehouse.cli.settings import Settings, command
+from statehouse.conversations import AgentCommit
 from statehouse.models.events import format_metadata
-from statehouse.models.impact import AgentCommit, Impact
+from statehouse.models.impact import Impact
 
 _KEYS_SHOWN_MAX = 4
 
@@ -35,7 +37,8 @@ def impact(
     those that you may read.
     """
     with output.live_line() as show:
-        page = settings.client.impact(
+        page = conversations.impact(
+            settings.client,
             agent,
             key,
             version,
@@ -50,7 +53,7 @@ def impact(
         output.note(f"there may be more: add --version {page.version} --after {page.next}")
 
 
-def _lines(page: Impact) -> Iterator[str]:
+def _lines(page: Impact[AgentCommit]) -> Iterator[str]:
     commit_count = len(page.readers)
     agent_count = len({(reader.namespace, reader.agent_id) for reader in page.readers})
     yield (

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from statehouse import conversations
 from statehouse._values.formatting import format_ts, format_value_summary
 from statehouse.cli import output
 from statehouse.cli.conversation import EventFormatter, raw_option, step_lines
@@ -292,7 +293,9 @@ def _show_event(settings: Settings, events: _EventRange, event: ReplayEvent) -> 
     output.line(f"commit_ts {event.commit_ts}  {format_ts(event.committed_at)}")
     for name, value in event.metadata.to_dict().items():
         output.line(f"  {name}: {format_value_summary(value)}")
-    decoded = {} if events.raw else events.client.decode_commits(events.agent, [event])
+    decoded = (
+        {} if events.raw else conversations.decode_commits(events.client, events.agent, [event])
+    )
     for commit in decoded.values():
         output.stream(f"  {line}" for step in commit.steps for line in step_lines(step))
         others = [operation for operation in event.operations if operation.key not in commit.keys]

@@ -1,6 +1,6 @@
 """The tokens and the cost of a conversation's run."""
 
-from statehouse import ConversationRun
+from statehouse.conversations import ConversationRun
 from statehouse.conversations.prices import cost_of_messages
 
 

@@ -9,7 +9,8 @@ from urllib.parse import quote
 
 from markupsafe import Markup, escape
 
-from statehouse import ABSENT, FieldChange, Metadata, Placeholder, Preview, ReplayEvent, json_diff
+from statehouse import ABSENT, FieldChange, Metadata, Preview, ReplayEvent, json_diff
+from statehouse.conversations import Placeholder
 
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000

@@ -7,18 +7,17 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from statehouse import (
-    AgentCommit,
     NotFoundError,
     PermissionDeniedError,
     PointOutOfRangeError,
     Read,
     ReplayEvent,
-    Step,
     TrimmedError,
 )
 from statehouse.console import formatting
 from statehouse.console.queries import NamespaceView
 from statehouse.console.transcript import applied_at, last_text
+from statehouse.conversations import AgentCommit, Step
 from statehouse.integrations.langgraph import store_layout as store
 from statehouse.integrations.langgraph.layout import STORE_WRITES
 

@@ -11,10 +11,7 @@ from typing import Any, Final
 from statehouse import (
     ABSENT,
     Activity,
-    AgentCommit,
     AsyncStatehouse,
-    Conversation,
-    DecodedCommit,
     Explanation,
     Impact,
     KeyVersion,
@@ -30,9 +27,11 @@ from statehouse import (
     ReplayEvent,
     StateResult,
     TrimmedError,
+    conversations,
 )
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
+from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
 
 PREVIEW_BYTES: Final = 4096
 LOG_CONTEXT_EVENTS: Final = 60
@@ -244,7 +243,7 @@ class NamespaceView:
     async def list_conversations(self, agent_id: str) -> list[str]:
         """Return the paths of an agent's conversations, if the user may read them."""
         with suppress(PermissionDeniedError, PointOutOfRangeError):
-            return await self.client.list_conversations(agent_id, self.head, **self._scope)
+            return await conversations.list_paths(self.client, agent_id, self.head, **self._scope)
         return []
 
     async def conversation(
@@ -252,13 +251,15 @@ class NamespaceView:
     ) -> Conversation:
         """Return one page of a conversation."""
         options: dict[str, Any] = {"path": path or None, "limit": limit, "before": before or None}
-        return await self.client.conversation(agent_id, at or self.head, **options, **self._scope)
+        return await conversations.read(
+            self.client, agent_id, at or self.head, **options, **self._scope
+        )
 
     async def decode_commits(
         self, agent_id: str, events: list[ReplayEvent]
     ) -> dict[int, DecodedCommit]:
         """Return the steps that these events recorded."""
-        return await self.client.decode_commits(agent_id, events, **self._scope)
+        return await conversations.decode_commits(self.client, agent_id, events, **self._scope)
 
     # -- Relations ------------------------------------------------------------------------------
 
@@ -298,14 +299,14 @@ class NamespaceView:
 
     async def written_by(self, agent_id: str, key: str, version: int) -> AgentCommit | None:
         """Return the step or the commit that wrote a version."""
-        return await self.client.written_by(agent_id, key, version, **self._scope)
+        return await conversations.written_by(self.client, agent_id, key, version, **self._scope)
 
     async def impact(
         self, agent_id: str, key: str, version: int | None, after: int, limit: int
-    ) -> Impact:
+    ) -> Impact[AgentCommit]:
         """Return a page of the commits that read a version."""
         options: dict[str, Any] = self._scope | {"after": after, "limit": limit}
-        return await self.client.impact(agent_id, key, version, **options)
+        return await conversations.impact(self.client, agent_id, key, version, **options)
 
     # -- Time -----------------------------------------------------------------------------------
 

@@ -5,8 +5,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from statehouse import Conversation, Interrupt, Message, NotFoundError, ResumePoint, Step
+from statehouse import NotFoundError
 from statehouse.console.queries import NamespaceView
+from statehouse.conversations import Conversation, Interrupt, Message, ResumePoint, Step
 
 STEPS_PER_PAGE: Final = 40
 """The size of a page. It does not depend on the length of the conversation."""

@@ -1,5 +1,53 @@
-"""Decodes what the framework integrations store into `Conversation`s.
+"""Reads what the framework integrations store, in one form for all frameworks.
+
+Each function takes a client first. With a `Statehouse` it returns its result; with an
+`AsyncStatehouse`, await it.
 
 Stored data is untrusted. Nothing here imports a framework, or imports or calls anything that the
 data names. A value that cannot be decoded becomes a `Placeholder`.
 """
+
+from statehouse.conversations.attribution import impact, written_by
+from statehouse.conversations.decoders import Decoder, is_framework_key
+from statehouse.conversations.model import (
+    AgentCommit,
+    Conversation,
+    ConversationDiff,
+    ConversationRun,
+    DecodedCommit,
+    Interrupt,
+    Message,
+    Placeholder,
+    ResumePoint,
+    Step,
+    TokenUsage,
+    ToolCall,
+)
+from statehouse.conversations.reading import decode_commits, list_paths, read
+from statehouse.conversations.sessions import Entry, SessionDecoder
+from statehouse.conversations.source import Source
+
+__all__ = [
+    "AgentCommit",
+    "Conversation",
+    "ConversationDiff",
+    "ConversationRun",
+    "DecodedCommit",
+    "Decoder",
+    "Entry",
+    "Interrupt",
+    "Message",
+    "Placeholder",
+    "ResumePoint",
+    "SessionDecoder",
+    "Source",
+    "Step",
+    "TokenUsage",
+    "ToolCall",
+    "decode_commits",
+    "impact",
+    "is_framework_key",
+    "list_paths",
+    "read",
+    "written_by",
+]

@@ -1,24 +1,20 @@
 """Attributes a version of a key to the step that wrote it and the steps that read it."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final, NamedTuple, cast
 
-from statehouse_proto.v2 import history_pb2 as wire
-
-from statehouse._calls import history
-from statehouse._session.session import Session
-from statehouse._wire import decode, requests
-from statehouse.conversations.decoders import decode_commits, is_framework_key
-from statehouse.conversations.model import DecodedCommit
+from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.decoders import installed, is_framework_key
+from statehouse.conversations.model import AgentCommit, DecodedCommit
+from statehouse.conversations.reading import check_positive, decode_keys
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.integrations.langgraph.layout import BACKGROUND_TASKS
 from statehouse.models.events import Metadata, ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
 from statehouse.models.history import KeyVersion
-from statehouse.models.impact import AgentCommit, Impact
+from statehouse.models.impact import Impact
 
 Progress = Callable[[int, int], object]
 
@@ -34,90 +30,141 @@ class Key(NamedTuple):
     key: str
 
 
+@for_both_clients
 async def impact(
-    session: Session,
-    key: Key,
-    version: int | None,
-    after: int,
-    limit: int | None,
-    progress: Progress | None,
-    stale: bool,
-) -> Impact:
-    """Return one page of the commits that read a version."""
-    origin = await _origin(session, key, version, stale)
+    client: Client,
+    agent_id: str,
+    key: str,
+    version: int | None = None,
+    *,
+    limit: int | None = 100,
+    after: int = 0,
+    progress: Progress | None = None,
+    namespace: str | None = None,
+    stale: bool = False,
+) -> Impact[AgentCommit]:
+    """Find the threads and steps that read a version of a key, such as a store item.
+
+    This is `Statehouse.impact`, with each commit attributed to an agent and decoded into steps.
+    Versions that an integration wrote only to restart a TTL count as the same value.
+
+    Args:
+        client: The client.
+        agent_id: The agent.
+        key: The key.
+        version: Defaults to the latest.
+        limit: The page size. None returns all readers.
+        after: The `next` of the previous page.
+        progress: Called during the scan with the number of commits scanned and the total.
+        namespace: Overrides the client's namespace.
+        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+    Returns:
+        One page of readers, oldest first.
+
+    Raises:
+        InvalidRequestError: `version` or `limit` is 0.
+        NotFoundError: The key has no such version.
+        PointOutOfRangeError: `after` is after the latest commit.
+    """
+    check_positive(version=version, limit=limit)
+    address = Key(namespace or client.namespace, agent_id, key)
+    origin = await _origin(client, address, version, stale)
     if origin is None:
         subject = "was never written" if version is None else f"has no version {version}"
-        raise NotFoundError(f"key {key.key!r} of agent {key.agent_id!r} {subject}")
-    request = requests.build(wire.ImpactRequest, **key._asdict(), after=after, stale=stale)
-    request.version = origin.first
-    request.last_version = await _last_refresh(session, key, origin.requested, stale)
-    start, trimmed, end = max(after, origin.commit_ts), origin.is_trimmed, 0
+        raise NotFoundError(f"key {key!r} of agent {agent_id!r} {subject}")
+    last_version = await _last_refresh(client, address, origin.requested, stale)
+    options: dict[str, Any] = {"last_version": last_version, "progress": progress}
+    options |= {"namespace": address.namespace, "stale": stale}
+    trimmed, end = origin.is_trimmed, 0
     readers: list[AgentCommit] = []
     while True:
-        request.limit = 0 if limit is None else limit - len(readers)
-        responses: list[wire.ImpactResponse] = await session.collect(request)
-        readers += _readers(responses, key)
-        last = responses[-1]
-        # Stop at the first response's head, so that concurrent commits cannot prolong the scan.
-        request.after, trimmed, end = last.through, trimmed or last.trimmed, end or last.served_at
-        if progress is not None:
-            progress(min(last.through, end) - start, end - start)
-        if last.through >= end or len(readers) == limit:
+        remaining = limit and limit - len(readers)
+        page = await resolved(
+            client.impact(agent_id, key, origin.first, limit=remaining, after=after, **options)
+        )
+        readers += _readers(page.readers, address)
+        trimmed, end = trimmed or page.trimmed, end or page.served_at
+        # Refreshes are not readers, so a page of the client may not fill ours.
+        if page.next is None or page.next >= end or len(readers) == limit:
             break
+        after = page.next
     return Impact(
-        *key,
+        *address,
         version=origin.requested,
         commit_ts=origin.commit_ts,
-        readers=tuple(await _with_steps(session, readers, stale)),
-        next=last.through if last.through < end else None,
+        readers=_with_steps(readers, await _decode(client, readers, stale)),
+        next=page.next,
         trimmed=trimmed,
-        served_at=last.served_at,
+        served_at=page.served_at,
     )
 
 
+@for_both_clients
 async def written_by(
-    session: Session, key: Key, version: int | None, stale: bool
+    client: Client,
+    agent_id: str,
+    key: str,
+    version: int | None = None,
+    *,
+    namespace: str | None = None,
+    stale: bool = False,
 ) -> AgentCommit | None:
-    """Return the commit of the step that wrote a version, or else the write itself."""
-    origin = await _origin(session, key, version, stale)
+    """Find the conversation and step that wrote a version of a key, such as a store item.
+
+    Args:
+        client: The client.
+        agent_id: The agent.
+        key: The key.
+        version: Defaults to the latest.
+        namespace: Overrides the client's namespace.
+        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+    Returns:
+        The step's commit. If there is no such step or the caller may not read it, the commit that
+        wrote the version. None if the key has no such version.
+
+    Raises:
+        InvalidRequestError: `version` is 0.
+        TrimmedError: Retention has removed the version.
+    """
+    check_positive(version=version)
+    address = Key(namespace or client.namespace, agent_id, key)
+    origin = await _origin(client, address, version, stale)
     if origin is None:
         return None
     if origin.is_trimmed:
         raise TrimmedError(
-            f"retention has removed the write of version {origin.requested} of key {key.key!r}",
+            f"retention has removed the write of version {origin.requested} of key {key!r}",
             origin.commit_ts,
         )
-    fields = {
-        **key._asdict(),
-        "version": origin.first,
-        "limit": _LINKED_COMMITS_MAX,
-        "stale": stale,
-    }
-    explanation = await history.explain(session, requests.build(wire.ExplainRequest, **fields))
+    options: dict[str, Any] = {"namespace": address.namespace, "stale": stale}
+    explanation = await resolved(
+        client.explain(agent_id, key, version=origin.first, limit=_LINKED_COMMITS_MAX, **options)
+    )
     write = explanation.root
     if write is None:
         return None
     linked = [explanation.commits.get(ts) for ts in write.linked]
-    commits = [write, *(commit for commit in linked if commit is not None and commit.txn_id)]
-    own, *causes = await _with_steps(session, [_agent_commit(item, key) for item in commits], stale)
-    return own if own.steps else _calling_step(own, causes) or own
+    visible = [write, *(commit for commit in linked if commit is not None and commit.txn_id)]
+    commits = [_agent_commit(commit, address) for commit in visible]
+    decoded = await _decode(client, commits, stale)
+    own, *causes = _with_steps(commits, decoded)
+    return own if own.steps else _calling_step(own, causes, decoded) or own
 
 
-def _calling_step(write: AgentCommit, causes: Sequence[AgentCommit]) -> AgentCommit | None:
+def _calling_step(
+    write: AgentCommit, causes: Sequence[AgentCommit], decoded: Mapping[int, DecodedCommit]
+) -> AgentCommit | None:
     """Choose among the attempts of the task that made a write, and of the tasks that enclose it.
 
     An attempt commits after its writes, except for those of work that it left in the background.
     """
-    extra = write.metadata.extra
-    task_ids = extra.get(BACKGROUND_TASKS, "").split()
+    decoders = {decoder.framework: decoder for decoder in installed()}
     candidates = []
-    for commit in causes:
-        # One commit can hold the results of several parallel tasks.
-        if task_ids:
-            steps = [step for step in commit.steps if step.id.partition("@")[0] in task_ids]
-        else:
-            named = [step for step in commit.steps if step.name == extra.get("node")]
-            steps = named or list(commit.steps)
+    for commit in filter(lambda cause: cause.steps, causes):
+        decoder = decoders[decoded[commit.commit_ts].framework]
+        steps = decoder.calling_steps(write.metadata, commit.steps)
         candidates += [replace(commit, steps=tuple(steps))] if steps else []
 
     def rank(commit: AgentCommit) -> tuple[int, bool, int]:
@@ -143,13 +190,12 @@ class _Origin(NamedTuple):
 
 
 def _is_refresh(metadata: Metadata) -> bool:
-    """Whether a commit only restarted the TTL of LangGraph store items, by rewriting them."""
-    return (metadata.actor, metadata.reason) == ("langgraph", "read")
+    return any(decoder.is_refresh(metadata) for decoder in installed())
 
 
-async def _origin(session: Session, key: Key, version: int | None, stale: bool) -> _Origin | None:
+async def _origin(client: Client, key: Key, version: int | None, stale: bool) -> _Origin | None:
     after = 0 if version is None else version + 1
-    rows = await _refreshes(session, key, after, newest_first=True, stale=stale)
+    rows = await _refreshes(client, key, after, newest_first=True, stale=stale)
     if not rows:
         return None
     requested = version or rows[0].version
@@ -161,55 +207,48 @@ async def _origin(session: Session, key: Key, version: int | None, stale: bool) 
     return _Origin(requested, first.version, first.commit_ts, rows[-1].trimmed)
 
 
-async def _last_refresh(session: Session, key: Key, version: int, stale: bool) -> int:
-    rows = await _refreshes(session, key, version, newest_first=False, stale=stale)
+async def _last_refresh(client: Client, key: Key, version: int, stale: bool) -> int:
+    rows = await _refreshes(client, key, version, newest_first=False, stale=stale)
     if rows and rows[0].version != version + 1:
         return version  # After a gap, refreshes may belong to a newer, trimmed write.
     return max([row.version for row in rows if _is_refresh(row.metadata)], default=version)
 
 
 async def _refreshes(
-    session: Session, key: Key, after: int, *, newest_first: bool, stale: bool
+    client: Client, key: Key, after: int, *, newest_first: bool, stale: bool
 ) -> list[KeyVersion]:
     """Return the versions after `after`, up to and including the first that is not a refresh.
 
     Only the first and the last of consecutive refreshes are kept.
     """
-    fields: dict[str, Any] = {
-        "after_version": after,
-        "newest_first": newest_first,
-        "preview_bytes": 0,
-    }
+    options: dict[str, Any] = {"reverse": newest_first, "preview_bytes": 0}
+    options |= {"namespace": key.namespace, "stale": stale}
     rows: list[KeyVersion] = []
     # Most keys are never refreshed, so read one version before streaming them all.
-    for limit in (1, 0):
-        request = requests.build(
-            wire.VersionsRequest, **key._asdict(), **fields, limit=limit, stale=stale
+    for limit in (1, None):
+        versions = client.history(
+            key.agent_id, key.key, after_version=after, limit=limit, **options
         )
-        async with aclosing(history.versions(session, request)) as batches:
-            async for batch in batches:
-                for row in batch:
-                    rows[1:] = [*rows[1:][-1:], row]
-                    if not _is_refresh(row.metadata):
-                        return rows
+        async with aclosing(each(versions)) as stream:
+            async for row in stream:
+                rows[1:] = [*rows[1:][-1:], row]
+                if not _is_refresh(row.metadata):
+                    return rows
         if not rows:
             break
-        fields["after_version"] = rows[0].version
+        after = rows[0].version
     return rows
 
 
 # -- Commits as steps
 
 
-def _readers(responses: Sequence[wire.ImpactResponse], key: Key) -> list[AgentCommit]:
-    readers = []
-    for response in responses:
-        for message in response.events:
-            event = decode.event_of(message, "", "")
-            if not _is_refresh(event.metadata):
-                read = decode.from_wire(message.reads[0])
-                readers.append(replace(_agent_commit(event, key), read=read))
-    return readers
+def _readers(events: Sequence[ReplayEvent], key: Key) -> list[AgentCommit]:
+    return [
+        replace(_agent_commit(event, key), read=next(iter(event.reads or ()), None))
+        for event in events
+        if not _is_refresh(event.metadata)
+    ]
 
 
 def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommit:
@@ -227,9 +266,9 @@ def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommi
     return AgentCommit(*agent, commit.commit_ts, committed_at, commit.metadata, keys)
 
 
-async def _with_steps(
-    session: Session, commits: Sequence[AgentCommit], stale: bool
-) -> list[AgentCommit]:
+async def _decode(
+    client: Client, commits: Sequence[AgentCommit], stale: bool
+) -> dict[int, DecodedCommit]:
     by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
     for commit in commits:
         by_agent.setdefault((commit.namespace, commit.agent_id), {})[commit.commit_ts] = commit.keys
@@ -237,10 +276,16 @@ async def _with_steps(
     for agent, keys in by_agent.items():
         # The commit is still listed if its steps can no longer be read.
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            decoded |= await decode_commits(session, *agent, keys, stale=stale)
-    return [
+            decoded |= await decode_keys(client, *agent, keys, stale)
+    return decoded
+
+
+def _with_steps(
+    commits: Sequence[AgentCommit], decoded: Mapping[int, DecodedCommit]
+) -> tuple[AgentCommit, ...]:
+    return tuple(
         replace(commit, steps=decoded[commit.commit_ts].steps)
         if commit.commit_ts in decoded
         else commit
         for commit in commits
-    ]
+    )

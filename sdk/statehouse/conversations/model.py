@@ -12,8 +12,9 @@ from urllib.parse import quote
 
 from statehouse._values.formatting import SUMMARY_WIDTH_MAX, one_line
 from statehouse.models.diff import FieldChange, json_diff
+from statehouse.models.events import Metadata, Read
+from statehouse.models.state import Model
 
-Framework = Literal["langgraph", "openai-agents", "google-adk", "claude-agent-sdk", "pydantic-ai"]
 Role = Literal["system", "user", "assistant", "tool", "unknown"]
 Status = Literal["completed", "failed", "interrupted", "pending"]
 PlaceholderReason = Literal["encrypted", "erased", "trimmed", "malformed", "unsupported"]
@@ -191,7 +192,7 @@ class ResumePoint(_Part):
 
     Attributes:
         commit_ts: The commit to fork at.
-        checkpoint_id: The LangGraph checkpoint that the fork continues from.
+        checkpoint_id: The checkpoint that the fork continues from, if the framework has any.
         agent_prefix: The prefix that the framework's integration gives to agent names.
         code_parts: The code before and after the name.
         escapes_name: Whether the integration percent-encodes the name in the agent's name.
@@ -381,7 +382,7 @@ class Conversation(_Part):
         earlier: The value for `before` that reads the previous page, or None on the first page.
     """
 
-    framework: Framework
+    framework: str
     agent_id: str
     path: str
     commit_ts: int
@@ -435,9 +436,35 @@ class DecodedCommit(_Part):
             node's result and then the checkpoint that applies it, and both commits have that step.
     """
 
-    framework: Framework
+    framework: str
     keys: tuple[str, ...]
     steps: tuple[Step, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class AgentCommit(Model):
+    """A commit, as a point in the history of the agent that it belongs to.
+
+    Attributes:
+        namespace: The agent's namespace.
+        agent_id: The thread or session, if the commit wrote to one. Otherwise an agent that it
+            wrote to.
+        commit_ts: The commit's sequence number.
+        committed_at: The time of the commit.
+        metadata: The metadata that the client supplied.
+        keys: The keys that it wrote in that agent.
+        steps: The steps that it recorded, if a framework integration made it.
+        read: In an `Impact`, what it read. The agent may be a fork that inherited the version.
+    """
+
+    namespace: str
+    agent_id: str
+    commit_ts: int
+    committed_at: datetime
+    metadata: Metadata
+    keys: tuple[str, ...]
+    steps: tuple[Step, ...] = ()
+    read: Read | None = None
 
 
 def _run_of(steps: list[Step], *, has_earlier: bool) -> ConversationRun:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from statehouse.conversations import responses
 from statehouse.conversations.content import (
     as_dict,
     as_list,
@@ -19,7 +20,6 @@ from statehouse.conversations.content import (
     tool_results_of,
 )
 from statehouse.conversations.model import Message
-from statehouse.integrations.openai_agents import decoder as openai_agents
 
 _SYSTEM_FIELDS: Final = ("system", "instructions", "systemInstruction", "system_instruction")
 _MESSAGE_FIELDS: Final = ("messages", "input", "contents", "prompt")
@@ -111,7 +111,7 @@ def _messages_of(item: Any) -> list[Message]:
         return [Message("tool", text_of(item.get("result")), name=as_text(item.get("name")))]
     if item.get("type") == "text":
         return [Message("user", as_text(item.get("text")))]
-    return [openai_agents.message_of(item)]
+    return [responses.message_of(item)]
 
 
 def _chat_messages(item: dict[str, Any]) -> list[Message]:

@@ -1,6 +1,6 @@
 """The base of the decoders for frameworks that store a conversation as a list of JSON items."""
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 from statehouse._values.items import decoded, is_large, join_parts, parts_prefix
 from statehouse._values.parts import is_reference, join, parts_of_row
 from statehouse.conversations.content import MALFORMED_ERRORS, plain, unreadable
-from statehouse.conversations.model import Conversation, Framework, Placeholder, ResumePoint, Step
+from statehouse.conversations.decoders import Decoder
+from statehouse.conversations.model import Conversation, Placeholder, ResumePoint, Step
 from statehouse.conversations.source import Rows, Source
 from statehouse.errors import LostValueError
 from statehouse.models.state import StateResult
@@ -21,18 +22,8 @@ class Entry(NamedTuple):
     item: Any
 
 
-class SessionDecoder(ABC):
-    """Decodes each item into at most one step."""
-
-    framework: Framework
-
-    @abstractmethod
-    def owns(self, agent_id: str, key: str) -> bool:
-        """Return whether a key belongs to this integration."""
-
-    @abstractmethod
-    async def paths(self, source: Source) -> list[str]:
-        """Return the conversations in an agent."""
+class SessionDecoder(Decoder):
+    """A `Decoder` for a list of JSON items under a key prefix. Each item is at most one step."""
 
     @abstractmethod
     def items_prefix(self, path: str) -> str:

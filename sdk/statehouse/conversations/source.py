@@ -1,16 +1,10 @@
 """The reads that decoders make. Data that is gone yields a placeholder instead of an error."""
 
 from collections.abc import Sequence
-from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from statehouse_proto.v2 import history_pb2
-from statehouse_proto.v2 import state_pb2 as state
-
-from statehouse._calls import history, reads, replay
-from statehouse._session.session import Session
-from statehouse._wire import requests
+from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import InvalidRequestError, TooLargeError, TrimmedError
 from statehouse.models.events import ErasureChange, RemovalChange, ReplayEvent
@@ -25,9 +19,17 @@ Rows = list[StateResult]
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One agent as of one commit."""
+    """One agent as of one commit. A decoder makes all its reads through this.
 
-    session: Session
+    Attributes:
+        client: The blocking or asyncio client. The methods hide the difference.
+        namespace: The agent's namespace.
+        agent_id: The agent.
+        commit_ts: The commit that queries read at, unless they name another.
+        stale: Whether any node may respond.
+    """
+
+    client: Client
     namespace: str
     agent_id: str
     commit_ts: int
@@ -43,9 +45,11 @@ class Source:
 
     async def read(self, *queries: Get | Scan) -> list[Any]:
         """Run queries. Raises TrimmedError if any of them reads trimmed data."""
-        messages = [requests.query(self.namespace, query) for query in queries]
-        request = requests.build(state.ReadManyRequest, queries=messages, stale=self.stale)
-        return (await reads.read_many(self.session, request))[0] if queries else []
+        return await self._read(queries)
+
+    async def _read(self, queries: Sequence[Get | Scan], **options: Any) -> list[Any]:
+        scoped = [replace(query, namespace=query.namespace or self.namespace) for query in queries]
+        return await resolved(self.client.read(*scoped, stale=self.stale, **options))
 
     async def get(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
         """Read keys. A key that was erased or trimmed yields a placeholder."""
@@ -93,11 +97,8 @@ class Source:
 
     async def keys(self, prefix: str) -> list[str]:
         """List the keys with a prefix."""
-        query = requests.query(self.namespace, self.prefix(prefix))
-        request = requests.build(
-            state.ReadManyRequest, queries=[query], preview_bytes=0, stale=self.stale
-        )
-        return [row.key for row in (await reads.read_many(self.session, request))[0][0]]
+        (rows,) = await self._read([self.prefix(prefix)], preview_bytes=0)
+        return [row.key for row in rows]
 
     async def scan(self, queries: Sequence[Scan]) -> list[Rows | Placeholder]:
         """Read ranges. A range that was trimmed yields a placeholder."""
@@ -117,33 +118,30 @@ class Source:
 
     async def earlier_versions(self, row: StateResult) -> list[KeyVersion]:
         """Read the latest versions of a key before this one, oldest first."""
-        request = requests.build(
-            history_pb2.VersionsRequest,
-            namespace=self.namespace,
-            agent_id=self.agent_id,
-            key=row.key,
-            newest_first=True,
-            stale=self.stale,
+        versions = self.client.history(
+            self.agent_id,
+            row.key,
+            end_ts=row.commit_ts - 1,
+            reverse=True,
             limit=_VERSIONS_MAX,
-            **requests.span(None, row.commit_ts - 1, None),
+            namespace=self.namespace,
+            stale=self.stale,
         )
-        async with aclosing(history.versions(self.session, request)) as batches:
-            return [version async for batch in batches for version in batch][::-1]
+        return [version async for version in each(versions)][::-1]
 
     async def events(self, prefix: str, since: int | None) -> list[ReplayEvent]:
         """Read the commits that wrote a range of keys, without their values."""
-        request = requests.replay(
-            self.namespace,
-            self.agent_id,
-            since,
-            self.commit_ts,
-            prefix=prefix,
-            preview_bytes=0,
-            stale=self.stale,
-        )
         try:
-            async with aclosing(replay.events(self.session, request)) as batches:
-                return [event async for batch in batches for event in batch]
+            events = self.client.replay(
+                self.agent_id,
+                since,
+                self.commit_ts,
+                self.namespace,
+                prefix=prefix,
+                preview_bytes=0,
+                stale=self.stale,
+            )
+            return [event async for event in each(events)]
         except TrimmedError:
             if since is None:
                 raise

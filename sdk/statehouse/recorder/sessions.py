@@ -21,6 +21,7 @@ from statehouse import (
     NotFoundError,
     Statehouse,
     Transaction,
+    conversations,
 )
 from statehouse.integrations._base.bridge import without_root_spans
 from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, Call
@@ -453,7 +454,7 @@ def _fork_point(client: Statehouse, run: Run, call: Call, state: str | None) -> 
     """Return the `state` that applies, and the commit to fork at."""
     if state is None:
         # A framework would add the input to the conversation a second time.
-        has_conversation = client.list_conversations(run.agent_id, run.commit_ts or None)
+        has_conversation = conversations.list_paths(client, run.agent_id, run.commit_ts or None)
         state = "start" if has_conversation else "call"
     if state == "start":
         return state, _first_commit(client, run, "", "began_at", run.info["began_at"])

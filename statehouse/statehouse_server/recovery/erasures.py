@@ -7,7 +7,7 @@ difference which cluster made an erasure, or whether an earlier restore has repe
 
 from collections.abc import Callable, Sequence
 
-from statehouse._erasure_export import ErasureExport, ErasureRecord
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 from statehouse._shared.erasure_log import covered_through
 
 from statehouse_server.core import ancestry

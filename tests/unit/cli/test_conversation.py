@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from statehouse import conversations
 from tests.helpers.conversations import load_recording
 
 THREAD = "refund-list"
@@ -23,7 +24,7 @@ LINES = [
 @pytest.fixture
 def steps(client):
     load_recording(client, THREAD)
-    return client.conversation(THREAD).steps
+    return conversations.read(client, THREAD).steps
 
 
 def content(result):

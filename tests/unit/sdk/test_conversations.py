@@ -13,7 +13,13 @@ from statehouse.conversations.source import Source
 from statehouse.integrations.langgraph.decoder.serialization import loads, message_of, split_items
 from statehouse.testing import Server
 
-from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError, Statehouse
+from statehouse import (
+    AsyncStatehouse,
+    InvalidRequestError,
+    NotFoundError,
+    Statehouse,
+    conversations,
+)
 from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
@@ -55,7 +61,7 @@ def texts(conversation):
 
 @pytest.mark.parametrize("agent", EXPECTED)
 def test_recorded_conversations_decode_without_their_frameworks(recorded, agent):
-    conversation = recorded.conversation(agent)
+    conversation = conversations.read(recorded, agent)
     assert outline(conversation) == EXPECTED[agent]
     assert json.loads(json.dumps(conversation.to_dict()))["agent_id"] == agent
     assert not {"langgraph", "langchain_core", "agents", "pydantic_ai"} & sys.modules.keys()
@@ -64,7 +70,7 @@ def test_recorded_conversations_decode_without_their_frameworks(recorded, agent)
 def test_the_asyncio_client_reads_the_same_conversations(server, recorded):
     async def read(agent):
         async with AsyncStatehouse(server.url, namespace=recorded.namespace) as client:
-            return await client.conversation(agent)
+            return await conversations.read(client, agent)
 
     for agent in ("nested", "pydantic-ai"):
         assert outline(asyncio.run(read(agent))) == EXPECTED[agent]
@@ -72,17 +78,17 @@ def test_the_asyncio_client_reads_the_same_conversations(server, recorded):
 
 @pytest.mark.parametrize("agent", ["refund-list", "refund-delta", "refund-transcript", *SESSIONS])
 def test_each_message_appears_at_its_commit(recorded, agent):
-    for step in recorded.conversation(agent).steps:
+    for step in conversations.read(recorded, agent).steps:
         for message in step.messages:
             assert message.step_id == step.id
-            assert message in recorded.conversation(agent, message.commit_ts).messages
+            assert message in conversations.read(recorded, agent, message.commit_ts).messages
 
 
 def test_interrupts_are_pending_until_the_task_runs_again(recorded):
-    _, _, paused, failed, paid, *_ = recorded.conversation("refund-list").steps
-    (interrupt,) = recorded.conversation("refund-list", paused.commit_ts).interrupts
+    _, _, paused, failed, paid, *_ = conversations.read(recorded, "refund-list").steps
+    (interrupt,) = conversations.read(recorded, "refund-list", paused.commit_ts).interrupts
     assert interrupt.value == {"approve": {"amount": 80}}
-    assert recorded.conversation("refund-list", failed.commit_ts).interrupts == ()
+    assert conversations.read(recorded, "refund-list", failed.commit_ts).interrupts == ()
     assert paid.tools == ("refund",)
     assert paused.resume.code("x").startswith("graph.invoke(Command(resume=...), ")
     options = f'"thread_id": "x", "checkpoint_id": "{paid.resume.checkpoint_id}"'
@@ -90,8 +96,8 @@ def test_interrupts_are_pending_until_the_task_runs_again(recorded):
 
 
 def test_a_running_subgraph_is_nested_in_its_pending_step(recorded):
-    search = recorded.conversation("nested").steps[2].subgraphs[0].steps[1]
-    run = recorded.conversation("nested", search.messages[0].commit_ts).runs[-1]
+    search = conversations.read(recorded, "nested").steps[2].subgraphs[0].steps[1]
+    run = conversations.read(recorded, "nested", search.messages[0].commit_ts).runs[-1]
     (pending,) = [step for step in run.steps if step.name == "research"]
     assert (run.status, pending.status) == ("pending", "pending")
     assert texts(pending.subgraphs[0]) == ["look it up", "found it"]
@@ -101,12 +107,12 @@ def test_a_running_subgraph_is_nested_in_its_pending_step(recorded):
 @pytest.mark.parametrize("limit", [1, 7])
 def test_pages_add_up_to_the_full_conversation(recorded, agent, limit):
     full_conversation, page = (
-        recorded.conversation(agent),
-        recorded.conversation(agent, limit=limit),
+        conversations.read(recorded, agent),
+        conversations.read(recorded, agent, limit=limit),
     )
     steps = page.steps
     while page.earlier:
-        page = recorded.conversation(agent, page.commit_ts, limit=limit, before=page.earlier)
+        page = conversations.read(recorded, agent, page.commit_ts, limit=limit, before=page.earlier)
         steps = page.steps + steps
     assert [(step.id, len(step.messages)) for step in steps] == [
         (step.id, len(step.messages)) for step in full_conversation.steps
@@ -122,17 +128,19 @@ def test_a_page_does_not_read_earlier_messages(recorded, agent, monkeypatch):
         return results[-1]
 
     monkeypatch.setattr(Source, "read", spy)
-    assert texts(recorded.conversation(agent, limit=3))[0].startswith("question 11")
+    assert texts(conversations.read(recorded, agent, limit=3))[0].startswith("question 11")
     assert "question 11" in repr(results)
     assert "question 0" not in repr(results)
 
 
 def test_branches_compare_as_conversations(client):
     load_recording(client, "refund-list")
-    full_conversation = client.conversation("refund-list")
+    full_conversation = conversations.read(client, "refund-list")
     client.fork("refund-list", "fork", at=full_conversation.steps[1].resume.commit_ts)
-    before_edit = client.conversation("refund-list", full_conversation.steps[-2].resume.commit_ts)
-    difference = client.conversation("fork").compare(before_edit)
+    before_edit = conversations.read(
+        client, "refund-list", full_conversation.steps[-2].resume.commit_ts
+    )
+    difference = conversations.read(client, "fork").compare(before_edit)
     assert (len(difference.common), difference.removed) == (2, ())
     assert [message.text for message in difference.added] == ["paid", "refund granted"]
     assert [change.path for change in difference.state] == ["order"]
@@ -141,13 +149,13 @@ def test_branches_compare_as_conversations(client):
 
 def test_missing_conversation_or_invalid_limit_is_an_error(recorded, client):
     client.put("plain", "record/1", {"a": 1})
-    assert client.list_conversations("plain") == []
+    assert conversations.list_paths(client, "plain") == []
     with pytest.raises(NotFoundError, match="has no conversation"):
-        client.conversation("plain")
+        conversations.read(client, "plain")
     with pytest.raises(NotFoundError, match="such as 'refund'"):
-        recorded.conversation("pydantic-ai", path="other")
+        conversations.read(recorded, "pydantic-ai", path="other")
     with pytest.raises(InvalidRequestError, match="at least 1"):
-        recorded.conversation("nested", limit=0)
+        conversations.read(recorded, "nested", limit=0)
 
 
 @pytest.mark.parametrize(
@@ -164,21 +172,21 @@ def test_an_erased_value_is_a_placeholder_at_every_point(client, agent, prefix):
     before_ts = client.head().commit_ts
     client.erase(agent, key=client.list_keys(agent, prefix=prefix)[0])
     for at in (before_ts, None):
-        first = texts(client.conversation(agent, at))[0]
+        first = texts(conversations.read(client, agent, at))[0]
         assert (first, first.reason) == ("<erased>", "erased")
 
 
 def test_an_erased_thread_is_a_placeholder(client):
     load_recording(client, "refund-list")
     client.erase("refund-list", prefix="langgraph/")
-    assert texts(client.conversation("refund-list")) == ["<erased>"]
+    assert texts(conversations.read(client, "refund-list")) == ["<erased>"]
 
 
 def test_messages_of_deleted_checkpoints_are_not_credited_to_a_later_step(client):
     load_recording(client, "chat-list")
     for key in client.list_keys("chat-list", prefix=CHECKPOINT_PREFIX)[:-1]:
         client.delete("chat-list", key)
-    conversation = client.conversation("chat-list")
+    conversation = conversations.read(client, "chat-list")
     earlier, reply = conversation.steps
     assert len(conversation.messages) == 24
     assert (earlier.name, earlier.messages[0].text.reason) == ("earlier messages", "trimmed")
@@ -191,7 +199,7 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
         node.start()
         with Statehouse(node.url) as client:
             load_recording(client, *CHAT_AGENTS)
-            expected = texts(client.conversation("chat-list"))
+            expected = texts(conversations.read(client, "chat-list"))
             client.set_retention(versions=1)
         node.kill()
         node.clock_offset_s = 2 * 24 * 3600
@@ -199,18 +207,21 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
         with Statehouse(node.url) as client:
             client.put("other", "key", 1)
             eventually(lambda: not client.preview_retention(versions=1).versions)
-            assert client.conversation("chat-list").steps[0].messages[0].text.reason == "trimmed"
+            assert (
+                conversations.read(client, "chat-list").steps[0].messages[0].text.reason
+                == "trimmed"
+            )
             for agent in CHAT_AGENTS:
-                assert texts(client.conversation(agent)) == expected
-                assert client.decode_commits(agent, client.replay(agent))
+                assert texts(conversations.read(client, agent)) == expected
+                assert conversations.decode_commits(client, agent, client.replay(agent))
 
 
 def test_a_removed_session_has_no_conversation(client):
     load_recording(client, "openai-agents/refund")
     before_ts = client.head().commit_ts
     client.remove_agent("openai-agents/refund")
-    assert client.list_conversations("openai-agents/refund") == []
-    assert len(client.conversation("openai-agents/refund", before_ts).messages) == 8
+    assert conversations.list_paths(client, "openai-agents/refund") == []
+    assert len(conversations.read(client, "openai-agents/refund", before_ts).messages) == 8
 
 
 def test_large_items_are_reassembled(client):
@@ -219,7 +230,7 @@ def test_large_items_are_reassembled(client):
     client.put(session, "part/name/00001", data[5:])
     client.append(session, "item/", ["name", 2])
     client.append(session, "item/", ["gone", 2])
-    assert texts(client.conversation(session)) == ["hi", "<erased>"]
+    assert texts(conversations.read(client, session)) == ["hi", "<erased>"]
 
 
 def test_claude_follows_the_last_branch_and_nests_subagents(client):
@@ -236,7 +247,7 @@ def test_claude_follows_the_last_branch_and_nests_subagents(client):
     append("reply", "abandoned", "assistant")
     append("again", "a", "user")
     for limit in (None, 2):
-        conversation = client.conversation("claude/p/s", limit=limit)
+        conversation = conversations.read(client, "claude/p/s", limit=limit)
         assert texts(conversation) == ["q", "a", "again"]
     assert texts(conversation.steps[1].subgraphs[0]) == ["inner"]
 
@@ -244,7 +255,7 @@ def test_claude_follows_the_last_branch_and_nests_subagents(client):
 def append_items(client, agent, prefix, *items):
     for item in items:
         client.append(agent, prefix, item)
-    return client.conversation(agent)
+    return conversations.read(client, agent)
 
 
 def test_claude_shows_prompts_that_arrived_during_a_run(client):
@@ -321,7 +332,7 @@ def test_pydantic_parts_keep_their_content_and_times(client):
         (response, "response", response_parts),
     ):
         client.put("pydantic-ai", row.key, row.value | {"message": {"kind": kind, "parts": parts}})
-    conversation = client.conversation("pydantic-ai")
+    conversation = conversations.read(client, "pydantic-ai")
     assert list(map(str, conversation.messages[:4])) == [
         "user: hello",
         "system (error): again",
@@ -343,10 +354,10 @@ def test_parent_cycles_terminate(client):
     load_recording(client, "refund-delta", "pydantic-ai")
     first, *_, last = client.scan_prefix("refund-delta", CHECKPOINT_PREFIX)
     client.put("refund-delta", first.key, first.value | {"parent": last.value["id"]})
-    assert "refund sent" in texts(client.conversation("refund-delta"))
+    assert "refund sent" in texts(conversations.read(client, "refund-delta"))
     first, *_, last = client.scan_prefix("pydantic-ai", "line/")
     client.put("pydantic-ai", first.key, first.value | {"parent_id": last.value["id"]})
-    assert len(client.conversation("pydantic-ai").messages) == 6
+    assert len(conversations.read(client, "pydantic-ai").messages) == 6
 
 
 CORRUPTION_ROUNDS = 6
@@ -393,12 +404,12 @@ def test_corrupt_data_never_raises(recorded, agent):
                 tx.write(
                     corrupt_agent, row.key, row.value if is_intact else corrupted(row.value, random)
                 )
-        conversation = recorded.conversation(corrupt_agent)
+        conversation = conversations.read(recorded, corrupt_agent)
         assert json.dumps([run.to_dict() for run in conversation.runs], allow_nan=False)
         assert all(isinstance(line, str) for line in outline(conversation))
-        assert recorded.decode_commits(corrupt_agent, recorded.replay(corrupt_agent)).keys() == {
-            tx.commit_ts
-        }
+        assert conversations.decode_commits(
+            recorded, corrupt_agent, recorded.replay(corrupt_agent)
+        ).keys() == {tx.commit_ts}
 
 
 def extension(code, content):
@@ -438,21 +449,21 @@ def test_split_items_finds_the_end_of_every_type():
 
 def test_a_result_without_its_checkpoint_adds_only_new_messages(recorded):
     """A subgraph returns the messages that it received, too."""
-    research = recorded.conversation("nested").steps[-1]
-    pending = recorded.conversation("nested", research.commit_ts)
+    research = conversations.read(recorded, "nested").steps[-1]
+    pending = conversations.read(recorded, "nested", research.commit_ts)
     assert pending.steps[-1].messages == research.messages
     assert pending.messages[0].step_id == pending.steps[0].id
 
 
 def test_decoded_commits_resume_the_conversation_that_stored_them(recorded):
-    decoded = recorded.decode_commits("pydantic-ai", recorded.replay("pydantic-ai"))
+    decoded = conversations.decode_commits(recorded, "pydantic-ai", recorded.replay("pydantic-ai"))
     points = [step.resume for commit in decoded.values() for step in commit.steps]
-    assert points == [step.resume for step in recorded.conversation("pydantic-ai").steps]
+    assert points == [step.resume for step in conversations.read(recorded, "pydantic-ai").steps]
     assert "store.load('refund')" in points[0].code("fork")
 
 
 def test_entries_that_were_stored_ahead_of_their_conversation_cannot_be_resumed(recorded, client):
     entry = recorded.scan_prefix("pydantic-ai", "line/")[0]
     client.put("store", entry.key, entry.value)
-    (commit,) = client.decode_commits("store", client.replay("store")).values()
+    (commit,) = conversations.decode_commits(client, "store", client.replay("store")).values()
     assert [step.resume for step in commit.steps] == [None]

@@ -4,9 +4,9 @@ from datetime import UTC, datetime
 
 import pytest
 from obstore.store import MemoryStore
-from statehouse._erasure_export import ErasureExport, ErasureRecord
 from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import BackupError
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 from statehouse._shared.object_store import ObjectPath
 
 NOW = datetime(2031, 5, 1, tzinfo=UTC)

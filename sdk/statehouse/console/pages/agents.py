@@ -8,10 +8,10 @@ from typing import Final
 
 from starlette.responses import Response
 
-from statehouse import Conversation, NotFoundError, PermissionDeniedError, RecentAgent, TrimmedError
+from statehouse import NotFoundError, PermissionDeniedError, RecentAgent, TrimmedError
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
-from statehouse.conversations.decoders import is_framework_key
+from statehouse.conversations import Conversation, is_framework_key
 
 ROWS_PER_PAGE: Final = 40
 ACTIVITY_HOURS: Final = 12

@@ -6,10 +6,11 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from statehouse import Conversation, NotFoundError
+from statehouse import NotFoundError
 from statehouse.console.formatting import number_in
 from statehouse.console.queries import PREVIEW_BYTES, NamespaceView
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations import Conversation
 
 KEYS_SHOWN: Final = 200
 BRANCH_MESSAGES: Final = 100

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from statehouse import NotFoundError, ReplayEvent, StateResult, Step, TrimmedError
+from statehouse import NotFoundError, ReplayEvent, StateResult, TrimmedError
 from statehouse.console.memory import Access, Memory, accesses, read_memory
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
@@ -17,7 +17,7 @@ from statehouse.console.transcript import (
     nested_steps,
     read_transcript,
 )
-from statehouse.conversations.decoders import is_framework_key
+from statehouse.conversations import Step, is_framework_key
 
 MEMORIES_SHOWN: Final = 8
 """Maximum number of reads, and of writes, that are shown with their values."""

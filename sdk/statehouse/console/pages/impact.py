@@ -4,9 +4,10 @@ from typing import Final
 
 from starlette.responses import Response
 
-from statehouse import AgentCommit, Read
+from statehouse import Read
 from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations import AgentCommit
 
 READERS_PER_PAGE: Final = 100
 

@@ -8,20 +8,13 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from statehouse import (
-    Conversation,
-    ConversationRun,
-    NotFoundError,
-    PermissionDeniedError,
-    RecentAgent,
-    RecentRun,
-    TrimmedError,
-)
+from statehouse import NotFoundError, PermissionDeniedError, RecentAgent, RecentRun, TrimmedError
 from statehouse.console.costs import cost_of, tokens_of
 from statehouse.console.pages.runs import recorded_run
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.console.transcript import last_text
+from statehouse.conversations import Conversation, ConversationRun
 
 AGENTS_PER_PAGE: Final = 20
 """The number of agents whose conversations one page reads."""

@@ -16,7 +16,7 @@ from statehouse.conversations.content import (
     tool_results_of,
     usage_of,
 )
-from statehouse.conversations.model import Conversation, Framework, Message, ResumePoint, Step
+from statehouse.conversations.model import Conversation, Message, ResumePoint, Step
 from statehouse.conversations.sessions import Entry, SessionDecoder
 from statehouse.conversations.source import Source
 from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
@@ -28,7 +28,7 @@ _SUBPATH_PREFIX: Final = "subpath/"
 class ClaudeDecoder(SessionDecoder):
     """Decodes a session of `StatehouseSessionStore`. A path is a subagent's subpath."""
 
-    framework: Framework = "claude-agent-sdk"
+    framework = "claude-agent-sdk"
 
     def owns(self, agent_id: str, key: str) -> bool:
         is_session_key = key == "summary" or key.startswith(

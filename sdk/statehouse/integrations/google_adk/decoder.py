@@ -16,7 +16,6 @@ from statehouse.conversations.content import (
 )
 from statehouse.conversations.model import (
     Conversation,
-    Framework,
     Interrupt,
     Message,
     ResumePoint,
@@ -35,7 +34,8 @@ _TRANSCRIPTIONS: Final = ("input_transcription", "output_transcription")
 class GoogleAdkDecoder(SessionDecoder):
     """Decodes a session of `StatehouseSessionService`."""
 
-    framework: Framework = "google-adk"
+    framework = "google-adk"
+    hides_bookkeeping = False  # A commit without steps can change the state.
 
     def owns(self, agent_id: str, key: str) -> bool:
         is_session_key = key == "session" or key.startswith(

@@ -20,7 +20,6 @@ from statehouse.conversations.content import (
 )
 from statehouse.conversations.model import (
     Conversation,
-    Framework,
     Interrupt,
     Message,
     Placeholder,
@@ -42,7 +41,8 @@ _STORE_KEY: Final = re.compile(
 class PydanticAIDecoder(SessionDecoder):
     """Decodes a `StatehouseConversationStore`. A path is a conversation's id."""
 
-    framework: Framework = "pydantic-ai"
+    framework = "pydantic-ai"
+    hides_bookkeeping = False  # A commit without steps can change the title.
 
     def owns(self, agent_id: str, key: str) -> bool:
         return _STORE_KEY.fullmatch(key) is not None

@@ -7,7 +7,7 @@ import pytest
 from statehouse_server.core import limits
 from statehouse_server.core.model import Submission
 
-from statehouse import AsyncStatehouse, TrimmedError
+from statehouse import AsyncStatehouse, TrimmedError, conversations
 from tests.helpers.served_node import CallError, run, serving
 
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
@@ -25,8 +25,8 @@ def test_the_client_continues_a_long_scan_and_reports_progress(tmp_path, monkeyp
                     ("b", "k", b"1"), observations=[OBSERVATION] if number % 6 == 0 else []
                 )
             reports = []
-            impact = await client.impact(
-                "a", "k", namespace="ns", progress=lambda *report: reports.append(report)
+            impact = await conversations.impact(
+                client, "a", "k", namespace="ns", progress=lambda *report: reports.append(report)
             )
             assert [reader.commit_ts for reader in impact.readers] == [2, 8]
             assert reports == [(3, 7), (6, 7), (7, 7)]
@@ -74,10 +74,10 @@ def test_a_refresh_is_not_mistaken_for_a_trimmed_write(tmp_path):
             for _ in range(3):
                 await node.node.commit(Submission(0, 0, b"", trims=True))
             for version in (1, 3):
-                impact = await client.impact("a", "k", version)
+                impact = await conversations.impact(client, "a", "k", version)
                 assert [reader.agent_id for reader in impact.readers] == [f"reader-{version}"]
                 assert impact.trimmed
                 with pytest.raises(TrimmedError):
-                    await client.written_by("a", "k", version)
+                    await conversations.written_by(client, "a", "k", version)
 
     run(scenario)

@@ -6,8 +6,10 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any, Final
 
+from statehouse import Metadata
 from statehouse._values.names import is_shortened, name_or_segment
-from statehouse.conversations.model import Conversation, Framework, Message, Placeholder, Step
+from statehouse.conversations import Decoder
+from statehouse.conversations.model import Conversation, Message, Placeholder, Step
 from statehouse.conversations.source import Source
 from statehouse.integrations.langgraph.decoder.changes import Edge, MessageChannel
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader
@@ -19,6 +21,7 @@ from statehouse.integrations.langgraph.decoder.steps import (
     read_transitions,
 )
 from statehouse.integrations.langgraph.layout import (
+    BACKGROUND_TASKS,
     CHECKPOINTS,
     NEWEST,
     THREAD_KEYS,
@@ -35,14 +38,24 @@ _Subgraphs = dict[tuple[str, str], list[str]]
 """The paths of subgraphs, by their parent's path and the task or node that runs them."""
 
 
-class LangGraphDecoder:
+class LangGraphDecoder(Decoder):
     """Decodes the threads of `StatehouseSaver`. A path is a checkpoint namespace."""
 
-    framework: Framework = "langgraph"
+    framework = "langgraph"
 
     def owns(self, agent_id: str, key: str) -> bool:
         """Return whether a key belongs to this integration."""
         return key.startswith(THREAD_KEYS)
+
+    def is_refresh(self, metadata: Metadata) -> bool:
+        """Return whether a read of the store made a commit."""
+        return (metadata.actor, metadata.reason) == ("langgraph", "read")
+
+    def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
+        """Select by task or by node: one commit can hold the results of several parallel tasks."""
+        if task_ids := write.extra.get(BACKGROUND_TASKS, "").split():
+            return [step for step in steps if step.id.partition("@")[0] in task_ids]
+        return [step for step in steps if step.name == write.extra.get("node")] or steps
 
     async def paths(self, source: Source) -> list[str]:
         """Return the graphs in a thread."""

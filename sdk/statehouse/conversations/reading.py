@@ -1,0 +1,180 @@
+"""Selects the decoder for an agent, and reads its conversations."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.decoders import Decoder, installed
+from statehouse.conversations.model import Conversation, DecodedCommit
+from statehouse.conversations.source import Source
+from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.models.events import ReplayEvent
+from statehouse.models.explanation import ExplainedCommit
+from statehouse.models.state import At
+
+_PATHS_IN_ERROR_MAX: Final = 5
+
+
+@for_both_clients
+async def read(
+    client: Client,
+    agent_id: str,
+    at: At | None = None,
+    *,
+    path: str | None = None,
+    limit: int | None = None,
+    before: str | None = None,
+    namespace: str | None = None,
+    stale: bool = False,
+) -> Conversation:
+    """Read a thread or session that a framework integration stored.
+
+    This needs neither the framework nor the application's classes. Values that are encrypted,
+    erased, trimmed or malformed appear as a `Placeholder`.
+
+    Args:
+        client: The client.
+        agent_id: The agent, such as a LangGraph thread's id.
+        at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
+        path: One of `list_paths`. Defaults to the agent's main or only conversation.
+        limit: Read only about this many of the latest steps.
+        before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
+        namespace: Overrides the client's namespace.
+        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+    Returns:
+        The messages, steps, runs and other state.
+
+    Raises:
+        NotFoundError: The agent has no such conversation at that point.
+        PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+        TrimmedError: Retention has removed the point.
+    """
+    check_positive(limit=limit)
+    source = await _source(client, namespace, agent_id, at, stale)
+    decoder, paths = await _detect(source)
+    if decoder is None:
+        raise NotFoundError(
+            f"agent {agent_id!r} has no conversation at commit_ts {source.commit_ts}; only the"
+            " framework integrations write conversations"
+        )
+    if path is None:
+        path = paths[0] if len(paths) == 1 else ""
+    if path not in paths:
+        raise NotFoundError(
+            f"agent {agent_id!r} has no conversation {path!r}; pass one of list_paths() as"
+            f" path, such as {', '.join(map(repr, paths[:_PATHS_IN_ERROR_MAX]))}"
+        )
+    return await decoder.read(source, paths, path, limit, before)
+
+
+@for_both_clients
+async def list_paths(
+    client: Client,
+    agent_id: str,
+    at: At | None = None,
+    *,
+    namespace: str | None = None,
+    stale: bool = False,
+) -> list[str]:
+    """List the conversations in an agent.
+
+    Args:
+        client: The client.
+        agent_id: The agent.
+        at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
+        namespace: Overrides the client's namespace.
+        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+    Returns:
+        The values for `read(path=...)`: "" for the main conversation, and the names of subgraphs
+        and subagents. For Pydantic AI, the conversations' ids. Empty if no framework integration
+        wrote the agent.
+
+    Raises:
+        PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+        TrimmedError: Retention has removed the point.
+    """
+    return (await _detect(await _source(client, namespace, agent_id, at, stale)))[1]
+
+
+@for_both_clients
+async def decode_commits(
+    client: Client,
+    agent_id: str,
+    commits: Iterable[ReplayEvent | ExplainedCommit],
+    *,
+    namespace: str | None = None,
+    stale: bool = False,
+) -> dict[int, DecodedCommit]:
+    """Decode commits of a framework integration into steps, on any branch or subgraph.
+
+    Args:
+        client: The client.
+        agent_id: The agent.
+        commits: Events of its replay, or commits of an explanation. Their values are not used.
+        namespace: Overrides the client's namespace.
+        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+
+    Returns:
+        The commits that an integration made, by commit_ts.
+
+    Raises:
+        UnavailableError: The cluster did not respond within the client's timeout.
+    """
+    keys = {
+        commit.commit_ts: [operation.key for operation in commit.operations] for commit in commits
+    }
+    return await decode_keys(client, namespace, agent_id, keys, stale)
+
+
+async def decode_keys(
+    client: Client,
+    namespace: str | None,
+    agent_id: str,
+    commits: Mapping[int, Sequence[str]],
+    stale: bool,
+) -> dict[int, DecodedCommit]:
+    """Decode the commits that an integration made, given the keys that each wrote."""
+    decoded: dict[int, DecodedCommit] = {}
+    for decoder in installed():
+        keys_by_commit = {
+            commit_ts: decoder_keys
+            for commit_ts, keys in commits.items()
+            if commit_ts not in decoded
+            and (decoder_keys := [key for key in keys if decoder.owns(agent_id, key)])
+        }
+        if not keys_by_commit:
+            continue
+        source = await _source(client, namespace, agent_id, None, stale)
+        steps = await decoder.steps(source, keys_by_commit)
+        decoded |= {
+            commit_ts: DecodedCommit(
+                decoder.framework, tuple(keys), tuple(steps.get(commit_ts, ()))
+            )
+            for commit_ts, keys in keys_by_commit.items()
+            if commit_ts in steps or decoder.hides_bookkeeping
+        }
+    return dict(sorted(decoded.items()))
+
+
+def check_positive(**numbers: int | None) -> None:
+    """Raise InvalidRequestError unless each argument is None or an integer of at least 1."""
+    for name, number in numbers.items():
+        if number is not None and (type(number) is not int or number < 1):
+            raise InvalidRequestError(f"{name} must be at least 1, got {number!r}")
+
+
+async def _source(
+    client: Client, namespace: str | None, agent_id: str, at: At | None, stale: bool
+) -> Source:
+    namespace = namespace or client.namespace
+    pinned: Any = client.as_of(at, agent_id, namespace=namespace, stale=stale)
+    return Source(client, namespace, agent_id, (await resolved(pinned)).commit_ts, stale)
+
+
+async def _detect(source: Source) -> tuple[Decoder | None, list[str]]:
+    for decoder in installed():
+        if paths := await decoder.paths(source):
+            return decoder, paths
+    return None, []
