@@ -88,7 +88,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "TTL expiry is stalled in {{ $labels.job }}: statehousectl cluster status shows why.", runbook: "docs/runbook.md#statehouseexpirystopped"}
       - alert: StatehouseCertificateExpiring
-        expr: statehouse_certificate_end_timestamp_seconds - time() < 14 * 86400
+        expr: statehouse_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: "The certificate of {{ $labels.instance }} expires within two weeks: run statehousectl cert renew.", runbook: "docs/runbook.md#statehousecertificateexpiring"}
       # Looks back, because the node that recorded the last backup may have restarted since.

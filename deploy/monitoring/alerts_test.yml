@@ -136,8 +136,8 @@ tests:
   - name: a certificate ends two weeks and ten minutes after the beginning
     interval: 15s
     input_series:
-      - {series: 'statehouse_certificate_end_timestamp_seconds{job="a",instance="n1"}', values: '1210200x60'}
-      - {series: 'statehouse_certificate_end_timestamp_seconds{job="a",instance="n2"}', values: '31536000x60'}
+      - {series: 'statehouse_certificate_expiry_timestamp_seconds{job="a",instance="n1"}', values: '1210200x60'}
+      - {series: 'statehouse_certificate_expiry_timestamp_seconds{job="a",instance="n2"}', values: '31536000x60'}
     alert_rule_test:
       - {eval_time: 9m, alertname: StatehouseCertificateExpiring, exp_alerts: []}
       - eval_time: 11m

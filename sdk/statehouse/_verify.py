@@ -352,10 +352,12 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
                 for grant in system_change.grants
             ]
             limits = system_change.quota.to_dict()
-            limits["followers"] = limits.pop("watchers")  # the name that is hashed
             if quota := {name: limit for name, limit in limits.items() if limit}:
                 value = {"grants": value, "quota": quota}
         case _:
-            agent_id, key = _ACCESS_NAMESPACE, f"ban/{system_change.owner or system_change.serial}"
+            agent_id, key = (
+                _ACCESS_NAMESPACE,
+                f"revocation/{system_change.owner or system_change.serial}",
+            )
             value = system_change.issued_before_s if system_change.owner else None
     return agent_id, key, b"" if is_absent else bytes_of(value)

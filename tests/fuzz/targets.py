@@ -201,10 +201,10 @@ def _system_record_commits() -> list[bytes]:
     records = (
         {"label": {"name": "x", "commit_ts": 1}, "if_version": 1, "if_version_given": True},
         {"fork": {"parent_id": "a", "commit_ts": 1}},
-        {"cursor": {"name": "x", "through": 1, "agent_id": "a", "prefix": "k"}},
+        {"cursor": {"name": "x", "position": 1, "agent_id": "a", "prefix": "k"}},
     )
     operations = [
-        {"namespace": "n", "agent_id": "" if "cursor" in record else "b", "mark": record}
+        {"namespace": "n", "agent_id": "" if "cursor" in record else "b", "system_change": record}
         for record in records
     ]
     return [

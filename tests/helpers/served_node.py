@@ -165,16 +165,16 @@ def rule(agent_prefix="", **rule):
     return _system_operation("", {"rule": {"agent_prefix": agent_prefix, **rule}})
 
 
-def cursor(name, through=0, *, if_version=None, **cursor):
+def cursor(name, position=0, *, if_version=None, **cursor):
     """Build an operation that saves a cursor's position."""
-    system_record = {"cursor": {"name": name, "through": through, **cursor}}
+    system_record = {"cursor": {"name": name, "position": position, **cursor}}
     if if_version is not None:
         system_record |= {"if_version": if_version, "if_version_given": True}
     return _system_operation("", system_record)
 
 
 def _system_operation(agent_id, system_record):
-    return {"namespace": "ns", "agent_id": agent_id, "mark": system_record}
+    return {"namespace": "ns", "agent_id": agent_id, "system_change": system_record}
 
 
 def _now_us():

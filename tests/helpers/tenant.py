@@ -48,7 +48,7 @@ def put(namespace, key, ttl_s=0.0):
 
 def acquire(namespace, name):
     lease = {"name": name, "holder": "h", "ttl_us": 86_400 * 10**6}
-    return {"namespace": namespace, "agent_id": "a", "mark": {"lease": lease}}
+    return {"namespace": namespace, "agent_id": "a", "system_change": {"lease": lease}}
 
 
 def rejection(error):

@@ -95,7 +95,7 @@ def write(agent_id, key, json, namespace="default"):
 
 
 def system_record(agent_id, **fields):
-    return {"namespace": "default", "agent_id": agent_id, "mark": fields}
+    return {"namespace": "default", "agent_id": agent_id, "system_change": fields}
 
 
 def test_every_node_returns_the_same_verifiable_history(client, agent_id):
@@ -106,7 +106,7 @@ def test_every_node_returns_the_same_verifiable_history(client, agent_id):
     client.commit(system_record(agent_id, label={"name": "then", "commit_ts": first}))
     client.commit(system_record(fork_id, fork={"parent_id": agent_id, "commit_ts": first}))
     client.commit(
-        system_record("", cursor={"name": agent_id, "through": first, "agent_id": agent_id})
+        system_record("", cursor={"name": agent_id, "position": first, "agent_id": agent_id})
     )
     last = client.commit(write(fork_id, "k", b"3")).commit_ts
     agent = {"namespace": "default", "agent_id": agent_id, "consistency": STALE}

@@ -2615,7 +2615,7 @@ class AsyncStatehouse:
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        rule = state.RuleMark(**_checked_rule(agents, keys, versions, max_age).to_dict())
+        rule = state.RuleChange(**_checked_rule(agents, keys, versions, max_age).to_dict())
         request = self._request(history_pb2.PreviewRuleRequest, namespace, rule=rule)
         return await self._session.run(retention.preview_rule, request)
 

@@ -33,7 +33,7 @@ class _ReplayPosition:
             request.last = 0
             if request.follow and self._delivered_through >= self.head_at_start:
                 # From here on, events that were trimmed before they were read must be an error.
-                request.what_is_left = False
+                request.skip_trimmed = False
         if request.limit:
             request.limit = int(self._remaining)
         return request if self._remaining else None
@@ -84,7 +84,7 @@ async def events(
     the commit that is latest when it resumes.
     """
     position = _ReplayPosition(request, progress=progress)
-    if request.follow and request.what_is_left:
+    if request.follow and request.skip_trimmed:
         now = await history.now(session, request.namespace, stale=is_stale(request))
         position.head_at_start = now.commit_ts
     async with aclosing(

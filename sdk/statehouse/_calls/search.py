@@ -244,13 +244,13 @@ async def _removed_at(session: Session, query: Search, head: Head) -> int:
 
 
 def _needs_rebuild(operation: state.EventOperation) -> bool:
-    is_implicit = operation.mark.WhichOneof("mark") in _IMPLICIT_CHANGES
+    is_implicit = operation.system_change.WhichOneof("kind") in _IMPLICIT_CHANGES
     return is_implicit or operation.erased or operation.trimmed
 
 
 def _apply(cached: _CachedIndex, event: state.Event) -> None:
     for operation in event.operations:
-        if operation.HasField("mark"):
+        if operation.HasField("system_change"):
             continue
         # Until the whole event is applied, the index does not match any commit.
         cached.since = event.commit_ts

@@ -67,7 +67,7 @@ class SubscriptionReader:
             cursor = await history.cursor(session, self.namespace, self.name)
             if cursor.exists:
                 self._check_scope(cursor.agent_id, cursor.prefix)
-                self.position, self.version = cursor.through, cursor.version
+                self.position, self.version = cursor.position, cursor.version
                 return self
             position = start
             if position is None:

@@ -682,8 +682,8 @@ class BaseTransaction:
         self._check_operation_limit()
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
         encoded = requests.system_change(change, if_version)
-        message = self._request(state.Operation, namespace, mark=encoded, **fields)
-        if change.kind in ("user", "role", "ban"):
+        message = self._request(state.Operation, namespace, system_change=encoded, **fields)
+        if change.kind in ("user", "role", "revocation"):
             message.ClearField("namespace")
         self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
 

@@ -246,14 +246,14 @@ def _operation_of(operations: Sequence[state.Operation]) -> str:
     """Return a commit's `gen_ai` operation name, or empty if it writes only system records."""
     if any(operation.HasField("value") for operation in operations):
         return UPSERT
-    record_kinds = [operation.mark.WhichOneof("mark") for operation in operations]
+    record_kinds = [operation.system_change.WhichOneof("kind") for operation in operations]
     if "removal" in record_kinds:
         return DELETE_STORE
     return DELETE if None in record_kinds or "erasure" in record_kinds else ""
 
 
 def _is_renewal(target: Any) -> bool:
-    return isinstance(target, state.Operation) and target.mark.lease.renew > 0
+    return isinstance(target, state.Operation) and target.system_change.lease.renew > 0
 
 
 def _single_name(names: Collection[str]) -> str:

@@ -43,7 +43,7 @@ REASONS: Final[dict[int, ErrorMapping]] = {
     common.REASON_SHUTTING_DOWN: ErrorMapping(errors.UnavailableError, True, _NOT_APPLIED),
     common.REASON_REMOVED: ErrorMapping(errors.UnavailableError, True, _NOT_APPLIED),
     common.REASON_MEMBERSHIP_BUSY: ErrorMapping(errors.MembershipError, False, _NOT_APPLIED),
-    common.REASON_MEMBERSHIP_REFUSED: ErrorMapping(errors.MembershipError, False, _NOT_APPLIED),
+    common.REASON_MEMBERSHIP_REJECTED: ErrorMapping(errors.MembershipError, False, _NOT_APPLIED),
     common.REASON_TRANSACTION_NOT_FOUND: ErrorMapping(errors.NotFoundError, False, _NOT_APPLIED),
     common.REASON_TRANSACTION_EXPIRED: ErrorMapping(
         errors.TransactionExpiredError, False, _NOT_APPLIED

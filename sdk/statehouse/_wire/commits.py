@@ -101,8 +101,10 @@ def expects_lease(lease: HeldLease) -> bytes:
 
 def renewal(lease: HeldLease, token: int) -> bytes:
     """Encode the renewal of the lease acquired at commit `token`. It must be the only operation."""
-    mark = state.Mark(lease=state.LeaseMark(name=lease.name, renew=token))
-    message = state.Operation(namespace=lease.namespace, agent_id=lease.agent_id, mark=mark)
+    renewal = state.SystemChange(lease=state.LeaseChange(name=lease.name, renew=token))
+    message = state.Operation(
+        namespace=lease.namespace, agent_id=lease.agent_id, system_change=renewal
+    )
     return field(OPERATION, message.SerializeToString())
 
 

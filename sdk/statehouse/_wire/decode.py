@@ -33,16 +33,6 @@ from statehouse.models.events import (
 )
 from statehouse.models.state import Model, StateResult, datetime_of_us
 
-WIRE_NAMES: Final = {
-    "certificate_expires_at": "certificate_ends_at",
-    "expires_at_us": "ends_at_us",
-    "issued_before_s": "began_before_s",
-    "revoked_owners": "banned_earlier",
-    "revoked_serials": "banned",
-    "watchers": "followers",
-}
-"""The protocol's name for each model field that is named differently."""
-
 _NO_METADATA = Metadata()
 _SCALAR_TYPES: Final = frozenset((bool, bytes, float, int, str))
 
@@ -152,8 +142,8 @@ def operation_of(operation: state_pb2.EventOperation) -> Operation:
     key, agent_id, version = operation.key, operation.agent_id, operation.version
     if operation.HasField("value"):
         value = value_of(operation.value)
-    elif operation.HasField("mark"):
-        key, system_change = "", system_change_of(operation.mark)
+    elif operation.HasField("system_change"):
+        key, system_change = "", system_change_of(operation.system_change)
     else:
         erased, trimmed = operation.erased, operation.trimmed
         deleted = not (erased or trimmed)
@@ -168,7 +158,7 @@ def to_model(kind: type[ModelT], *messages: Any, **fields: Any) -> ModelT:
     for name, index, field in _fields_of(kind.__slots__, *map(type, messages)):
         if name not in fields:
             value = getattr(messages[index], field)
-            if field == WIRE_NAMES.get(name, name):
+            if field == name:
                 fields[name] = from_wire(value)
             else:
                 fields[name] = datetime_of_us(value) if value else None
@@ -180,11 +170,10 @@ def _fields_of(names: tuple[str, ...], *messages: type[Message]) -> list[tuple[s
     """Map model fields to a message index and a wire name. Timestamp fields end in `_us`."""
     sources: list[tuple[str, int, str]] = []
     for name in names:
-        wire_name = WIRE_NAMES.get(name, name)
         candidates = [
             (name, index, field)
             for index, message in enumerate(messages)
-            for field in (wire_name, f"{wire_name}_us")
+            for field in (name, f"{name}_us")
             if field in message.DESCRIPTOR.fields_by_name
         ]
         sources += candidates[:1]
@@ -200,11 +189,10 @@ def from_wire(value: Any) -> Any:
     return tuple(map(from_wire, value))
 
 
-def system_change_of(message: state_pb2.Mark) -> SystemChange:
+def system_change_of(message: state_pb2.SystemChange) -> SystemChange:
     """Decode a system record."""
-    kind: Any = message.WhichOneof("mark") or "label"
-    renamed = {"position": message.cursor.through} if kind == "cursor" else {}
-    return to_model(CHANGE_TYPES[kind], getattr(message, kind), **renamed)
+    kind: Any = message.WhichOneof("kind") or "label"
+    return to_model(CHANGE_TYPES[kind], getattr(message, kind))
 
 
 def status_of(status: cluster_pb2.StatusResponse, address: str) -> cluster.NodeStatus:
@@ -264,8 +252,8 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     "Agent": lambda message: message.agent_id,
     "AccessRole": lambda message: to_model(auth.Role, message, message.role),
     "AccessUser": lambda message: to_model(auth.User, message, message.user),
-    "BanMark": partial(to_model, RevocationChange),
-    "Cursor": lambda message: to_model(history.Cursor, message, position=message.through),
+    "RevocationChange": partial(to_model, RevocationChange),
+    "Cursor": partial(to_model, history.Cursor),
     "Event": lambda event: event_of(event, "", ""),
     "EventOperation": operation_of,
     "ExplainedCommit": _explained_of,
@@ -274,7 +262,7 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     "Label": _label_of,
     "Lease": lambda message: to_model(leases.LeaseHolder, message, ttl=message.ttl_us / 1e6),
     "Metadata": metadata_of,
-    "RuleMark": lambda message: retention.RetentionRule(
+    "RuleChange": lambda message: retention.RetentionRule(
         message.agent_prefix, message.key_prefix, message.versions, message.duration_us / 1e6
     ),
     "Value": value_of,

@@ -12,11 +12,10 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._merge.ancestry import MERGED, MERGED_KEYS
 from statehouse._values.formatting import AGE
-from statehouse._wire.decode import WIRE_NAMES
 from statehouse.config import WAIT_S_MAX
 from statehouse.errors import InvalidRequestError, TooLargeError
 from statehouse.limits import GET_MANY_KEYS_MAX, NAME_BYTES_MAX
-from statehouse.models.events import CursorChange, SystemChange
+from statehouse.models.events import SystemChange
 from statehouse.models.history import Head
 from statehouse.models.state import At, Get, Scan, us_of_datetime
 
@@ -298,7 +297,7 @@ def replay(
         follow=follow,
         run_id=run_id,
         caused_by=caused_by,
-        what_is_left=not start_ts,
+        skip_trimmed=not start_ts,
         **span(start_ts, end_ts, limit if last is None else last),
         **fields,
     )
@@ -324,7 +323,7 @@ def watch(
     start = None if after is None else checked_number(after, "after") + 1
     request = replay(namespace, agent_id, start, follow=True, stale=stale, prefix=prefix)
     # A watch from commit 0 starts with whatever retention has kept.
-    request.what_is_left = after == 0
+    request.skip_trimmed = after == 0
     return request
 
 
@@ -339,22 +338,13 @@ def verify(namespace: str, agent_id: str, after: int) -> history.VerifyRequest:
     return build(history.VerifyRequest, namespace=namespace, agent_id=agent_id)
 
 
-def system_change(change: SystemChange, if_version: int | None = None) -> state.Mark:
+def system_change(change: SystemChange, if_version: int | None = None) -> state.SystemChange:
     """Encode a system record. `if_version` requires its current version, where 0 is never set."""
-    fields = change.to_dict()
-    if isinstance(change, CursorChange):
-        fields["through"] = fields.pop("position")
     message: dict[str, Any] = {
-        change.kind: _with_wire_names(fields),
+        change.kind: change.to_dict(),
         "if_version_given": if_version is not None,
     }
-    return state.Mark(if_version=if_version or 0, **message)
-
-
-def _with_wire_names(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {WIRE_NAMES.get(name, name): _with_wire_names(item) for name, item in value.items()}
-    return [_with_wire_names(item) for item in value] if isinstance(value, list) else value
+    return state.SystemChange(if_version=if_version or 0, **message)
 
 
 _NO_METADATA: Final[tuple[Any, ...]] = ("", "", "", "", (), None)

@@ -234,7 +234,7 @@ def _revoke_earlier(settings: Settings, file: Path, owner: str | None, undo: boo
     else:
         commit_ts = auth.revoke_certificates_before(owner, not_before, **settings.metadata)
     settings.show(
-        {"owner": owner, "began_before": None if undo else not_before, "commit_ts": commit_ts},
+        {"owner": owner, "issued_before": None if undo else not_before, "commit_ts": commit_ts},
         f"certificates of {owner} issued before {file} are {'valid again' if undo else 'revoked'}",
     )
 

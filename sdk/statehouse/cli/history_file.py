@@ -26,7 +26,7 @@ from statehouse.models.history import Head
 from statehouse.models.state import bytes_of
 
 KIND = "statehouse history"
-FORMAT = 2
+FORMAT = 3
 
 
 class HistoryFileError(ValueError):
@@ -192,8 +192,8 @@ def _operation_from_dict(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
     """Decode an operation, and return it with the stored bytes of its value."""
     scope = {name: _field(row, name, str) for name in ("namespace", "agent_id")}
     version = _field(row, "version", int)
-    if "mark" in row:
-        fields = dict(row["mark"])
+    if "system_change" in row:
+        fields = dict(row["system_change"])
         system_change = CHANGE_TYPES[fields.pop("kind")](**fields)
         return Operation("", None, version, system_change=system_change, **scope), None
     key, raw, erased = _field(row, "key", str), row.get("value_base64"), bool(row.get("erased"))

@@ -205,7 +205,7 @@ class RevocationChange(Model):
             time.
     """
 
-    kind: ClassVar = "ban"
+    kind: ClassVar = "revocation"
     serial: str = ""
     deleted: bool = False
     owner: str = ""

@@ -288,7 +288,7 @@ class Operation:
             result = {"namespace": self.namespace, "agent_id": self.agent_id}
         if self.system_change is not None:
             system_change = {"kind": self.system_change.kind, **self.system_change.to_dict()}
-            return result | {"mark": system_change, "version": self.version}
+            return result | {"system_change": system_change, "version": self.version}
         result |= {"key": self.key, **value_to_dict(self.value)}
         if self.before is not None:
             result["before"] = self.before.to_dict()

@@ -26,7 +26,7 @@ from statehouse_proto.v2 import common_pb2 as statehouse__proto_dot_v2_dot_commo
 from statehouse_proto.v2 import state_pb2 as statehouse__proto_dot_v2_dot_state__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n statehouse_proto/v2/access.proto\x12\rstatehouse.v2\x1a statehouse_proto/v2/common.proto\x1a\x1fstatehouse_proto/v2/state.proto\"V\n\x11ListAccessRequest\x12/\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1a.statehouse.v2.Consistency\x12\x10\n\x08\x61t_least\x18\x14 \x01(\x04\"p\n\nAccessUser\x12%\n\x04user\x18\x01 \x01(\x0b\x32\x17.statehouse.v2.UserMark\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x11\n\tcommit_ts\x18\x03 \x01(\x04\x12\x17\n\x0f\x63ommitted_at_us\x18\x04 \x01(\x03\"p\n\nAccessRole\x12%\n\x04role\x18\x01 \x01(\x0b\x32\x17.statehouse.v2.RoleMark\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x11\n\tcommit_ts\x18\x03 \x01(\x04\x12\x17\n\x0f\x63ommitted_at_us\x18\x04 \x01(\x03\"\xbb\x01\n\x12ListAccessResponse\x12(\n\x05users\x18\x01 \x03(\x0b\x32\x19.statehouse.v2.AccessUser\x12(\n\x05roles\x18\x02 \x03(\x0b\x32\x19.statehouse.v2.AccessRole\x12\x11\n\tserved_at\x18\x03 \x01(\x04\x12\x0e\n\x06\x62\x61nned\x18\x04 \x03(\t\x12.\n\x0e\x62\x61nned_earlier\x18\x05 \x03(\x0b\x32\x16.statehouse.v2.BanMark\"\x98\x01\n\x12\x43heckAccessRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x10\n\x08\x61gent_id\x18\x04 \x01(\t\x12/\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x1a.statehouse.v2.Consistency\x12\x10\n\x08\x61t_least\x18\x14 \x01(\x04\"V\n\x13\x43heckAccessResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07\x61llowed\x18\x02 \x01(\x08\x12\r\n\x05roles\x18\x03 \x03(\t\x12\x11\n\tserved_at\x18\x04 \x01(\x04\"\xa0\x01\n\x13ReplayAccessRequest\x12#\n\x05start\x18\x01 \x01(\x0b\x32\x14.statehouse.v2.Point\x12!\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x14.statehouse.v2.Point\x12/\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x1a.statehouse.v2.Consistency\x12\x10\n\x08\x61t_least\x18\x14 \x01(\x04\x32\x8d\x02\n\rAccessService\x12Q\n\nListAccess\x12 .statehouse.v2.ListAccessRequest\x1a!.statehouse.v2.ListAccessResponse\x12T\n\x0b\x43heckAccess\x12!.statehouse.v2.CheckAccessRequest\x1a\".statehouse.v2.CheckAccessResponse\x12S\n\x0cReplayAccess\x12\".statehouse.v2.ReplayAccessRequest\x1a\x1d.statehouse.v2.ReplayResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n statehouse_proto/v2/access.proto\x12\rstatehouse.v2\x1a statehouse_proto/v2/common.proto\x1a\x1fstatehouse_proto/v2/state.proto\"V\n\x11ListAccessRequest\x12/\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1a.statehouse.v2.Consistency\x12\x10\n\x08\x61t_least\x18\x14 \x01(\x04\"r\n\nAccessUser\x12\'\n\x04user\x18\x01 \x01(\x0b\x32\x19.statehouse.v2.UserChange\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x11\n\tcommit_ts\x18\x03 \x01(\x04\x12\x17\n\x0f\x63ommitted_at_us\x18\x04 \x01(\x03\"r\n\nAccessRole\x12\'\n\x04role\x18\x01 \x01(\x0b\x32\x19.statehouse.v2.RoleChange\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x11\n\tcommit_ts\x18\x03 \x01(\x04\x12\x17\n\x0f\x63ommitted_at_us\x18\x04 \x01(\x03\"\xcd\x01\n\x12ListAccessResponse\x12(\n\x05users\x18\x01 \x03(\x0b\x32\x19.statehouse.v2.AccessUser\x12(\n\x05roles\x18\x02 \x03(\x0b\x32\x19.statehouse.v2.AccessRole\x12\x11\n\tserved_at\x18\x03 \x01(\x04\x12\x17\n\x0frevoked_serials\x18\x04 \x03(\t\x12\x37\n\x0erevoked_owners\x18\x05 \x03(\x0b\x32\x1f.statehouse.v2.RevocationChange\"\x98\x01\n\x12\x43heckAccessRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12\x10\n\x08\x61gent_id\x18\x04 \x01(\t\x12/\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x1a.statehouse.v2.Consistency\x12\x10\n\x08\x61t_least\x18\x14 \x01(\x04\"V\n\x13\x43heckAccessResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07\x61llowed\x18\x02 \x01(\x08\x12\r\n\x05roles\x18\x03 \x03(\t\x12\x11\n\tserved_at\x18\x04 \x01(\x04\"\xa0\x01\n\x13ReplayAccessRequest\x12#\n\x05start\x18\x01 \x01(\x0b\x32\x14.statehouse.v2.Point\x12!\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x14.statehouse.v2.Point\x12/\n\x0b\x63onsistency\x18\x03 \x01(\x0e\x32\x1a.statehouse.v2.Consistency\x12\x10\n\x08\x61t_least\x18\x14 \x01(\x04\x32\x8d\x02\n\rAccessService\x12Q\n\nListAccess\x12 .statehouse.v2.ListAccessRequest\x1a!.statehouse.v2.ListAccessResponse\x12T\n\x0b\x43heckAccess\x12!.statehouse.v2.CheckAccessRequest\x1a\".statehouse.v2.CheckAccessResponse\x12S\n\x0cReplayAccess\x12\".statehouse.v2.ReplayAccessRequest\x1a\x1d.statehouse.v2.ReplayResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,17 +36,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTACCESSREQUEST']._serialized_start=118
   _globals['_LISTACCESSREQUEST']._serialized_end=204
   _globals['_ACCESSUSER']._serialized_start=206
-  _globals['_ACCESSUSER']._serialized_end=318
-  _globals['_ACCESSROLE']._serialized_start=320
-  _globals['_ACCESSROLE']._serialized_end=432
-  _globals['_LISTACCESSRESPONSE']._serialized_start=435
-  _globals['_LISTACCESSRESPONSE']._serialized_end=622
-  _globals['_CHECKACCESSREQUEST']._serialized_start=625
-  _globals['_CHECKACCESSREQUEST']._serialized_end=777
-  _globals['_CHECKACCESSRESPONSE']._serialized_start=779
-  _globals['_CHECKACCESSRESPONSE']._serialized_end=865
-  _globals['_REPLAYACCESSREQUEST']._serialized_start=868
-  _globals['_REPLAYACCESSREQUEST']._serialized_end=1028
-  _globals['_ACCESSSERVICE']._serialized_start=1031
-  _globals['_ACCESSSERVICE']._serialized_end=1300
+  _globals['_ACCESSUSER']._serialized_end=320
+  _globals['_ACCESSROLE']._serialized_start=322
+  _globals['_ACCESSROLE']._serialized_end=436
+  _globals['_LISTACCESSRESPONSE']._serialized_start=439
+  _globals['_LISTACCESSRESPONSE']._serialized_end=644
+  _globals['_CHECKACCESSREQUEST']._serialized_start=647
+  _globals['_CHECKACCESSREQUEST']._serialized_end=799
+  _globals['_CHECKACCESSRESPONSE']._serialized_start=801
+  _globals['_CHECKACCESSRESPONSE']._serialized_end=887
+  _globals['_REPLAYACCESSREQUEST']._serialized_start=890
+  _globals['_REPLAYACCESSREQUEST']._serialized_end=1050
+  _globals['_ACCESSSERVICE']._serialized_start=1053
+  _globals['_ACCESSSERVICE']._serialized_end=1322
 # @@protoc_insertion_point(module_scope)

@@ -55,11 +55,11 @@ class AccessUser(_message.Message):
     commit_ts: _builtins.int
     committed_at_us: _builtins.int
     @_builtins.property
-    def user(self) -> _state_pb2.UserMark: ...
+    def user(self) -> _state_pb2.UserChange: ...
     def __init__(
         self,
         *,
-        user: _state_pb2.UserMark | None = ...,
+        user: _state_pb2.UserChange | None = ...,
         version: _builtins.int = ...,
         commit_ts: _builtins.int = ...,
         committed_at_us: _builtins.int = ...,
@@ -85,11 +85,11 @@ class AccessRole(_message.Message):
     commit_ts: _builtins.int
     committed_at_us: _builtins.int
     @_builtins.property
-    def role(self) -> _state_pb2.RoleMark: ...
+    def role(self) -> _state_pb2.RoleChange: ...
     def __init__(
         self,
         *,
-        role: _state_pb2.RoleMark | None = ...,
+        role: _state_pb2.RoleChange | None = ...,
         version: _builtins.int = ...,
         commit_ts: _builtins.int = ...,
         committed_at_us: _builtins.int = ...,
@@ -109,19 +109,19 @@ class ListAccessResponse(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    BANNED_FIELD_NUMBER: _builtins.int
-    BANNED_EARLIER_FIELD_NUMBER: _builtins.int
+    REVOKED_SERIALS_FIELD_NUMBER: _builtins.int
+    REVOKED_OWNERS_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessUser]: ...
     @_builtins.property
     def roles(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessRole]: ...
     @_builtins.property
-    def banned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def revoked_serials(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The serial numbers of individually revoked certificates."""
 
     @_builtins.property
-    def banned_earlier(self) -> _containers.RepeatedCompositeFieldContainer[_state_pb2.BanMark]:
+    def revoked_owners(self) -> _containers.RepeatedCompositeFieldContainer[_state_pb2.RevocationChange]:
         """Revocations of all of an owner's certificates issued before a timestamp."""
 
     def __init__(
@@ -130,12 +130,12 @@ class ListAccessResponse(_message.Message):
         users: _abc.Iterable[Global___AccessUser] | None = ...,
         roles: _abc.Iterable[Global___AccessRole] | None = ...,
         served_at: _builtins.int = ...,
-        banned: _abc.Iterable[_builtins.str] | None = ...,
-        banned_earlier: _abc.Iterable[_state_pb2.BanMark] | None = ...,
+        revoked_serials: _abc.Iterable[_builtins.str] | None = ...,
+        revoked_owners: _abc.Iterable[_state_pb2.RevocationChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["banned", b"banned", "banned_earlier", b"banned_earlier", "roles", b"roles", "served_at", b"served_at", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revoked_owners", b"revoked_owners", "revoked_serials", b"revoked_serials", "roles", b"roles", "served_at", b"served_at", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

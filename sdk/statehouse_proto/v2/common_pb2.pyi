@@ -83,7 +83,7 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     REASON_REMOVED: _Reason.ValueType  # 13
     """This node was removed from its cluster."""
     REASON_MEMBERSHIP_BUSY: _Reason.ValueType  # 14
-    REASON_MEMBERSHIP_REFUSED: _Reason.ValueType  # 15
+    REASON_MEMBERSHIP_REJECTED: _Reason.ValueType  # 15
     REASON_TRANSACTION_NOT_FOUND: _Reason.ValueType  # 16
     REASON_TRANSACTION_EXPIRED: _Reason.ValueType  # 17
     REASON_TRANSACTION_FINISHED: _Reason.ValueType  # 18
@@ -144,7 +144,7 @@ REASON_SHUTTING_DOWN: Reason.ValueType  # 12
 REASON_REMOVED: Reason.ValueType  # 13
 """This node was removed from its cluster."""
 REASON_MEMBERSHIP_BUSY: Reason.ValueType  # 14
-REASON_MEMBERSHIP_REFUSED: Reason.ValueType  # 15
+REASON_MEMBERSHIP_REJECTED: Reason.ValueType  # 15
 REASON_TRANSACTION_NOT_FOUND: Reason.ValueType  # 16
 REASON_TRANSACTION_EXPIRED: Reason.ValueType  # 17
 REASON_TRANSACTION_FINISHED: Reason.ValueType  # 18

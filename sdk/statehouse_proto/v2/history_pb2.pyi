@@ -193,10 +193,7 @@ class VersionsResponse(_message.Message):
 
     VERSIONS_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    VERIFIED_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
-    verified: _builtins.bool
-    """Confirms that the requested verification was done. Older releases ignore that request."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___VersionedRecord]: ...
     def __init__(
@@ -204,11 +201,10 @@ class VersionsResponse(_message.Message):
         *,
         versions: _abc.Iterable[Global___VersionedRecord] | None = ...,
         served_at: _builtins.int = ...,
-        verified: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["served_at", b"served_at", "verified", b"verified", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["served_at", b"served_at", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -673,7 +669,7 @@ class ListLabelsRequest(_message.Message):
     agent_id: _builtins.str
     consistency: _common_pb2.Consistency.ValueType
     merges_only: _builtins.bool
-    """Only labels set by merges, which retention never trims. Older releases ignore this."""
+    """Only labels set by merges, which retention never trims."""
     at_least: _builtins.int
     @_builtins.property
     def at(self) -> _common_pb2.Point:
@@ -885,14 +881,14 @@ class Cursor(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    THROUGH_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     AGENT_ID_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
     SET_AT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     EXISTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    through: _builtins.int
+    position: _builtins.int
     agent_id: _builtins.str
     prefix: _builtins.str
     set_at: _builtins.int
@@ -903,7 +899,7 @@ class Cursor(_message.Message):
         self,
         *,
         name: _builtins.str = ...,
-        through: _builtins.int = ...,
+        position: _builtins.int = ...,
         agent_id: _builtins.str = ...,
         prefix: _builtins.str = ...,
         set_at: _builtins.int = ...,
@@ -912,7 +908,7 @@ class Cursor(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "exists", b"exists", "name", b"name", "prefix", b"prefix", "set_at", b"set_at", "through", b"through", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "exists", b"exists", "name", b"name", "position", b"position", "prefix", b"prefix", "set_at", b"set_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1401,11 +1397,11 @@ class ListRulesResponse(_message.Message):
     SERVED_AT_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
     @_builtins.property
-    def rules(self) -> _containers.RepeatedCompositeFieldContainer[_state_pb2.RuleMark]: ...
+    def rules(self) -> _containers.RepeatedCompositeFieldContainer[_state_pb2.RuleChange]: ...
     def __init__(
         self,
         *,
-        rules: _abc.Iterable[_state_pb2.RuleMark] | None = ...,
+        rules: _abc.Iterable[_state_pb2.RuleChange] | None = ...,
         served_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
@@ -1430,13 +1426,13 @@ class PreviewErasureRequest(_message.Message):
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
     @_builtins.property
-    def erasure(self) -> _state_pb2.ErasureMark: ...
+    def erasure(self) -> _state_pb2.ErasureChange: ...
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
         agent_id: _builtins.str = ...,
-        erasure: _state_pb2.ErasureMark | None = ...,
+        erasure: _state_pb2.ErasureChange | None = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
     ) -> None: ...
@@ -1667,12 +1663,12 @@ class PreviewRuleRequest(_message.Message):
     consistency: _common_pb2.Consistency.ValueType
     at_least: _builtins.int
     @_builtins.property
-    def rule(self) -> _state_pb2.RuleMark: ...
+    def rule(self) -> _state_pb2.RuleChange: ...
     def __init__(
         self,
         *,
         namespace: _builtins.str = ...,
-        rule: _state_pb2.RuleMark | None = ...,
+        rule: _state_pb2.RuleChange | None = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         at_least: _builtins.int = ...,
     ) -> None: ...

@@ -98,22 +98,22 @@ class Operation(_message.Message):
     AGENT_ID_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
-    MARK_FIELD_NUMBER: _builtins.int
+    SYSTEM_CHANGE_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
     TTL_US_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     key: _builtins.str
-    """Empty if mark is set."""
+    """Empty if system_change is set."""
     action: Global___Action.ValueType
     ttl_us: _builtins.int
     """The value expires this long after the commit, in a separate event. 0: never."""
     @_builtins.property
     def value(self) -> _common_pb2.Value:
-        """If neither value nor mark is set, the operation is a delete."""
+        """If neither value nor system_change is set, the operation is a delete."""
 
     @_builtins.property
-    def mark(self) -> Global___Mark: ...
+    def system_change(self) -> Global___SystemChange: ...
     def __init__(
         self,
         *,
@@ -121,20 +121,20 @@ class Operation(_message.Message):
         agent_id: _builtins.str = ...,
         key: _builtins.str = ...,
         value: _common_pb2.Value | None = ...,
-        mark: Global___Mark | None = ...,
+        system_change: Global___SystemChange | None = ...,
         action: Global___Action.ValueType = ...,
         ttl_us: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "value", b"value"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["system_change", b"system_change", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "agent_id", b"agent_id", "key", b"key", "mark", b"mark", "namespace", b"namespace", "ttl_us", b"ttl_us", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "agent_id", b"agent_id", "key", b"key", "namespace", b"namespace", "system_change", b"system_change", "ttl_us", b"ttl_us", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Operation: _TypeAlias = Operation  # noqa: Y015
 
 @_typing.final
-class Mark(_message.Message):
+class SystemChange(_message.Message):
     """A system record: a change to something other than a key, stored in the same log and history."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -148,60 +148,60 @@ class Mark(_message.Message):
     RULE_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
-    BAN_FIELD_NUMBER: _builtins.int
+    REVOCATION_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
     IF_VERSION_GIVEN_FIELD_NUMBER: _builtins.int
     if_version: _builtins.int
     """If if_version_given is set, the record must have this version. 0: it was never set."""
     if_version_given: _builtins.bool
     @_builtins.property
-    def label(self) -> Global___LabelMark: ...
+    def label(self) -> Global___LabelChange: ...
     @_builtins.property
-    def fork(self) -> Global___ForkMark: ...
+    def fork(self) -> Global___ForkChange: ...
     @_builtins.property
-    def cursor(self) -> Global___CursorMark: ...
+    def cursor(self) -> Global___CursorChange: ...
     @_builtins.property
-    def lease(self) -> Global___LeaseMark: ...
+    def lease(self) -> Global___LeaseChange: ...
     @_builtins.property
-    def removal(self) -> Global___RemovalMark: ...
+    def removal(self) -> Global___RemovalChange: ...
     @_builtins.property
-    def erasure(self) -> Global___ErasureMark: ...
+    def erasure(self) -> Global___ErasureChange: ...
     @_builtins.property
-    def rule(self) -> Global___RuleMark: ...
+    def rule(self) -> Global___RuleChange: ...
     @_builtins.property
-    def user(self) -> Global___UserMark: ...
+    def user(self) -> Global___UserChange: ...
     @_builtins.property
-    def role(self) -> Global___RoleMark: ...
+    def role(self) -> Global___RoleChange: ...
     @_builtins.property
-    def ban(self) -> Global___BanMark: ...
+    def revocation(self) -> Global___RevocationChange: ...
     def __init__(
         self,
         *,
-        label: Global___LabelMark | None = ...,
-        fork: Global___ForkMark | None = ...,
-        cursor: Global___CursorMark | None = ...,
-        lease: Global___LeaseMark | None = ...,
-        removal: Global___RemovalMark | None = ...,
-        erasure: Global___ErasureMark | None = ...,
-        rule: Global___RuleMark | None = ...,
-        user: Global___UserMark | None = ...,
-        role: Global___RoleMark | None = ...,
-        ban: Global___BanMark | None = ...,
+        label: Global___LabelChange | None = ...,
+        fork: Global___ForkChange | None = ...,
+        cursor: Global___CursorChange | None = ...,
+        lease: Global___LeaseChange | None = ...,
+        removal: Global___RemovalChange | None = ...,
+        erasure: Global___ErasureChange | None = ...,
+        rule: Global___RuleChange | None = ...,
+        user: Global___UserChange | None = ...,
+        role: Global___RoleChange | None = ...,
+        revocation: Global___RevocationChange | None = ...,
         if_version: _builtins.int = ...,
         if_version_given: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ban", b"ban", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "label", b"label", "lease", b"lease", "mark", b"mark", "removal", b"removal", "role", b"role", "rule", b"rule", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ban", b"ban", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "if_version", b"if_version", "if_version_given", b"if_version_given", "label", b"label", "lease", b"lease", "mark", b"mark", "removal", b"removal", "role", b"role", "rule", b"rule", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "if_version", b"if_version", "if_version_given", b"if_version_given", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_mark: _TypeAlias = _typing.Literal["label", "fork", "cursor", "lease", "removal", "erasure", "rule", "user", "role", "ban"]  # noqa: Y015
-    _WhichOneofArgType_mark: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_mark) -> _WhichOneofReturnType_mark | None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["label", "fork", "cursor", "lease", "removal", "erasure", "rule", "user", "role", "revocation"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-Global___Mark: _TypeAlias = Mark  # noqa: Y015
+Global___SystemChange: _TypeAlias = SystemChange  # noqa: Y015
 
 @_typing.final
-class LabelMark(_message.Message):
+class LabelChange(_message.Message):
     """Names a point in the agent's history."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -223,10 +223,10 @@ class LabelMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LabelMark: _TypeAlias = LabelMark  # noqa: Y015
+Global___LabelChange: _TypeAlias = LabelChange  # noqa: Y015
 
 @_typing.final
-class ForkMark(_message.Message):
+class ForkChange(_message.Message):
     """Creates the agent with the state and history that parent_id had at commit_ts. The agent must not
     exist. Must be the only operation in its transaction.
     """
@@ -249,21 +249,21 @@ class ForkMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForkMark: _TypeAlias = ForkMark  # noqa: Y015
+Global___ForkChange: _TypeAlias = ForkChange  # noqa: Y015
 
 @_typing.final
-class CursorMark(_message.Message):
+class CursorChange(_message.Message):
     """The position of a named subscriber in the namespace. The operation's agent_id must be empty."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    THROUGH_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     AGENT_ID_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    through: _builtins.int
+    position: _builtins.int
     """Events up to and including this commit_ts have been processed. At most the latest commit_ts."""
     deleted: _builtins.bool
     """Deletes the cursor."""
@@ -274,23 +274,23 @@ class CursorMark(_message.Message):
         self,
         *,
         name: _builtins.str = ...,
-        through: _builtins.int = ...,
+        position: _builtins.int = ...,
         deleted: _builtins.bool = ...,
         agent_id: _builtins.str = ...,
         prefix: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "deleted", b"deleted", "name", b"name", "prefix", b"prefix", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "deleted", b"deleted", "name", b"name", "position", b"position", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CursorMark: _TypeAlias = CursorMark  # noqa: Y015
+Global___CursorChange: _TypeAlias = CursorChange  # noqa: Y015
 
 @_typing.final
-class RemovalMark(_message.Message):
+class RemovalChange(_message.Message):
     """Removes the agent with its keys, labels and leases, so that its name can be reused. Earlier
-    points stay readable. Must be the only operation in its transaction, or follow an ErasureMark.
+    points stay readable. Must be the only operation in its transaction, or follow an ErasureChange.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -304,15 +304,15 @@ class RemovalMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RemovalMark: _TypeAlias = RemovalMark  # noqa: Y015
+Global___RemovalChange: _TypeAlias = RemovalChange  # noqa: Y015
 
 @_typing.final
-class ErasureMark(_message.Message):
+class ErasureChange(_message.Message):
     """Erases the values of one key, or of all keys with a prefix, at every point in the agent's history
     and in its forks. The agent cannot be read or written until the erasure completes. Salted digests
     remain, so history stays verifiable. Inherited values are hidden from the agent and its forks,
     but remain in the ancestor. Must be the only operation in its transaction, except that a
-    RemovalMark of the same agent may follow an erasure of everything.
+    RemovalChange of the same agent may follow an erasure of everything.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -343,10 +343,10 @@ class ErasureMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ErasureMark: _TypeAlias = ErasureMark  # noqa: Y015
+Global___ErasureChange: _TypeAlias = ErasureChange  # noqa: Y015
 
 @_typing.final
-class RuleMark(_message.Message):
+class RuleChange(_message.Message):
     """A retention rule for agents and keys with these prefixes. The operation's agent_id must be empty.
     The rule with the longest matching agent_prefix applies; ties go to the longest key_prefix.
     Without a rule, everything is kept. Data needed by a label, a fork, a cursor or a retry within an
@@ -383,10 +383,10 @@ class RuleMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RuleMark: _TypeAlias = RuleMark  # noqa: Y015
+Global___RuleChange: _TypeAlias = RuleChange  # noqa: Y015
 
 @_typing.final
-class UserMark(_message.Message):
+class UserChange(_message.Message):
     """A user and its roles. Users and roles are cluster-wide, so the operation's namespace and agent_id
     must be empty. Must be the only operation in its transaction.
     """
@@ -419,7 +419,7 @@ class UserMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UserMark: _TypeAlias = UserMark  # noqa: Y015
+Global___UserChange: _TypeAlias = UserChange  # noqa: Y015
 
 @_typing.final
 class AccessToken(_message.Message):
@@ -429,29 +429,29 @@ class AccessToken(_message.Message):
 
     TOKEN_ID_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
-    ENDS_AT_US_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_US_FIELD_NUMBER: _builtins.int
     token_id: _builtins.str
     digest: _builtins.str
     """The SHA-256 of the secret, in hexadecimal."""
-    ends_at_us: _builtins.int
+    expires_at_us: _builtins.int
     """The expiry timestamp. 0: never expires."""
     def __init__(
         self,
         *,
         token_id: _builtins.str = ...,
         digest: _builtins.str = ...,
-        ends_at_us: _builtins.int = ...,
+        expires_at_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "ends_at_us", b"ends_at_us", "token_id", b"token_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "expires_at_us", b"expires_at_us", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AccessToken: _TypeAlias = AccessToken  # noqa: Y015
 
 @_typing.final
-class RoleMark(_message.Message):
+class RoleChange(_message.Message):
     """A named set of permissions. Must be the only operation in its transaction."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -480,7 +480,7 @@ class RoleMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RoleMark: _TypeAlias = RoleMark  # noqa: Y015
+Global___RoleChange: _TypeAlias = RoleChange  # noqa: Y015
 
 @_typing.final
 class Quota(_message.Message):
@@ -491,13 +491,13 @@ class Quota(_message.Message):
     COMMITS_PER_S_FIELD_NUMBER: _builtins.int
     READS_PER_S_FIELD_NUMBER: _builtins.int
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
-    FOLLOWERS_FIELD_NUMBER: _builtins.int
+    WATCHERS_FIELD_NUMBER: _builtins.int
     commits_per_s: _builtins.int
     reads_per_s: _builtins.int
     """Counts all calls other than commits."""
     bytes_per_s: _builtins.int
     """Applies separately to transactions and to responses."""
-    followers: _builtins.int
+    watchers: _builtins.int
     """The number of concurrent watchers."""
     def __init__(
         self,
@@ -505,18 +505,18 @@ class Quota(_message.Message):
         commits_per_s: _builtins.int = ...,
         reads_per_s: _builtins.int = ...,
         bytes_per_s: _builtins.int = ...,
-        followers: _builtins.int = ...,
+        watchers: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_s", b"bytes_per_s", "commits_per_s", b"commits_per_s", "followers", b"followers", "reads_per_s", b"reads_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_s", b"bytes_per_s", "commits_per_s", b"commits_per_s", "reads_per_s", b"reads_per_s", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Quota: _TypeAlias = Quota  # noqa: Y015
 
 @_typing.final
-class BanMark(_message.Message):
+class RevocationChange(_message.Message):
     """Revokes certificates, including on open connections. Must be the only operation in its
     transaction.
     """
@@ -526,15 +526,15 @@ class BanMark(_message.Message):
     SERIAL_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
-    BEGAN_BEFORE_S_FIELD_NUMBER: _builtins.int
+    ISSUED_BEFORE_S_FIELD_NUMBER: _builtins.int
     serial: _builtins.str
     """The serial number of one certificate, in hexadecimal without leading zeros."""
     deleted: _builtins.bool
     owner: _builtins.str
     """Instead of serial: "user/NAME" or "node/NAME". Revokes all of that owner's certificates whose
-    validity starts before began_before_s.
+    validity starts before issued_before_s.
     """
-    began_before_s: _builtins.int
+    issued_before_s: _builtins.int
     """Seconds since the Unix epoch."""
     def __init__(
         self,
@@ -542,15 +542,15 @@ class BanMark(_message.Message):
         serial: _builtins.str = ...,
         deleted: _builtins.bool = ...,
         owner: _builtins.str = ...,
-        began_before_s: _builtins.int = ...,
+        issued_before_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_before_s", b"began_before_s", "deleted", b"deleted", "owner", b"owner", "serial", b"serial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "issued_before_s", b"issued_before_s", "owner", b"owner", "serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BanMark: _TypeAlias = BanMark  # noqa: Y015
+Global___RevocationChange: _TypeAlias = RevocationChange  # noqa: Y015
 
 @_typing.final
 class Grant(_message.Message):
@@ -587,7 +587,7 @@ class Grant(_message.Message):
 Global___Grant: _TypeAlias = Grant  # noqa: Y015
 
 @_typing.final
-class LeaseMark(_message.Message):
+class LeaseChange(_message.Message):
     """A lease on a name within the agent, or on the whole agent. It expires unless renewed within its
     TTL.
     """
@@ -621,7 +621,7 @@ class LeaseMark(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LeaseMark: _TypeAlias = LeaseMark  # noqa: Y015
+Global___LeaseChange: _TypeAlias = LeaseChange  # noqa: Y015
 
 @_typing.final
 class Precondition(_message.Message):
@@ -890,7 +890,7 @@ class CommitRequest(_message.Message):
     read_at: _builtins.int
     """The earliest commit_ts at which a version in the preconditions was read; 0: unknown. If an
     agent was removed and became a fork since, its version conditions fail: the fork may have
-    inherited the same number with another value. Checked from feature level 6.
+    inherited the same number with another value.
     """
     @_builtins.property
     def op_id(self) -> Global___OpId: ...
@@ -904,8 +904,8 @@ class CommitRequest(_message.Message):
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyRange]: ...
     @_builtins.property
     def observations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Observation]:
-        """Provenance, which never causes a conflict. Entries are dropped below feature level 7, and for
-        agents that the caller may not read. Retries are not compared by them.
+        """Provenance, which never causes a conflict. Entries are dropped for agents that the caller may
+        not read. Retries are not compared by them.
         """
 
     @_builtins.property
@@ -1105,10 +1105,7 @@ class GetResponse(_message.Message):
 
     RECORD_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    VERIFIED_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
-    verified: _builtins.bool
-    """Confirms that the requested verification was done. Older releases ignore that request."""
     @_builtins.property
     def record(self) -> Global___Record: ...
     def __init__(
@@ -1116,11 +1113,10 @@ class GetResponse(_message.Message):
         *,
         record: Global___Record | None = ...,
         served_at: _builtins.int = ...,
-        verified: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["record", b"record", "served_at", b"served_at", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["record", b"record", "served_at", b"served_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1183,9 +1179,7 @@ class GetManyResponse(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    VERIFIED_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
-    verified: _builtins.bool
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
         """One for each key, in request order."""
@@ -1195,11 +1189,10 @@ class GetManyResponse(_message.Message):
         *,
         records: _abc.Iterable[Global___Record] | None = ...,
         served_at: _builtins.int = ...,
-        verified: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "served_at", b"served_at", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "served_at", b"served_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1226,9 +1219,7 @@ class Call(_message.Message):
     def get_many(self) -> Global___GetManyRequest: ...
     @_builtins.property
     def list_keys(self) -> Global___ListKeysRequest:
-        """These are served only if the result is short: see Reply.needs_stream. Older releases reject
-        them with INVALID_ARGUMENT.
-        """
+        """These are served only if the result is short: see Reply.needs_stream."""
 
     @_builtins.property
     def scan(self) -> Global___ScanRequest: ...
@@ -1488,9 +1479,7 @@ class ListKeysResponse(_message.Message):
 
     KEYS_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    VERIFIED_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
-    verified: _builtins.bool
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1498,11 +1487,10 @@ class ListKeysResponse(_message.Message):
         *,
         keys: _abc.Iterable[_builtins.str] | None = ...,
         served_at: _builtins.int = ...,
-        verified: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "served_at", b"served_at", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "served_at", b"served_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1571,12 +1559,7 @@ class ScanResponse(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    RECENT_FIELD_NUMBER: _builtins.int
-    VERIFIED_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
-    recent: _builtins.bool
-    """Confirms the requested order. Older releases ignore that request."""
-    verified: _builtins.bool
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     def __init__(
@@ -1584,12 +1567,10 @@ class ScanResponse(_message.Message):
         *,
         records: _abc.Iterable[Global___Record] | None = ...,
         served_at: _builtins.int = ...,
-        recent: _builtins.bool = ...,
-        verified: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["recent", b"recent", "records", b"records", "served_at", b"served_at", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records", "served_at", b"served_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1684,7 +1665,7 @@ class ReadManyRequest(_message.Message):
 Global___ReadManyRequest: _TypeAlias = ReadManyRequest  # noqa: Y015
 
 @_typing.final
-class Answer(_message.Message):
+class QueryResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     QUERY_FIELD_NUMBER: _builtins.int
@@ -1705,37 +1686,34 @@ class Answer(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Answer: _TypeAlias = Answer  # noqa: Y015
+Global___QueryResult: _TypeAlias = QueryResult  # noqa: Y015
 
 @_typing.final
 class ReadManyResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ANSWERS_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
-    MOMENTS_FIELD_NUMBER: _builtins.int
-    VERIFIED_FIELD_NUMBER: _builtins.int
+    POINTS_FIELD_NUMBER: _builtins.int
     served_at: _builtins.int
-    verified: _builtins.bool
     @_builtins.property
-    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Answer]:
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryResult]:
         """In the order of the queries."""
 
     @_builtins.property
-    def moments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The commit_ts of each query, if any query set its own point. Older releases ignore such points."""
+    def points(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The commit_ts of each query, if any query set its own point."""
 
     def __init__(
         self,
         *,
-        answers: _abc.Iterable[Global___Answer] | None = ...,
+        results: _abc.Iterable[Global___QueryResult] | None = ...,
         served_at: _builtins.int = ...,
-        moments: _abc.Iterable[_builtins.int] | None = ...,
-        verified: _builtins.bool = ...,
+        points: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "moments", b"moments", "served_at", b"served_at", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["points", b"points", "results", b"results", "served_at", b"served_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2032,7 +2010,7 @@ class ReplayRequest(_message.Message):
     PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     WITH_READS_FIELD_NUMBER: _builtins.int
     WITH_BEFORE_FIELD_NUMBER: _builtins.int
-    WHAT_IS_LEFT_FIELD_NUMBER: _builtins.int
+    SKIP_TRIMMED_FIELD_NUMBER: _builtins.int
     PROGRESS_NOTIFY_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
@@ -2063,7 +2041,7 @@ class ReplayRequest(_message.Message):
     """Includes each transaction's read set."""
     with_before: _builtins.bool
     """Includes each key's previous record."""
-    what_is_left: _builtins.bool
+    skip_trimmed: _builtins.bool
     """Skips trimmed history, as a replay without a start does. Otherwise the call fails with TRIMMED
     if anything in scope was trimmed at or after the start.
     """
@@ -2098,12 +2076,12 @@ class ReplayRequest(_message.Message):
         preview_bytes: _builtins.int | None = ...,
         with_reads: _builtins.bool = ...,
         with_before: _builtins.bool = ...,
-        what_is_left: _builtins.bool = ...,
+        skip_trimmed: _builtins.bool = ...,
         progress_notify: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "end", b"end", "preview_bytes", b"preview_bytes", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at_least", b"at_least", "caused_by", b"caused_by", "consistency", b"consistency", "end", b"end", "follow", b"follow", "last", b"last", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "progress_notify", b"progress_notify", "proof_only", b"proof_only", "run_id", b"run_id", "start", b"start", "what_is_left", b"what_is_left", "with_before", b"with_before", "with_proof", b"with_proof", "with_reads", b"with_reads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "agent_id", b"agent_id", "allow_follower", b"allow_follower", "at_least", b"at_least", "caused_by", b"caused_by", "consistency", b"consistency", "end", b"end", "follow", b"follow", "last", b"last", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "preview_bytes", b"preview_bytes", "progress_notify", b"progress_notify", "proof_only", b"proof_only", "run_id", b"run_id", "skip_trimmed", b"skip_trimmed", "start", b"start", "with_before", b"with_before", "with_proof", b"with_proof", "with_reads", b"with_reads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
     _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
@@ -2120,7 +2098,7 @@ class EventOperation(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
-    MARK_FIELD_NUMBER: _builtins.int
+    SYSTEM_CHANGE_FIELD_NUMBER: _builtins.int
     SALT_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
     TTL_US_FIELD_NUMBER: _builtins.int
@@ -2141,10 +2119,10 @@ class EventOperation(_message.Message):
     """The value was trimmed."""
     @_builtins.property
     def value(self) -> _common_pb2.Value:
-        """If neither value nor mark is set, the operation is a delete."""
+        """If neither value nor system_change is set, the operation is a delete."""
 
     @_builtins.property
-    def mark(self) -> Global___Mark: ...
+    def system_change(self) -> Global___SystemChange: ...
     @_builtins.property
     def before(self) -> Global___Record:
         """Only with with_before."""
@@ -2157,7 +2135,7 @@ class EventOperation(_message.Message):
         key: _builtins.str = ...,
         version: _builtins.int = ...,
         value: _common_pb2.Value | None = ...,
-        mark: Global___Mark | None = ...,
+        system_change: Global___SystemChange | None = ...,
         salt: _builtins.bytes = ...,
         action: Global___Action.ValueType = ...,
         ttl_us: _builtins.int = ...,
@@ -2165,9 +2143,9 @@ class EventOperation(_message.Message):
         trimmed: _builtins.bool = ...,
         before: Global___Record | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "mark", b"mark", "value", b"value"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "system_change", b"system_change", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "agent_id", b"agent_id", "before", b"before", "erased", b"erased", "key", b"key", "mark", b"mark", "namespace", b"namespace", "salt", b"salt", "trimmed", b"trimmed", "ttl_us", b"ttl_us", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "agent_id", b"agent_id", "before", b"before", "erased", b"erased", "key", b"key", "namespace", b"namespace", "salt", b"salt", "system_change", b"system_change", "trimmed", b"trimmed", "ttl_us", b"ttl_us", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

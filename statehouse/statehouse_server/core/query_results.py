@@ -60,8 +60,8 @@ class CursorRow(Struct, frozen=True, gc=False):
     """The position of a named consumer; a deleted one has only its version."""
 
     name: str
-    through: int
-    """The position: the last acknowledged commit_ts."""
+    position: int
+    """The last acknowledged commit_ts."""
     agent_id: str
     prefix: str
     version: int

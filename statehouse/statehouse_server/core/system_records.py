@@ -9,7 +9,7 @@ fork     an agent's parent and fork point      [parent, commit_ts]
 erasure  erases values of an agent             [key, prefix, before]
 removal  removes an agent and its keys         null
 lease    a lock on a name, or the whole agent  [holder, ttl_us]
-cursor   a named consumer's position             [through, agent or "", prefix]
+cursor   a named consumer's position             [position, agent or "", prefix]
 rule     retention for agent and key prefixes  [versions, duration_us]
 
 Cursors and rules belong to a namespace. For users, roles and revocations, see access.py.
@@ -106,7 +106,7 @@ class Cursor(Struct, frozen=True, gc=False):
     """The position and scope of a named consumer."""
 
     name: str
-    through: int
+    position: int
     agent_id: str = ""
     prefix: str = ""
     deleted: bool = False
@@ -172,7 +172,7 @@ def operation_of(namespace: str, agent_id: str, system_record: SystemRecord) -> 
         return Operation(namespace, RULES, key, _JSON, value)
     if system_record.deleted:
         return Operation(namespace, CURSORS, system_record.name, _TOMBSTONE, b"")
-    value = _encode((system_record.through, system_record.agent_id, system_record.prefix))
+    value = _encode((system_record.position, system_record.agent_id, system_record.prefix))
     return Operation(namespace, CURSORS, system_record.name, _JSON, value)
 
 
@@ -261,8 +261,8 @@ def decode_system_record(agent_id: str, key: str, kind: int, value: bytes) -> Sy
             raise ValueError(f"key {key!r} of agent {agent_id!r} is not a valid system record")
         if kind == _TOMBSTONE:
             return Cursor(key, 0, deleted=True)
-        through, watched_agent, prefix = _decoded(_decode_cursor, kind, value, f"cursor {key!r}")
-        return Cursor(key, _number(through, f"cursor {key!r}", 0), watched_agent, prefix)
+        position, watched_agent, prefix = _decoded(_decode_cursor, kind, value, f"cursor {key!r}")
+        return Cursor(key, _number(position, f"cursor {key!r}", 0), watched_agent, prefix)
     if key == FORK:
         subject = f"the fork of agent {agent_id!r}"
         parent_id, commit_ts = _decoded(_decode_fork, kind, value, subject)

@@ -263,31 +263,33 @@ def _check_system_record(operation: Operation, field: str) -> None:
     try:
         system_record = system_records.record_of(operation)
     except ValueError as error:
-        raise invalid_argument(f"{field}mark: {error}") from None
+        raise invalid_argument(f"{field}system_change: {error}") from None
     if isinstance(system_record, system_records.Rule):
         check_name(
-            (system_record.agent_prefix + system_record.key_prefix) or "all", field, "mark.rule"
+            (system_record.agent_prefix + system_record.key_prefix) or "all",
+            field,
+            "system_change.rule",
         )
         return
     if not isinstance(system_record, system_records.Cursor):
         check_name(operation.agent_id, field, "agent_id")
     if isinstance(system_record, system_records.Fork):
-        check_name(system_record.parent_id, field, "mark.fork.parent_id")
+        check_name(system_record.parent_id, field, "system_change.fork.parent_id")
     elif isinstance(system_record, system_records.Label):
-        check_name(system_record.name, field, "mark.label.name")
+        check_name(system_record.name, field, "system_change.label.name")
     elif isinstance(system_record, system_records.Erasure):
-        check_erasure(system_record, f"{field}mark.")
+        check_erasure(system_record, f"{field}system_change.")
     elif isinstance(system_record, system_records.Lease):
         if system_record.name:
-            check_name(system_record.name, field, "mark.lease.name")
+            check_name(system_record.name, field, "system_change.lease.name")
         if system_record.ttl_us:
-            check_name(system_record.holder, field, "mark.lease.holder")
+            check_name(system_record.holder, field, "system_change.lease.holder")
     elif isinstance(system_record, system_records.Cursor):
-        check_name(system_record.name, field, "mark.cursor.name")
+        check_name(system_record.name, field, "system_change.cursor.name")
         if system_record.agent_id:
-            check_name(system_record.agent_id, field, "mark.cursor.agent_id")
+            check_name(system_record.agent_id, field, "system_change.cursor.agent_id")
         if system_record.prefix:
-            check_name(system_record.prefix, field, "mark.cursor.prefix")
+            check_name(system_record.prefix, field, "system_change.cursor.prefix")
 
 
 def check_erasure(erasure: system_records.Erasure, field: str) -> None:

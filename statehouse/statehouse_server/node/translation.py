@@ -38,7 +38,7 @@ _REASONS: Mapping[type[Exception], tuple[Reason, str]] = {
         Reason.MEMBERSHIP_BUSY,
         "another membership change is in progress; try again later",
     ),
-    MembershipRejectedError: (Reason.MEMBERSHIP_REFUSED, "the membership change was rejected"),
+    MembershipRejectedError: (Reason.MEMBERSHIP_REJECTED, "the membership change was rejected"),
     BootstrapPendingError: (Reason.NOT_READY, "the cluster cannot be initialized yet"),
 }
 

@@ -178,20 +178,26 @@ def test_client_key_that_looks_like_a_system_record_is_rejected(operation):
 @pytest.mark.parametrize(
     ("record", "expected"),
     [
-        (system_operation(Label("", 1)), "operations[0].mark.label.name is empty"),
-        (system_operation(Label("a\nb", 1)), "operations[0].mark.label.name contains the control"),
+        (system_operation(Label("", 1)), "operations[0].system_change.label.name is empty"),
+        (
+            system_operation(Label("a\nb", 1)),
+            "operations[0].system_change.label.name contains the control",
+        ),
         (system_operation(Label("l", 1), agent="a\nb"), "operations[0].agent_id"),
         (system_operation(Label("l", 1), namespace=""), "operations[0].namespace is empty"),
-        (system_operation(Fork("", 1)), "operations[0].mark.fork.parent_id is empty"),
-        (system_operation(Fork("\x01", 1)), "operations[0].mark.fork.parent_id contains"),
-        (system_operation(Cursor("", 1)), "operations[0].mark.cursor.name is empty"),
-        (system_operation(Cursor("c", 1, "\x01")), "operations[0].mark.cursor.agent_id"),
-        (system_operation(Cursor("c", 1, "a", "\x01")), "operations[0].mark.cursor.prefix"),
+        (system_operation(Fork("", 1)), "operations[0].system_change.fork.parent_id is empty"),
+        (system_operation(Fork("\x01", 1)), "operations[0].system_change.fork.parent_id contains"),
+        (system_operation(Cursor("", 1)), "operations[0].system_change.cursor.name is empty"),
+        (system_operation(Cursor("c", 1, "\x01")), "operations[0].system_change.cursor.agent_id"),
+        (
+            system_operation(Cursor("c", 1, "a", "\x01")),
+            "operations[0].system_change.cursor.prefix",
+        ),
         (
             Operation("n", "a", "\x00odd", 1, b"1"),
-            "operations[0].mark: key '\\x00odd' is not a valid system record",
+            "operations[0].system_change: key '\\x00odd' is not a valid system record",
         ),
-        (Operation("n", "a", "k", 1, b"1"), "operations[0].mark: key 'k' is not a valid"),
+        (Operation("n", "a", "k", 1, b"1"), "operations[0].system_change: key 'k' is not a valid"),
     ],
     ids=repr,
 )

@@ -99,7 +99,7 @@ def test_clock_far_ahead_of_the_median_is_detected(ahead_s, days):
 
 def acquire(agent, name, ttl_s):
     lease = {"name": name, "holder": "me", "ttl_us": int(ttl_s * 1e6)}
-    return {"namespace": "ns", "agent_id": agent, "mark": {"lease": lease}}
+    return {"namespace": "ns", "agent_id": agent, "system_change": {"lease": lease}}
 
 
 async def seconds_until_expired(server, exists, started_s=None):

@@ -167,7 +167,7 @@ async def users_of_a_node(directory):
             {"user": {"name": "few-reads", "roles": ["few-reads"]}},
             {"user": {"name": "few-commits", "roles": ["few-commits"]}},
         ):
-            await users["admin"].commit({"mark": record})
+            await users["admin"].commit({"system_change": record})
         node.server.serve_locally(directory, "1.2.3")
         while not (directory / local_socket.ADDRESS_FILE).exists():
             await asyncio.sleep(0)

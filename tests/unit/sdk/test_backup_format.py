@@ -9,7 +9,7 @@ from hashlib import sha256
 
 import pytest
 from statehouse._shared import backup_format as backup_file
-from statehouse._shared.backup_format import BackupError, Manifest, Reader, Writer, resume
+from statehouse._shared.backup_format import FORMAT, BackupError, Manifest, Reader, Writer, resume
 
 MANIFEST_FIELDS = {
     "taken_at_us": 9,
@@ -107,7 +107,7 @@ def test_other_files_and_modified_format_number_are_rejected(tmp_path):
     with path.open("wb") as file:
         writer = Writer(file)
         writer.finish(Manifest(**MANIFEST_FIELDS, files=()))
-    path.write_bytes(path.read_bytes().replace(b'"format": 3', b'"format": 4'))
+    path.write_bytes(path.read_bytes().replace(b'"format": %d' % FORMAT, b'"format": 0'))
     assert "corrupt" in error_message(path)
 
 

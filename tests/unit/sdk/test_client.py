@@ -325,7 +325,9 @@ class TestCluster:
         assert client.cluster.transfer_leadership("n3").name == "n3"
 
     def test_rejected_membership_change_reports_the_reason(self, client, fake):
-        fake.nodes[0].script("RemoveMember", Reject(common.REASON_MEMBERSHIP_REFUSED, "last voter"))
+        fake.nodes[0].script(
+            "RemoveMember", Reject(common.REASON_MEMBERSHIP_REJECTED, "last voter")
+        )
         with pytest.raises(MembershipError, match="last voter"):
             client.cluster.remove_member("n1")
 

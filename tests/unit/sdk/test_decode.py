@@ -18,7 +18,7 @@ def test_every_nested_message_has_all_fields_of_its_model():
 
 def test_times_lists_and_nested_messages_are_decoded_by_name():
     token = state_pb2.AccessToken(token_id="t", digest="d")
-    system_record = state_pb2.UserMark(name="ada", roles=["reader"], tokens=[token])
+    system_record = state_pb2.UserChange(name="ada", roles=["reader"], tokens=[token])
     message = access_pb2.AccessUser(
         user=system_record, version=2, commit_ts=9, committed_at_us=1_000_000
     )

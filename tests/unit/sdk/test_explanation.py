@@ -139,6 +139,6 @@ def test_system_records_have_their_own_lines():
     ]
     assert all("txn=t" in line for line in format_event_verbose(event))
     assert event.operations[0].to_dict() == {
-        "mark": {"kind": "label", "name": "then", "commit_ts": 5},
+        "system_change": {"kind": "label", "name": "then", "commit_ts": 5},
         "version": 1,
     }

@@ -140,7 +140,7 @@ class TestWatch:
             Replay=[[events(3), lost()], [events(9), lost()], [events(12), END]],
         )
         assert watch_items(session, 0) == [3, 9, 12]
-        assert [request.what_is_left for request in session.requests["Replay"]] == [
+        assert [request.skip_trimmed for request in session.requests["Replay"]] == [
             True,
             True,
             False,
@@ -158,7 +158,7 @@ class TestWatch:
         assert watch_items(session, None) == [10]
         (request,) = session.requests["Replay"]
         # From here on, trimmed events must not be skipped silently.
-        assert (request.start.commit_ts, request.what_is_left) == (10, False)
+        assert (request.start.commit_ts, request.skip_trimmed) == (10, False)
 
     def test_stale_watch_does_not_ask_the_leader_for_its_start(self):
         resolved = wire.ResolveResponse(commit_ts=9)
@@ -226,8 +226,8 @@ class TestReplayBounds:
 
 
 def link(number, previous):
-    body = b"\x01\x98" + bytes([number])
-    event_hash = sha256(previous + body).digest()
+    body = b"\x02\x98" + bytes([number])
+    event_hash = sha256(previous + sha256(body).digest()).digest()
     return state.Event(commit_ts=number, previous_hash=previous, body=body, hash=event_hash)
 
 

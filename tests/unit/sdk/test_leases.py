@@ -91,7 +91,10 @@ def test_interrupted_acquisition_is_released(clock):
         session.run(leases.acquire(session, lease, 30))
     sent, retry, release = session.requests["Commit"]
     assert sent == retry
-    assert (release.operations[0].mark.lease.ttl_us, release.preconditions[0].lease) == (0, 7)
+    assert (release.operations[0].system_change.lease.ttl_us, release.preconditions[0].lease) == (
+        0,
+        7,
+    )
     with pytest.raises(LeaseLostError, match="not held"):
         lease.check()
 

@@ -30,7 +30,7 @@ INITIAL_STATUS = [cluster.StatusResponse()]
 
 
 def cursor_response(**fields):
-    defaults = {"name": "c", "through": 5, "agent_id": "a", "version": 3, "exists": True}
+    defaults = {"name": "c", "position": 5, "agent_id": "a", "version": 3, "exists": True}
     return wire.GetCursorResponse(cursor=wire.Cursor(**(defaults | fields)))
 
 
@@ -54,7 +54,7 @@ def existing_subscription(*commits, **script):
 
 
 def cursor_of(request, operation=0):
-    return request.operations[operation].mark
+    return request.operations[operation].system_change
 
 
 class TestStart:
@@ -73,7 +73,7 @@ class TestStart:
         reader = started_reader(session)
         assert (reader.position, reader.version) == (8, 1)
         update = cursor_of(session.requests["Commit"][0])
-        assert (update.cursor.name, update.cursor.through, update.cursor.agent_id) == ("c", 8, "a")
+        assert (update.cursor.name, update.cursor.position, update.cursor.agent_id) == ("c", 8, "a")
         assert (update.if_version, update.if_version_given) == (0, True)
 
     def test_deleted_cursor_is_recreated_at_its_version(self):
@@ -87,7 +87,7 @@ class TestStart:
     def test_loser_of_a_creation_race_adopts_the_cursor(self):
         session = ScriptedSession(
             Status=INITIAL_STATUS * 9,
-            GetCursor=[wire.GetCursorResponse(), cursor_response(through=2, version=1)],
+            GetCursor=[wire.GetCursorResponse(), cursor_response(position=2, version=1)],
             Commit=[CURSOR_CONFLICT],
         )
         assert started_reader(session, start=0).position == 2
@@ -105,7 +105,7 @@ class TestAcknowledging:
         event = ReplayEvent("t", 9, [])
         assert session.run(reader._acknowledge_event(session, event)) == 9
         updates = [cursor_of(request) for request in session.requests["Commit"]]
-        assert [(update.if_version, update.cursor.through) for update in updates] == [
+        assert [(update.if_version, update.cursor.position) for update in updates] == [
             (3, 7),
             (4, 9),
         ]
@@ -210,7 +210,8 @@ class TestInATransaction:
         session.run(tx._commit(session))
         assert (reader.position, reader.version) == (9, 5)
         positions = [
-            operation.mark.cursor.through for operation in session.requests["Commit"][0].operations
+            operation.system_change.cursor.position
+            for operation in session.requests["Commit"][0].operations
         ]
         assert positions == [7, 9]
 

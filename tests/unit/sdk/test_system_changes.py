@@ -42,7 +42,7 @@ class TestLabels:
         assert self.set_label(session) == 9
         assert not session.requests["Resolve"][0].HasField("at")
         (operation,) = session.requests["Commit"][0].operations
-        assert (operation.agent_id, operation.mark.label.commit_ts) == ("a", 9)
+        assert (operation.agent_id, operation.system_change.label.commit_ts) == ("a", 9)
 
     def test_commit_ts_zero_cannot_be_labelled(self):
         with pytest.raises(InvalidRequestError, match="empty state"):
@@ -88,7 +88,7 @@ class TestForks:
         assert point.forked_at == 50
         assert session.requests["Resolve"][0].agent_id == "a"
         (operation,) = session.requests["Commit"][0].operations
-        assert (operation.agent_id, operation.mark.fork.parent_id) == ("b", "a")
+        assert (operation.agent_id, operation.system_change.fork.parent_id) == ("b", "a")
 
     def test_existing_agent_is_rejected(self):
         session = ScriptedSession(

@@ -228,8 +228,8 @@ def test_commit_call_that_is_overtaken_by_another_does_not_write_twice(fake, spa
 
 
 def test_lease_renewals_have_no_span():
-    renewal = state.Operation(namespace="n", agent_id="a", mark={"lease": {"renew": 7}})
-    acquire = state.Operation(namespace="n", agent_id="a", mark={"lease": {"ttl_us": 7}})
+    renewal = state.Operation(namespace="n", agent_id="a", system_change={"lease": {"renew": 7}})
+    acquire = state.Operation(namespace="n", agent_id="a", system_change={"lease": {"ttl_us": 7}})
     assert tracing._attributes("Commit", state.CommitRequest(operations=[renewal])) is None
     attributes = tracing._attributes("Commit", state.CommitRequest(operations=[acquire]))
     assert tracing.OPERATION not in attributes

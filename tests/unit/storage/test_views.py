@@ -212,5 +212,5 @@ def test_access_rules_are_read_incrementally(writer, tmp_path):
             writer.submit(system_operation(Revocation("1f"))),
             writer.submit(system_operation(User("ada", deleted=True))),
         )
-        assert access() == Access(5, {"user/root": root, "ban/1f": Revocation("1f")})
+        assert access() == Access(5, {"user/root": root, "revocation/1f": Revocation("1f")})
         assert access().records["user/root"] is first.records["user/root"]

@@ -215,7 +215,7 @@ METRICS: Final = (
         ("method",),
     ),
     _counter(
-        "statehouse_quota_refusals_total",
+        "statehouse_quota_rejections_total",
         "Calls rejected because the user exceeded a quota or a user limit. The log names the user.",
         lambda data: {(name,): count for name, count in data.counts.quota_rejections.items()},
         ("quota",),
@@ -294,7 +294,7 @@ METRICS: Final = (
         lambda data: data.status.level,
     ),
     _gauge(
-        "statehouse_certificate_end_timestamp_seconds",
+        "statehouse_certificate_expiry_timestamp_seconds",
         "Expiry of this node's certificate, in Unix time. Absent without TLS.",
         lambda data: data.status.certificate_expires_at_us / 1_000_000 or None,
     ),

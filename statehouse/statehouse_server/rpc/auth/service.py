@@ -37,9 +37,9 @@ class AccessService:
                     "committed_at_us": record.committed_at_us,
                 }
                 if isinstance(entry, Revocation) and entry.owner:
-                    response.banned_earlier.append(system_records.revocation_to_wire(entry))
+                    response.revoked_owners.append(system_records.revocation_to_wire(entry))
                 elif isinstance(entry, Revocation):
-                    response.banned.append(entry.serial)
+                    response.revoked_serials.append(entry.serial)
                 elif isinstance(entry, User):
                     response.users.add(user=system_records.user_to_wire(entry), **fields)
                 else:

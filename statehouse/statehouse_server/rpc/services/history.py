@@ -111,7 +111,6 @@ class HistoryService:
                 return history_pb2.VersionsResponse(
                     versions=versions,
                     served_at=view.commit_ts,
-                    verified=request.HasField("verified"),
                 )
 
             rows = truncate_rows(_versions(view, request, start, end), truncate_version, request)

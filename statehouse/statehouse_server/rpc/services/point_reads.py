@@ -53,8 +53,6 @@ def fill_get(
         record = truncate_record(record, request.preview_bytes)
     state.fill_record(response.record, key, record)
     response.served_at = served_at
-    if request.HasField("verified"):
-        response.verified = True
 
 
 def _at(
@@ -78,8 +76,6 @@ def fill_get_many(
     """
     at = _at(view, request, now_us) if request.HasField("at") else None
     response.served_at = view.commit_ts if at is None else at
-    if request.HasField("verified"):
-        response.verified = True
     size_bytes = 0
     max_bytes = request.preview_bytes if request.HasField("preview_bytes") else None
     ttls_us = _Ttls(view, request.namespace, request.agent_id, at) if request.with_ttl else None

@@ -76,10 +76,10 @@ def has_time(request: Any) -> bool:
 def list_keys(reads: Reads, view: StateView, request: state_pb2.ListKeysRequest) -> Rows:
     """Serve a validated request."""
     names, page = (request.namespace, request.agent_id), request.page
-    at, verified = reads.resolve(view, request, "at", LabelScope(*names)), _is_verified(request)
+    at = reads.resolve(view, request, "at", LabelScope(*names))
 
     def build(keys: list[str]) -> state_pb2.ListKeysResponse:
-        return state_pb2.ListKeysResponse(keys=keys, served_at=at, verified=verified)
+        return state_pb2.ListKeysResponse(keys=keys, served_at=at)
 
     matches = view.keys(*names, request.prefix, at, page.after, page.reverse)
     return Rows(page_of(matches, page), len, build)
@@ -88,10 +88,10 @@ def list_keys(reads: Reads, view: StateView, request: state_pb2.ListKeysRequest)
 def scan(reads: Reads, view: StateView, request: state_pb2.ScanRequest) -> Rows:
     """Serve a validated request."""
     names, page = (request.namespace, request.agent_id), request.page
-    at, verified = reads.resolve(view, request, "at", LabelScope(*names)), _is_verified(request)
+    at = reads.resolve(view, request, "at", LabelScope(*names))
 
     def build(records: list[Record]) -> state_pb2.ScanResponse:
-        response = state_pb2.ScanResponse(served_at=at, verified=verified, recent=request.recent)
+        response = state_pb2.ScanResponse(served_at=at)
         for record in records:
             state.fill_record(response.records.add(), record.key, record)
         return response
@@ -106,25 +106,19 @@ def scan(reads: Reads, view: StateView, request: state_pb2.ScanRequest) -> Rows:
 
 def read_many(reads: Reads, view: StateView, request: state_pb2.ReadManyRequest) -> Rows:
     """Serve a validated request."""
-    at, verified = reads.resolve(view, request, "at", LabelScope("", "")), _is_verified(request)
+    at = reads.resolve(view, request, "at", LabelScope("", ""))
     timestamps = [_timestamp(reads, view, query, at) for query in request.queries]
     query_timestamps = timestamps if any(query.HasField("at") for query in request.queries) else ()
 
     def build(batch: list[FoundRecord]) -> state_pb2.ReadManyResponse:
-        response = state_pb2.ReadManyResponse(
-            served_at=at, moments=query_timestamps, verified=verified
-        )
+        response = state_pb2.ReadManyResponse(served_at=at, points=query_timestamps)
         for query, key, record in batch:
-            state.fill_record(response.answers.add(query=query).record, key, record)
+            state.fill_record(response.results.add(query=query).record, key, record)
         return response
 
     results = queries.results(view, request.queries, timestamps)
     rows = truncate_rows(results, FoundRecord.truncated, request)
     return Rows(rows, FoundRecord.size_bytes, build)
-
-
-def _is_verified(request: Message) -> bool:
-    return request.HasField("verified")
 
 
 def _timestamp(reads: Reads, view: StateView, query: state_pb2.Query, default: int) -> int:

@@ -179,5 +179,5 @@ def _scope_of(request: state_pb2.ReplayRequest) -> EventScope:
         request.with_reads,
         request.with_before,
         request.preview_bytes if request.HasField("preview_bytes") else None,
-        complete=request.HasField("start") and not request.what_is_left,
+        complete=request.HasField("start") and not request.skip_trimmed,
     )

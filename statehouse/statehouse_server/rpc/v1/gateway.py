@@ -349,7 +349,7 @@ def _event(event: state_pb2.Event) -> v1.ReplayEvent:
                 version=operation.version,
             )
             for operation in event.operations
-            if not operation.HasField("mark")
+            if not operation.HasField("system_change")
         ),
     )
 

@@ -119,7 +119,7 @@ class LeaderRoute:
         resume_request = state_pb2.ReplayRequest()
         resume_request.CopyFrom(request)
         # Resuming a broken stream must not fail on history that was already trimmed.
-        resume_request.what_is_left = not request.HasField("start")
+        resume_request.skip_trimmed = not request.HasField("start")
         if not resume_request.HasField("end"):
             resume_request.end.commit_ts = await self.last_commit_ts()
         retries = _Retries()

@@ -51,7 +51,7 @@ def status_to_wire(status: NodeStatus, version: str, git_sha: str) -> cluster_pb
         restored_from=status.origin.cluster_id,
         restored_at=status.origin.commit_ts,
         certificate_issuer=status.certificate_issuer,
-        certificate_ends_at_us=status.certificate_expires_at_us,
+        certificate_expires_at_us=status.certificate_expires_at_us,
     )
 
 

@@ -68,8 +68,8 @@ def count_lease_acquisitions(request: state_pb2.CommitRequest) -> int:
     operations, count = request.operations, 0
     for index in range(min(len(operations), limits.TRANSACTION_OPERATIONS_MAX)):
         operation = operations[index]
-        if operation.HasField("mark"):
-            lease = operation.mark.lease
+        if operation.HasField("system_change"):
+            lease = operation.system_change.lease
             count += lease.ttl_us != 0 and not lease.renew
     return count
 
@@ -109,7 +109,7 @@ def _too_many(parts: str, maximum: int, count: int) -> RequestError:
 
 def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, bool]:
     """Return the operation, and whether it is a system record."""
-    value, is_system_record = message.value, message.HasField("mark")
+    value, is_system_record = message.value, message.HasField("system_change")
     namespace, agent_id, key = message.namespace, message.agent_id, message.key
     field_name, action, ttl_us = value.WhichOneof("kind"), message.action, message.ttl_us
     if field_name in ("json", "raw"):
@@ -118,7 +118,7 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
     if is_system_record:
         if action or ttl_us:
             raise invalid_argument(
-                f"operations[{index}] sets a mark, which has no action and no ttl: omit them"
+                f"operations[{index}] sets system_change, which has no action or ttl: omit them"
             )
         return system_records.operation_from_wire(f"operations[{index}]", message), True
     if not message.HasField("value"):
@@ -134,9 +134,11 @@ def _system_record_precondition(
     """The expected version of the system record, if the request gives one."""
     if message.HasField("value"):
         raise invalid_argument(
-            f"operations[{index}] has a value and a mark; they are two operations"
+            f"operations[{index}] has a value and a system change; they are two operations"
         )
-    return system_records.precondition_from_wire(f"operations[{index}]", message.mark, operation)
+    return system_records.precondition_from_wire(
+        f"operations[{index}]", message.system_change, operation
+    )
 
 
 def _precondition(index: int, message: state_pb2.Precondition) -> Precondition:

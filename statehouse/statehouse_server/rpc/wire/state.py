@@ -19,7 +19,7 @@ from statehouse_server.core.model import (
     Record,
 )
 from statehouse_server.rpc.wire.previews import Preview, fill_preview
-from statehouse_server.rpc.wire.system_records import fill_event_mark, names_to_wire
+from statehouse_server.rpc.wire.system_records import fill_system_change, names_to_wire
 
 _NO_METADATA = Metadata()
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
@@ -83,7 +83,7 @@ def fill_event(message: state_pb2.Event, event: Event) -> None:
                 operation_message.action = state_pb2.Action.ValueType(action.action)
                 operation_message.ttl_us = action.ttl_us
     if event.erases_through:
-        message.operations[0].mark.erasure.through = event.erases_through
+        message.operations[0].system_change.erasure.through = event.erases_through
     if event.context is not None:
         _fill_context(message, event.context)
     if event.metadata != _NO_METADATA:
@@ -99,7 +99,7 @@ def _fill_context(message: state_pb2.Event, context: Context) -> None:
     message.reads.extend([read_to_wire(read) for read in context.reads])
     message.ranges.extend([range_to_wire(key_range) for key_range in context.ranges])
     for operation, before in zip(message.operations, context.before, strict=False):
-        if not operation.HasField("mark"):
+        if not operation.HasField("system_change"):
             fill_record(operation.before, operation.key, before)
 
 
@@ -117,7 +117,7 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
         message.agent_id, message.key = names_to_wire(operation.agent_id, operation.key)
         return
     if system_records.is_system_record(operation.agent_id, operation.key):
-        fill_event_mark(message, operation)
+        fill_system_change(message, operation)
         return
     message.agent_id = operation.agent_id
     message.key = operation.key

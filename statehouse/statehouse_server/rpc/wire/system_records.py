@@ -45,19 +45,19 @@ _FLAT_RECORDS: dict[Any, Any] = {
     Removal: "removal",
     Rule: "rule",
 }
-"""The field of `Mark` for each record whose attributes are fields of its message."""
+"""The field of `SystemChange` for each record whose attributes are fields of its message."""
 
 
 def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
     """The operation that stores a system record. Errors refer to the message as `field`."""
     if message.key:
         raise invalid_argument(
-            f"{field}.key is {message.key!r}, but a mark has no key: leave it empty"
+            f"{field}.key is {message.key!r}, but a system change has no key: leave it empty"
         )
-    field_name = message.mark.WhichOneof("mark")
+    field_name = message.system_change.WhichOneof("kind")
     if field_name is None:
-        raise invalid_argument(f"{field}.mark is empty; set one of its fields")
-    if field_name in ("user", "role", "ban"):
+        raise invalid_argument(f"{field}.system_change is empty; set one of its fields")
+    if field_name in ("user", "role", "revocation"):
         if message.namespace or message.agent_id:
             raise invalid_argument(
                 f"{field} names a namespace or an agent, but a {field_name} belongs to none"
@@ -66,28 +66,28 @@ def operation_from_wire(field: str, message: state_pb2.Operation) -> Operation:
         if message.agent_id:
             raise invalid_argument(
                 f"{field}.agent_id is {message.agent_id!r}, but a {field_name} belongs to its "
-                f"namespace: leave it empty, and select the agents in mark.{field_name}"
+                f"namespace: leave it empty, and select the agents in system_change.{field_name}"
             )
     elif not message.agent_id:
         raise invalid_argument(
             f"{field}.agent_id is empty; name the agent that the {field_name} is for"
         )
-    if field_name == "lease" and message.mark.lease.renew:
+    if field_name == "lease" and message.system_change.lease.renew:
         return _renewal(message)
     return system_records.operation_of(
-        message.namespace, message.agent_id, _record_from_wire(message.mark)
+        message.namespace, message.agent_id, _record_from_wire(message.system_change)
     )
 
 
 def _renewal(message: state_pb2.Operation) -> Operation:
-    lease = message.mark.lease
+    lease = message.system_change.lease
     token = str(lease.renew).encode()
     key, json, renew = system_records.LEASE + lease.name, Kind.JSON.value, Action.RENEW.value
     return Operation(message.namespace, message.agent_id, key, json, token, renew)
 
 
 def precondition_from_wire(
-    field: str, message: state_pb2.Mark, operation: Operation
+    field: str, message: state_pb2.SystemChange, operation: Operation
 ) -> Precondition | None:
     """The expected version of a system record, or None if any version is accepted."""
     if message.if_version_given:
@@ -99,13 +99,17 @@ def precondition_from_wire(
             message.if_version,
         )
     if message.if_version:
-        raise invalid_argument(f"{field}.mark.if_version is set, but requires if_version_given")
+        raise invalid_argument(
+            f"{field}.system_change.if_version is set, but requires if_version_given"
+        )
     return None
 
 
-def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
+def _record_from_wire(message: state_pb2.SystemChange) -> SystemRecord:
     if message.erasure.through:
-        raise invalid_argument("mark.erasure.through is only set in replays; use before instead")
+        raise invalid_argument(
+            "system_change.erasure.through is only set in replays; use before instead"
+        )
     for kind, name in _FLAT_RECORDS.items():
         if message.HasField(name):
             fields = getattr(message, name)
@@ -115,33 +119,33 @@ def _record_from_wire(message: state_pb2.Mark) -> SystemRecord:
             return record
     if message.HasField("user"):
         user = message.user
-        tokens = [Token(token.token_id, token.digest, token.ends_at_us) for token in user.tokens]
+        tokens = [Token(token.token_id, token.digest, token.expires_at_us) for token in user.tokens]
         return User(user.name, tuple(user.roles), tuple(tokens), user.deleted)
-    if message.HasField("ban"):
-        revocation = message.ban
+    if message.HasField("revocation"):
+        revocation = message.revocation
         return Revocation(
-            revocation.serial, revocation.deleted, revocation.owner, revocation.began_before_s
+            revocation.serial, revocation.deleted, revocation.owner, revocation.issued_before_s
         )
     role = message.role
     grants = [
         Grant(tuple(grant.verbs), grant.namespace, grant.agents, grant.exact)
         for grant in role.grants
     ]
-    quota = [getattr(role.quota, name) for name in Quota.__struct_encode_fields__]
+    quota = [getattr(role.quota, name) for name in Quota.__struct_fields__]
     return Role(role.name, tuple(grants), role.deleted, Quota(*quota))
 
 
-def fill_event_mark(message: state_pb2.EventOperation, operation: EventOperation) -> None:
+def fill_system_change(message: state_pb2.EventOperation, operation: EventOperation) -> None:
     """Fill in the agent and the system record that an operation stored."""
     if operation.namespace == NAMESPACE:
         message.namespace = ""
     record = system_records.record_of(operation)
     message.agent_id, _ = names_to_wire(operation.agent_id, operation.key)
-    message.mark.CopyFrom(_record_to_wire(record))
+    message.system_change.CopyFrom(_record_to_wire(record))
 
 
 def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
-    """The agent and key for messages without a `mark` field, describing a system record."""
+    """The agent and key for messages without `system_change`, describing a system record."""
     if not system_records.is_system_record(agent_id, key):
         return agent_id, key
     return "" if agent_id[:1] == system_records.PREFIX else agent_id, system_records.display_name(
@@ -149,45 +153,47 @@ def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
     )
 
 
-def _record_to_wire(record: SystemRecord) -> state_pb2.Mark:
+def _record_to_wire(record: SystemRecord) -> state_pb2.SystemChange:
     if isinstance(record, User):
-        return state_pb2.Mark(user=user_to_wire(record))
+        return state_pb2.SystemChange(user=user_to_wire(record))
     if isinstance(record, Role):
-        return state_pb2.Mark(role=role_to_wire(record))
+        return state_pb2.SystemChange(role=role_to_wire(record))
     if isinstance(record, Revocation):
-        return state_pb2.Mark(ban=revocation_to_wire(record))
+        return state_pb2.SystemChange(revocation=revocation_to_wire(record))
     fields: dict[str, Any] = {_FLAT_RECORDS[type(record)]: structs.asdict(record)}
-    return state_pb2.Mark(**fields)
+    return state_pb2.SystemChange(**fields)
 
 
-def rule_from_wire(rule: state_pb2.RuleMark) -> Rule:
+def rule_from_wire(rule: state_pb2.RuleChange) -> Rule:
     return Rule(rule.agent_prefix, rule.key_prefix, rule.versions, rule.duration_us, rule.deleted)
 
 
-def rule_to_wire(rule: Rule) -> state_pb2.RuleMark:
-    return state_pb2.RuleMark(**structs.asdict(rule))
+def rule_to_wire(rule: Rule) -> state_pb2.RuleChange:
+    return state_pb2.RuleChange(**structs.asdict(rule))
 
 
-def user_to_wire(user: User) -> state_pb2.UserMark:
+def user_to_wire(user: User) -> state_pb2.UserChange:
     tokens = [
         state_pb2.AccessToken(
-            token_id=token.token_id, digest=token.digest, ends_at_us=token.expires_at_us
+            token_id=token.token_id, digest=token.digest, expires_at_us=token.expires_at_us
         )
         for token in user.tokens
     ]
-    return state_pb2.UserMark(name=user.name, roles=user.roles, tokens=tokens, deleted=user.deleted)
+    return state_pb2.UserChange(
+        name=user.name, roles=user.roles, tokens=tokens, deleted=user.deleted
+    )
 
 
-def role_to_wire(role: Role) -> state_pb2.RoleMark:
+def role_to_wire(role: Role) -> state_pb2.RoleChange:
     grants = [state_pb2.Grant(**structs.asdict(grant)) for grant in role.grants]
     quota = None if role.quota == NO_QUOTA else state_pb2.Quota(**to_builtins(role.quota))
-    return state_pb2.RoleMark(name=role.name, grants=grants, deleted=role.deleted, quota=quota)
+    return state_pb2.RoleChange(name=role.name, grants=grants, deleted=role.deleted, quota=quota)
 
 
-def revocation_to_wire(revocation: Revocation) -> state_pb2.BanMark:
-    return state_pb2.BanMark(
+def revocation_to_wire(revocation: Revocation) -> state_pb2.RevocationChange:
+    return state_pb2.RevocationChange(
         serial=revocation.serial,
         deleted=revocation.deleted,
         owner=revocation.owner,
-        began_before_s=revocation.issued_before_s,
+        issued_before_s=revocation.issued_before_s,
     )

@@ -35,7 +35,7 @@ def test_each_hash_is_used_once(tmp_path):
             system_record = {
                 "user": {"name": "admin", "roles": ["admin"], "tokens": remaining_tokens}
             }
-            await server.commit({"mark": system_record})
+            await server.commit({"system_change": system_record})
             before = server.node.access()
             await run_once("first")
             await run_once()
@@ -48,8 +48,8 @@ def test_existing_admin_keeps_its_roles_and_tokens(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
             root = {"user": {"name": "root", "roles": ["admin"]}}
-            await server.commit({"mark": root})
-            await server.commit({"mark": {"user": {"name": "admin", "roles": ["reader"]}}})
+            await server.commit({"system_change": root})
+            await server.commit({"system_change": {"user": {"name": "admin", "roles": ["reader"]}}})
             (tmp_path / FILE).write_text(digest_of("lost").hex() + "\n")
             await BootstrapAdmin(server.node, tmp_path / FILE, lambda: os.urandom(16)).poll()
             (admin,) = admins(server)

@@ -101,7 +101,7 @@ def test_cursor_error_does_not_name_its_agent(tmp_path):
             with pytest.raises(RequestError, match=r"read ns/\*$"):
                 await history.get_cursor(request, RestrictedCaller())
             request.name = "mine"
-            assert (await history.get_cursor(request, RestrictedCaller())).cursor.through == 1
+            assert (await history.get_cursor(request, RestrictedCaller())).cursor.position == 1
 
     run(scenario)
 

@@ -54,7 +54,7 @@ def test_failed_add_member_is_reported(tmp_path):
             error = await node.expect_error("cluster", "AddMember", peer_address="127.0.0.1:9")
             assert (error.code, error.reason) == (
                 Code.FAILED_PRECONDITION,
-                "REASON_MEMBERSHIP_REFUSED",
+                "REASON_MEMBERSHIP_REJECTED",
             )
             assert "127.0.0.1:9" in error.text
 
@@ -67,7 +67,7 @@ def test_remove_member_returns_the_remaining_members(tmp_path):
             response = await node.call("cluster", "RemoveMember", name="n2")
             assert [member.name for member in response.members] == ["n1"]
             error = await node.expect_error("cluster", "RemoveMember", name="n7")
-            assert error.reason == "REASON_MEMBERSHIP_REFUSED"
+            assert error.reason == "REASON_MEMBERSHIP_REJECTED"
 
     run(scenario)
 

@@ -535,7 +535,6 @@ def test_verified_reads_share_a_view_and_a_slow_one_blocks_no_other(tmp_path, mo
             await stream.send(slow_call, get(3, verified={}), get(4, verified={}))
             replies = await stream.replies(2)
             assert [replies[n].get.record.version for n in (3, 4)] == [1, 1]
-            assert replies[3].get.verified
             assert node.consensus.barriers <= barriers_before + 2
             may_end.set()
             assert not (await stream.replies(1))[2].get.record.version

@@ -139,7 +139,9 @@ def test_version_pages_stay_in_one_generation(tmp_path):
         async with serving(tmp_path) as node:
             for agent in "aapp":
                 await node.commit((agent, "k", f'"{agent}"'))
-            await node.commit({"namespace": "ns", "agent_id": "a", "mark": {"removal": {}}})
+            await node.commit(
+                {"namespace": "ns", "agent_id": "a", "system_change": {"removal": {}}}
+            )
             await node.commit(fork("a", "p", 4))
             for end, commits in ({}, [4, 3]), ({"end": {"commit_ts": 2}}, [2, 1]):
                 commit_timestamps, after_version = [], 0
@@ -308,9 +310,11 @@ def test_explain_follows_system_records(tmp_path):
             await node.commit(label("a", "x", 1), cursor("mine", 1))
             await node.commit(("a", "k", "1"), metadata={"caused_by": [2]})
             response = await query(node, "Explain", **KEY)
-            changes = [operation.mark for operation in response.commits[1].event.operations]
+            changes = [
+                operation.system_change for operation in response.commits[1].event.operations
+            ]
             assert (changes[0].label.name, changes[0].label.commit_ts) == ("x", 1)
-            assert (changes[1].cursor.name, changes[1].cursor.through) == ("mine", 1)
+            assert (changes[1].cursor.name, changes[1].cursor.position) == ("mine", 1)
 
     run(scenario)
 
@@ -435,7 +439,7 @@ def test_cursor_reports_position_existence_and_version(tmp_path):
             assert (missing.name, missing.exists, missing.version) == ("mine", False, 0)
             await node.commit(cursor("mine", 1, agent_id="a", prefix="k"), cursor("other"))
             saved = (await query(node, "GetCursor", **fields)).cursor
-            assert (saved.through, saved.agent_id, saved.prefix) == (1, "a", "k")
+            assert (saved.position, saved.agent_id, saved.prefix) == (1, "a", "k")
             assert (saved.set_at, saved.version, saved.exists) == (2, 1, True)
             await node.commit(cursor("mine", deleted=True))
             deleted = await query(node, "GetCursor", **fields)

@@ -306,7 +306,7 @@ def test_resumed_watcher_sees_the_end_of_the_previous_generation(tmp_path):
         async with serving(tmp_path) as node:
             for number in range(3):
                 await node.commit(("a", "k", str(number)))
-            removal = {"namespace": "ns", "agent_id": "a", "mark": {"removal": {}}}
+            removal = {"namespace": "ns", "agent_id": "a", "system_change": {"removal": {}}}
             for _ in range(2):
                 await node.commit(removal)
                 await node.commit(("a", "new", "1"))

@@ -139,7 +139,7 @@ def test_resumed_replay_requests_the_same_range(monkeypatch, start):
     requests = []
 
     async def stream(_name, request, _caller):
-        requests.append((request.start.commit_ts, request.what_is_left))
+        requests.append((request.start.commit_ts, request.skip_trimmed))
         yield state_pb2.ReplayResponse(served_at=3)
         if len(requests) == 1:
             raise RequestError(Reason.NO_LEADER, "it died")

@@ -9,7 +9,7 @@ from statehouse_server.rpc.wire import commits
 from statehouse_server.rpc.wire.commits import committed_to_wire, transaction_from_wire
 
 APPEND, ADD, CREATE = state_pb2.ACTION_APPEND, state_pb2.ACTION_ADD, state_pb2.ACTION_CREATE
-LABEL = state_pb2.Mark(label=state_pb2.LabelMark(name="l", commit_ts=1))
+LABEL = state_pb2.SystemChange(label=state_pb2.LabelChange(name="l", commit_ts=1))
 
 
 def error_from(*, json=None, raw=None, **fields):
@@ -47,8 +47,8 @@ def error_from(*, json=None, raw=None, **fields):
         ({"json": b"1", "action": APPEND, "key": "\0label\0l"}, "system record"),
         ({"json": b"1", "action": ADD, "agent_id": "\0cursors"}, "system record"),
         ({"json": b"{", "action": APPEND}, "not JSON"),
-        ({"mark": LABEL, "key": "", "action": APPEND}, "sets a mark"),
-        ({"mark": LABEL, "key": "", "ttl_us": 5_000_000}, "sets a mark"),
+        ({"system_change": LABEL, "key": "", "action": APPEND}, "sets system_change"),
+        ({"system_change": LABEL, "key": "", "ttl_us": 5_000_000}, "sets system_change"),
     ],
 )
 def test_invalid_operation_is_rejected(fields, message):
@@ -88,6 +88,8 @@ def test_response_includes_results_where_present():
 def test_only_acquisitions_count_as_new_leases():
     acquisition = {"name": "l", "holder": "h", "ttl_us": 10**6}
     leases = [acquisition, acquisition | {"name": ""}, acquisition | {"renew": 7}, {"name": "l"}]
-    operations = [{"mark": {"lease": lease}} for lease in leases]
-    request = state_pb2.CommitRequest(operations=[*operations, {"mark": LABEL}, {"ttl_us": 10**6}])
+    operations = [{"system_change": {"lease": lease}} for lease in leases]
+    request = state_pb2.CommitRequest(
+        operations=[*operations, {"system_change": LABEL}, {"ttl_us": 10**6}]
+    )
     assert commits.count_lease_acquisitions(request) == 2

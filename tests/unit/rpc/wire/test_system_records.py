@@ -17,11 +17,11 @@ async def commit_error(node, *operations, **fields):
 
 def system_operations(pages):
     return [
-        (operation.agent_id, operation.key, operation.version, operation.mark)
+        (operation.agent_id, operation.key, operation.version, operation.system_change)
         for page in pages
         for event in page.events
         for operation in event.operations
-        if operation.HasField("mark")
+        if operation.HasField("system_change")
     ]
 
 
@@ -50,7 +50,7 @@ def test_system_records_appear_in_events_without_a_key(tmp_path):
             assert (first.label.name, first.label.commit_ts) == ("before", 1)
             assert (deleted.label.name, deleted.label.commit_ts) == ("before", 0)
             assert (forked.fork.parent_id, forked.fork.commit_ts) == ("a", 1)
-            assert (moved.cursor.through, moved.cursor.agent_id, moved.cursor.prefix) == (
+            assert (moved.cursor.position, moved.cursor.agent_id, moved.cursor.prefix) == (
                 2,
                 "a",
                 "k",
@@ -133,8 +133,8 @@ def with_fields(system_op, **fields):
     ("system_op", "message"),
     [
         (with_fields(label("a", "x", 1), key="k"), "leave it empty"),
-        (with_fields(label("a", "x", 1), value={"json": b"1"}), "a value and a mark"),
-        (with_fields(label("a", "x", 1), mark={}), "is empty; set one of its fields"),
+        (with_fields(label("a", "x", 1), value={"json": b"1"}), "a value and a system change"),
+        (with_fields(label("a", "x", 1), system_change={}), "is empty; set one of its fields"),
         (with_fields(label("a", "x", 1), namespace=""), "namespace is empty"),
         (label("", "x", 1), "agent_id is empty"),
         (label("a", "", 1), "label.name is empty"),

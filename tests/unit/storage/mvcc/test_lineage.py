@@ -155,7 +155,7 @@ class TestCursors:
                 CursorRow("b", 0, "", "", 1, 2, True),
                 CursorRow("z", 1, "a", "p/", 1, 2, True),
             ]
-            assert view.cursor("default", "z").through == 1
+            assert view.cursor("default", "z").position == 1
             assert view.cursor("default", "none") is view.cursor("other", "z") is None
         store.commit(writer.submit(system_operation(Cursor("z", 0, deleted=True))))
         with store.view() as view:
