@@ -84,13 +84,15 @@ class Proxy(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # only the stubs
         give_up_at_s = time.monotonic() + _CONNECT_WAIT_S
         while True:
             channel = self._transport.channel(self._endpoints[0])
-            if channel.is_connected(time.monotonic()):
+            started_s = time.monotonic()
+            if channel.is_connected(started_s):
                 return channel
             try:
                 timeout_s = self._transport.connect_timeout_s(channel.address)
                 return await self._transport.connect(channel.address, timeout_s)
             except FailedAttempt:
-                if time.monotonic() > give_up_at_s:
+                # By the attempt's start: this process may have been suspended during it.
+                if started_s > give_up_at_s:
                     raise
                 self._endpoints.rotate(-1)
                 await asyncio.sleep(_RECONNECT_DELAY_S)

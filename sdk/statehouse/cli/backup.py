@@ -350,7 +350,7 @@ class BackupJob:
         progressed_at_s = time.monotonic()
         last_error = ""
         while True:
-            count = len(self._tables)
+            count, started_s = len(self._tables), time.monotonic()
             try:
                 manifest = self._attempt(writer)
                 writer.finish(manifest)
@@ -359,7 +359,8 @@ class BackupJob:
                 writer.abandon()
                 if len(self._tables) > count:
                     progressed_at_s = time.monotonic()
-                if time.monotonic() > progressed_at_s + self._timeout_s:
+                # By the attempt's start: this process may have been suspended during it.
+                if started_s > progressed_at_s + self._timeout_s:
                     raise
                 if str(error) != last_error:
                     last_error = str(error)

@@ -161,7 +161,10 @@ class RunWriter:
         with self._changed:
             self._is_closing = True
             self._changed.notify_all()
+        deadline = Deadline(time.monotonic(), END_TIMEOUT_S)
         self._thread.join(END_TIMEOUT_S)
+        while self._thread.is_alive() and deadline.extend_if_stalled(time.monotonic()):
+            self._thread.join(deadline.time_left_s(time.monotonic()))
         with self._changed:
             self._is_abandoned = True
             rows = _merge([*self._batch, *self._entries])

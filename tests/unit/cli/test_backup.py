@@ -125,6 +125,16 @@ def test_a_second_run_resumes_a_failed_one(ctl, ts, faults, tmp_path, monkeypatc
     assert verified_manifest(tmp_path / "a").commit_ts == ts(0)
 
 
+def test_survives_being_suspended_for_longer_than_its_timeout(ctl, faults, tmp_path, monkeypatch):
+    faults.interruptions = [0]
+    stub = SimpleNamespace(
+        monotonic=lambda: 1000 * len(faults.requests), sleep=lambda _: None, time_ns=time.time_ns
+    )
+    monkeypatch.setattr(backup, "time", stub)
+    assert ctl("backup", tmp_path / "a").code == 0
+    assert len(faults.requests) == 2
+
+
 def disable_retries(monkeypatch):
     """Let the backup's retry timeout expire without shortening the timeout of requests."""
     clock = itertools.count(step=1000)
