@@ -66,6 +66,18 @@ nav:
       - Examples:
           - examples/research-agent.md
           - examples/langgraph-refunds.md
+  - Frameworks:
+      - integrations/README.md
+      - integrations/langgraph.md
+      - integrations/openai-agents.md
+      - integrations/google-adk.md
+      - integrations/claude.md
+      - integrations/pydantic-ai.md
+      - integrations/mcp.md
+      - integrations/anthropic-memory.md
+      - integrations/importing.md
+      - integrations/stored-data.md
+      - sdk/own-integration.md
   - How-to guides:
       - Python SDK:
           - sdk/reading.md
@@ -73,7 +85,6 @@ nav:
           - sdk/transactions.md
           - sdk/history.md
           - sdk/conversations.md
-          - sdk/own-integration.md
           - sdk/search.md
           - sdk/provenance.md
           - sdk/watches.md
@@ -85,7 +96,6 @@ nav:
           - sdk/asyncio.md
           - sdk/tracing.md
           - sdk/testing.md
-      - integrations.md
       - recorder.md
       - console.md
       - other-languages.md

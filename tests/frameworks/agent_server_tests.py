@@ -28,7 +28,8 @@ pytestmark = pytest.mark.timeout(400)  # The first test installs the server.
 def project(tmp_path_factory):
     """A directory with the documented langgraph.json, and the graphs."""
     directory = tmp_path_factory.mktemp("project")
-    section = (ROOT / "docs/integrations.md").read_text("utf-8").partition("### `langgraph dev`")[2]
+    page = (ROOT / "docs/integrations/langgraph.md").read_text("utf-8")
+    section = page.partition("## `langgraph dev`")[2]
     settings = json.loads(section.partition("```json\n")[2].partition("```")[0])
     settings["graphs"]["channels"] = "./agent.py:channels"
     (directory / "langgraph.json").write_text(json.dumps(settings))

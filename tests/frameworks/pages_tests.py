@@ -9,28 +9,19 @@ from pathlib import Path
 
 import pytest
 
+from statehouse import Statehouse
 from tests.helpers import markdown
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "langgraph_refunds"
 
 
-@pytest.mark.parametrize(
-    ("framework", "agent"), [("LangGraph", "scout"), ("LangChain", "langchain/cache")]
-)
-def test_the_first_example_works(framework, agent, statehouse, url):
-    page = (ROOT / "docs/integrations.md").read_text("utf-8")
-    script = page.partition(f"## {framework}\n")[2].partition("```python\n")[2].partition("```")[0]
-    script = script.replace("localhost:50051", url)
-    if framework == "LangChain":
-        script += """
-from langchain_core.language_models import GenericFakeChatModel
-for answers in (["north"], []):
-    model = GenericFakeChatModel(messages=iter(answers))
-    assert model.invoke("Where is water?").content == "north"
-"""
-    subprocess.run([sys.executable, "-P", "-c", script], check=True)
-    assert statehouse.list_keys(agent)
+def test_the_first_langgraph_example_works(tmp_path):
+    page = (ROOT / "docs/integrations/langgraph.md").read_text("utf-8")
+    script = page.partition("```python\n")[2].partition("```")[0]
+    subprocess.run([sys.executable, "-P", "-c", script], cwd=tmp_path, check=True)
+    with Statehouse(str(tmp_path / "agent-data")) as client:
+        assert client.list_keys("scout")
 
 
 def test_the_langgraph_line_of_the_readme_works(tmp_path):

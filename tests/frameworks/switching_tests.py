@@ -140,7 +140,7 @@ async def test_openai_session_constructors(statehouse):
 
 
 async def test_the_documented_services_yaml(statehouse, tmp_path, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs" / "integrations.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/integrations/google-adk.md").read_text()
     (tmp_path / "services.yaml").write_text(re.search(r"yaml\n(services:.*?)```", page, re.S)[1])
     monkeypatch.setattr(service_registry, "_service_registry_instance", None)
     monkeypatch.setattr(sys, "path", list(sys.path))
