@@ -19,7 +19,6 @@ from statehouse.integrations._base import large_values
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
-from statehouse.integrations.langchain import StatehouseByteStore
 from statehouse.integrations.mcp_server.graph import Graph
 from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
@@ -157,23 +156,6 @@ class AnthropicFiles(Driver):
             await self.store().clear_all_memory()
 
 
-class ByteStore(Driver):
-    def store(self):
-        return StatehouseByteStore(agent_id=self.agent_id, **self.options)
-
-    async def add(self, text):
-        with self.store() as store:
-            store.mset([(text[:20], text.encode())])
-
-    async def read(self):
-        with self.store() as store:
-            return [value.decode() for value in store.mget(list(store.yield_keys()))]
-
-    async def delete(self):
-        with self.store() as store:
-            store.mdelete([*store.yield_keys(), "absent-secret"])
-
-
 class McpMemory(Driver):
     def store(self):
         return Memory(self.client, self.agent_id, **self.options)
@@ -204,7 +186,7 @@ class McpGraph(Driver):
 
 
 CONVERSATIONS = [OpenAI, Adk, Claude, ClaudeSubagent, Pydantic]
-COLLECTIONS = [AnthropicFiles, ByteStore, McpMemory, McpGraph]
+COLLECTIONS = [AnthropicFiles, McpMemory, McpGraph]
 ALL = [*CONVERSATIONS, *COLLECTIONS]
 
 
@@ -345,7 +327,7 @@ async def test_erase_on_delete_leaves_no_content_and_keeps_other_data(statehouse
     await add_texts(driver, "secret", "secret" * 1000)
     assert "secret" in everything_stored(statehouse)
     await driver.delete()
-    assert "secret" not in everything_stored(statehouse).replace(".statehouse/secret", "")
+    assert "secret" not in everything_stored(statehouse)
     assert (await driver.read(), await other.read()) == ([], ["kept"])
     await driver.add("later")
     assert await driver.read() == ["later"]

@@ -1,13 +1,11 @@
 """Every integration supports values and names that exceed the server's size limits."""
 
-import os
 from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
 from google.adk.events.event import Event
 from google.adk.events.event_actions import EventActions
-from langchain_core.outputs import Generation
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import Agent
 from pydantic_ai.conversation import Conversation
@@ -16,7 +14,6 @@ from statehouse.integrations._base.large_values import ValueWriter
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
-from statehouse.integrations.langchain import StatehouseByteStore, StatehouseCache
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
@@ -184,25 +181,6 @@ async def test_pydantic_ai(statehouse):
     assert live_parts(statehouse) == []
 
 
-def test_langchain(statehouse):
-    pairs = {
-        LONG_NAME: os.urandom(2 * MIB),
-        "large": os.urandom(2 * MIB),
-        f"{LONG_NAME}2": b"small",
-    }
-    with StatehouseByteStore(statehouse) as store:
-        store.mset(list(pairs.items()))
-        assert store.mget(list(pairs)) == list(pairs.values())
-        assert list(store.yield_keys()) == sorted(pairs)
-        assert list(store.yield_keys(prefix=LONG_NAME)) == [LONG_NAME, f"{LONG_NAME}2"]
-        store.mset([(LONG_NAME, b"small")])
-        store.mdelete(["large"])
-    assert live_parts(statehouse) == []
-    with StatehouseCache(statehouse, ttl=3600) as cache:
-        cache.update("prompt", "model", [Generation(text=LARGE_TEXT)])
-        assert cache.lookup("prompt", "model") == [Generation(text=LARGE_TEXT)]
-
-
 def test_deletes_erase_the_parts_that_a_crashed_writer_left(statehouse, monkeypatch):
     upload = ValueWriter.upload
 
@@ -212,18 +190,13 @@ def test_deletes_erase_the_parts_that_a_crashed_writer_left(statehouse, monkeypa
 
     with (
         StatehouseStore(statehouse, erase_on_delete=True) as store,
-        StatehouseByteStore(statehouse, erase_on_delete=True) as byte_store,
     ):
-        byte_store.mset([("other", b"")])
         with monkeypatch.context() as patch:
             patch.setattr(ValueWriter, "upload", crash)
             with pytest.raises(SystemExit):
                 store.put(("files",), "log", {"text": LARGE_TEXT})
-            with pytest.raises(SystemExit):
-                byte_store.mset([("log", LARGE_TEXT.encode())])
-        assert len(live_parts(statehouse)) == 6
+        assert len(live_parts(statehouse)) == 3
         store.delete(("files",), "log")
-        byte_store.mdelete(["log"])
     assert not any("secret" in str(op.value) for e in statehouse.replay() for op in e.operations)
 
 

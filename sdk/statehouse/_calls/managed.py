@@ -98,13 +98,6 @@ MANAGED_KEYS: Final = (
         allowed=_WHOLE_AGENT_OPERATIONS,
         alternative=_LARGE_VALUE_ALTERNATIVE,
     ),
-    # The names of all entries are derived from this secret.
-    ManagedKeys(
-        owner="a LangChain cache or store",
-        keys=r"\.statehouse/secret",
-        allowed=_WHOLE_AGENT_OPERATIONS,
-        alternative="fork or roll back the whole agent, or copy values with mget and mset",
-    ),
     # An erasure job erases what is older than its own commit, so a copy would erase newer values.
     ManagedKeys(
         owner="a pending erasure job",

@@ -18,7 +18,6 @@ def import_adapter(name):
         ("anthropic_memory", "anthropic", "anthropic"),
         ("claude", "claude_agent_sdk", "claude"),
         ("google_adk", "google.adk", "google-adk"),
-        ("langchain", "langchain_core", "langchain"),
         ("langgraph", "langgraph", "langgraph"),
         ("openai_agents", "agents", "openai-agents"),
         ("pydantic_ai", "pydantic_ai", "pydantic-ai"),

@@ -5,7 +5,7 @@ from typing import Final
 from statehouse import AsyncStatehouse, InvalidRequestError
 from statehouse.integrations.langgraph.layout import GraphKeys
 
-RESERVED_PREFIXES: Final = ("claude/", "google-adk/", "langchain/", "openai-agents/", "store/")
+RESERVED_PREFIXES: Final = ("claude/", "google-adk/", "openai-agents/", "store/")
 
 
 async def check_thread_id(client: AsyncStatehouse, thread: str) -> None:
