@@ -101,10 +101,10 @@ def test_any_number_of_files_can_be_deleted(statehouse):
     assert statehouse.list_keys("memory") == ["/memories-of-old/0"]
 
 
-def test_files_of_an_earlier_release_stay_usable_and_are_erased_across_a_rename(statehouse):
-    statehouse.put("memory", "/memories/old.md", "diabetes")
-    statehouse.put("memory", "/memories/kept.md", "tea")
+def test_files_are_erased_across_a_rename(statehouse):
     tool = StatehouseMemoryTool(statehouse, erase_on_delete=True)
+    tool.call({"command": "create", "path": "/memories/old.md", "file_text": "diabetes"})
+    tool.call({"command": "create", "path": "/memories/kept.md", "file_text": "tea"})
     tool.call({"command": "rename", "old_path": "/memories/old.md", "new_path": "/memories/ada.md"})
     tool.call({"command": "create", "path": "/memories/old.md", "file_text": "water"})
     assert "diabetes" in tool.call({"command": "view", "path": "/memories/ada.md"})

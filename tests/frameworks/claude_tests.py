@@ -1,8 +1,6 @@
 """Runs the Claude Agent SDK's contract suite on our session store, plus further cases."""
 
 import asyncio
-import json
-from hashlib import sha256
 from uuid import uuid4
 
 import pytest
@@ -167,20 +165,5 @@ def test_an_empty_subpath_does_not_delete_the_session(statehouse):
         with pytest.raises(InvalidRequestError):
             await store.delete({**KEY, "subpath": ""})
         assert await store.load(KEY)
-
-    with_store(check)
-
-
-def test_a_batch_that_an_earlier_release_stored_is_recognized(statehouse):
-    batch = [{"type": "user", "uuid": "a"}, {"type": "tag", "tag": "water"}]
-    digest = sha256(json.dumps(["a", 1, batch[1]], sort_keys=True).encode()).hexdigest()
-    for entry, marker in zip(batch, ["a", f"+{digest}"], strict=True):
-        statehouse.append("claude/p/s", "entry//", entry)
-        statehouse.put("claude/p/s", f"uuid//{marker}", None)
-
-    async def check(store):
-        key = {"project_key": "p", "session_id": "s"}
-        await store.append(key, batch)
-        assert await store.load(key) == batch
 
     with_store(check)

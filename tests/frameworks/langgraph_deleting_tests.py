@@ -11,7 +11,6 @@ from statehouse.integrations.langgraph import (
     StatehouseSaver,
     StatehouseStore,
     deletion,
-    thread_ids,
 )
 
 from statehouse import (
@@ -115,19 +114,6 @@ def test_agents_of_other_integrations_are_rejected_as_threads(url, client, saver
             with pytest.raises(InvalidRequestError, match="not a valid thread id"):
                 operation()
         assert len(store.search(())) == len(client.list_keys("store/ada")) == 1
-
-
-def test_an_existing_thread_with_a_reserved_id_stays_usable(url, client, saver, monkeypatch):
-    app, config = two_steps(saver), {"configurable": {"thread_id": "store/ada"}}
-    with monkeypatch.context() as patch:
-        patch.setattr(thread_ids, "RESERVED_PREFIXES", ())
-        app.invoke({"log": []}, config)
-    with StatehouseStore(url, namespace=client.namespace) as store:
-        store.put(("ada",), "likes", {"text": "tea"})
-        assert len(app.invoke({"log": []}, config)["log"]) == 4
-        assert (len(store.search(())), store.list_namespaces()) == (1, [("ada",)])
-        saver.delete_thread("store/ada")
-        assert client.list_keys("store/ada") == [":likes"]
 
 
 def test_a_cycle_of_parents_ends_the_delta_history(saver):

@@ -139,7 +139,6 @@ def test_names_that_only_just_fit_can_have_large_values(url, namespace, saver, n
         assert writes == [(task, "__error__", large), (task, channel, large)]
         history = other.get_delta_channel_history(config=configs[1], channels=[channel])
         assert history[channel]["seed"] == large
-        # The small value has the same key as in earlier releases.
         key = f"langgraph/channel/{ns}/{channel}/000000"
         assert next(iter(client.replay("t", prefix=key))).operations[0].value == b"small"
         other.delete_thread("t")

@@ -1,7 +1,6 @@
 """Every integration supports values and names that exceed the server's size limits."""
 
 from types import SimpleNamespace
-from urllib.parse import quote
 
 import pytest
 from google.adk.events.event import Event
@@ -52,14 +51,6 @@ def test_large_store_item_is_searched_renewed_and_erased(statehouse):
         assert len(live_parts(statehouse)) == 3
         store.delete(namespace, LONG_NAME)
     assert not any(op.value for event in statehouse.replay() for op in event.operations)
-
-
-def test_store_items_of_earlier_releases_keep_their_keys(statehouse):
-    key = "記" * 113
-    statehouse.put("store/ada", f"a%2Fb/:{quote(key)}", {"value": {"old": True}})
-    with StatehouseStore(statehouse) as store:
-        assert store.get(("ada", "a/b"), key).value == {"old": True}
-        assert [item.key for item in store.search(("ada",))] == [key]
 
 
 def nested_graph(saver, name, levels):

@@ -191,14 +191,3 @@ async def test_erase_on_delete_erases_what_a_compaction_replaced(statehouse):
         await session.add_items([{"role": "user", "content": f"secret {n}"} for n in range(3)])
         assert await compact_session(session, Compactor(), manually=True) == ["before", "now"]
     assert "secret" not in str([event.to_dict() for event in statehouse.replay()])
-
-
-async def test_erasing_an_item_keeps_the_parts_that_an_earlier_release_shared(statehouse):
-    statehouse.put("openai-agents/s", "part/hash/00000", b'{"content": "photo"}')
-    for _ in range(2):
-        statehouse.append("openai-agents/s", "item/", ["hash", 1])
-    async with AsyncStatehouse() as client:
-        session = StatehouseSession("s", client, erase_on_delete=True)
-        for _ in range(2):
-            assert await session.pop_item() == {"content": "photo"}
-    assert statehouse.list_keys("openai-agents/s") == []

@@ -4,8 +4,8 @@
 one value over several keys, or that relates keys by the commit that wrote them, would then read a
 state that never existed. These operations call `check_unmanaged` before they write.
 
-Layouts are recognized by name alone. That covers data of earlier releases, needs no read
-permission, and works in applications that do not have the framework installed.
+Layouts are recognized by name alone. That needs no read permission, and works in a process that
+never imported the integration. This is the only module of the client that knows about frameworks.
 """
 
 import re
@@ -66,28 +66,28 @@ MANAGED_KEYS: Final = (
     ManagedKeys(
         owner="an OpenAI Agents SDK session",
         agents=r"openai-agents/.*",
-        keys=r"(item|part)/.*",
+        keys=r"item/.*",
         allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or use the session's pop_item/add_items",
     ),
     ManagedKeys(
         owner="a Google ADK session",
         agents=r"google-adk/[^/]*/[^/]*/[^/]*",
-        keys=r"session|(digest|event|part|state|stored)/.*",
+        keys=r"session|(digest|event|state|stored)/.*",
         allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or append an event with a state_delta",
     ),
     ManagedKeys(
         owner="a Claude Agent SDK session",
         agents=r"claude/[^/]*/[^/]*",
-        keys=r"summary|(entry|part|subpath|uuid)/.*",
+        keys=r"summary|(entry|subpath|uuid)/.*",
         allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or use the SDK's fork_session",
     ),
     # Its agent may have any name. A save that adds messages writes keys under `line/`.
     ManagedKeys(
         owner="a Pydantic AI conversation",
-        keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}|part/[0-9a-f]{{64}}/\d{{5}}",
+        keys=rf"line/{_UUID}/\d{{12}}|entry/{_UUID}",
         allowed=_WHOLE_AGENT_OPERATIONS,
         alternative="fork or roll back the whole agent, or use the store's branch and fork",
     ),

@@ -1,8 +1,8 @@
 """Fits a framework's names, of any length and in any script, into keys and agent ids.
 
-A name that the server accepts is never changed, so earlier releases' data keeps its keys. Any other
-name is truncated, and `%%` and a hash are appended. That is irreversible, so an integration that
-lists such names also stores them in a value.
+A name that the server accepts is never changed. Any other name is truncated, and `%%` and a hash
+are appended. That is irreversible, so an integration that lists such names also stores them in a
+value.
 """
 
 import re

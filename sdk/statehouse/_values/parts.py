@@ -67,17 +67,16 @@ def join(agent_id: str, row: Any, parts: Sequence[Any]) -> Any:
         LostValueError: A part was erased or deleted.
     """
     _, count, is_json = row.value[REFERENCE]
-    data = concatenate(
-        agent_id, row, [part for part in parts if not part.key.endswith(OWNER)], count
-    )
+    chunks = [part.value for part in parts if not part.key.endswith(OWNER)]
+    if len(chunks) != count:
+        raise LostValueError(
+            f"key {row.key!r} of agent {agent_id!r} cannot be read: {len(chunks)} of its"
+            f" {count} parts are left; erase that key too, to read the other items"
+        )
+    data = b"".join(chunks)
     return json.loads(data) if is_json else data
 
 
-def concatenate(agent_id: str, row: Any, parts: Sequence[Any], count: int) -> bytes:
-    """Return the bytes of a row's parts. Raises LostValueError unless there are `count` of them."""
-    if len(parts) != count:
-        raise LostValueError(
-            f"key {row.key!r} of agent {agent_id!r} cannot be read: {len(parts)} of its"
-            f" {count} parts are left; erase that key too, to read the other items"
-        )
-    return b"".join(part.value for part in parts)
+def decoded(value: Any) -> Any:
+    """Return the item in a value. Items that are not valid JSON are stored as bytes."""
+    return json.loads(value) if isinstance(value, bytes) else value

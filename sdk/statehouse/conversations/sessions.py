@@ -5,8 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from statehouse._values.items import decoded, is_large, join_parts, parts_prefix
-from statehouse._values.parts import is_reference, join, parts_of_row
+from statehouse._values.parts import decoded, is_reference, join, parts_of_row
 from statehouse.conversations.content import MALFORMED_ERRORS, plain, unreadable
 from statehouse.conversations.decoders import Decoder
 from statehouse.conversations.model import Conversation, Placeholder, ResumePoint, Step
@@ -44,10 +43,6 @@ class SessionDecoder(Decoder):
     async def resume_path(self, source: Source, key: str, commit_keys: Sequence[str]) -> str | None:
         """Return the conversation to which the commit at `source` added an item, if known."""
         return self.path_of(key)
-
-    def parts_prefix(self, key: str) -> str:
-        """Return the key prefix of the parts of large items, given an item's key."""
-        return "part/"
 
     async def page(
         self, source: Source, path: str, limit: int | None, before: str | None
@@ -99,7 +94,7 @@ class SessionDecoder(Decoder):
             if isinstance(row, Placeholder):
                 entry = Entry(StateResult(None, 0, at, False, key), row)
             else:
-                entry = Entry(replace(row, commit_ts=at), await self.item(source, row))
+                entry = Entry(replace(row, commit_ts=at), await read_value(source, row))
             resume_path = await self.resume_path(replace(source, commit_ts=at), key, commits[at])
             step = self._step_of(source, self.path_of(key) or "", entry, resume_path)
             if step is not None and is_deleted:
@@ -121,34 +116,13 @@ class SessionDecoder(Decoder):
         }
         (rows,) = await source.read(source.prefix(prefix, **page))
         boundary = rows.pop() if limit is not None and len(rows) > limit else None
-        entries = [Entry(row, await self.item(source, row)) for row in rows]
+        entries = [Entry(row, await read_value(source, row)) for row in rows]
         entries += [
             Entry(row, Placeholder.of("erased"))
             for row in await _erased_rows(source, prefix, boundary)
             if before is None or row.key < before
         ]
         return sorted(entries, key=lambda entry: entry.row.key), boundary is not None
-
-    async def item(self, source: Source, row: StateResult) -> Any:
-        """Return the item in a row, which may be stored in parts."""
-        return (
-            await self._read_legacy_parts(source, row)
-            if is_large(row)
-            else await read_value(source, row)
-        )
-
-    async def _read_legacy_parts(self, source: Source, row: StateResult) -> Any:
-        """Return a large item that an earlier release wrote."""
-        try:
-            prefix = parts_prefix(self.parts_prefix(row.key), row)
-            (parts,) = await source.scan([source.prefix(prefix, row.served_at)])
-            if isinstance(parts, Placeholder):
-                return parts
-            return plain(join_parts(source.agent_id, row, parts))
-        except LostValueError:
-            return Placeholder.of("erased")
-        except MALFORMED_ERRORS:
-            return Placeholder.of("malformed")
 
     def _step_of(
         self, source: Source, path: str, entry: Entry, resume_path: str | None

@@ -2,7 +2,7 @@
 
 A file is the key `/memories/<random id>` with the value ``{"path": ..., "text": ...}``. The model
 chooses the paths, which may contain user data, and key names cannot be erased. A renamed file keeps
-its key. Earlier releases used the path as the key and the text as the value; those stay in use.
+its key.
 """
 
 from __future__ import annotations
@@ -208,8 +208,6 @@ def _stored_files(rows: list[StateResult]) -> dict[str, tuple[str, str]]:
 
 def _stored_file(row: Any) -> tuple[str, str]:
     """Return a file's path and text."""
-    if isinstance(row.value, str):
-        return row.key, row.value
     return row.value["path"], row.value["text"]
 
 

@@ -30,7 +30,7 @@ from statehouse import (
     TooLargeError,
     UnavailableError,
 )
-from statehouse._values import items, parts
+from statehouse._values import parts
 from statehouse._values.parts import OWNER, PARTS, REFERENCE, is_reference
 from statehouse.integrations._base.batching import BYTES_MAX, batches, to_bytes
 from statehouse.limits import TTL_US_MAX
@@ -310,24 +310,14 @@ async def load_rows(
 
 
 async def load_items(
-    client: AsyncStatehouse, agent_id: str, rows: Sequence[StateResult], old_parts: str = "part/"
+    client: AsyncStatehouse, agent_id: str, rows: Sequence[StateResult]
 ) -> list[Any]:
     """Return the JSON objects in rows that were written with `encoded`.
-
-    `old_parts` is the key prefix under which earlier releases stored the parts of large items.
 
     Raises:
         LostValueError: A part of an item was erased or deleted.
     """
-    values = []
-    for row in await load_rows(client, agent_id, rows):
-        if items.is_large(row):
-            prefix = items.parts_prefix(old_parts, row)
-            stored = await client.scan_prefix(agent_id, prefix, at=row.served_at)
-            values.append(items.join_parts(agent_id, row, stored))
-        else:
-            values.append(items.decoded(row.value))
-    return values
+    return [parts.decoded(row.value) for row in await load_rows(client, agent_id, rows)]
 
 
 def _is_reference_preview(value: Any) -> bool:

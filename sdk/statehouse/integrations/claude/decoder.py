@@ -31,9 +31,7 @@ class ClaudeDecoder(SessionDecoder):
     framework = "claude-agent-sdk"
 
     def owns(self, agent_id: str, key: str) -> bool:
-        is_session_key = key == "summary" or key.startswith(
-            ("entry/", "uuid/", "part/", _SUBPATH_PREFIX)
-        )
+        is_session_key = key == "summary" or key.startswith(("entry/", "uuid/", _SUBPATH_PREFIX))
         return is_session_key and agent_id.startswith(_AGENT_PREFIX)
 
     async def paths(self, source: Source) -> list[str]:
@@ -48,9 +46,6 @@ class ClaudeDecoder(SessionDecoder):
 
     def path_of(self, key: str) -> str | None:
         return name_or_segment(key.split("/")[1]) if key.startswith("entry/") else None
-
-    def parts_prefix(self, key: str) -> str:
-        return f"part/{key.split('/')[1]}/"
 
     def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         prefix = f"{agent_id.rpartition('/')[0]}/"

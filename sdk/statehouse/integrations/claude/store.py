@@ -5,7 +5,6 @@ The agent is named `claude/<project>/<session>`. Its keys:
     entry/<subpath>/<order>    an entry; the main transcript has no subpath, a subagent's has one
     uuid/<subpath>/<marker>    deduplicates entries. The marker is the entry's uuid, or its offset
                                from a neighbor that has one; then the value lists entry hashes.
-    part/<subpath>/<name>/<n>  parts of a large entry that an earlier release wrote
     subpath/<subpath>          exists for each subagent transcript
     summary                    what the SDK shows in session lists; updated with each main entry
 """
@@ -42,7 +41,7 @@ with requires_extra("claude"):
 
 _ACTOR: Final = "claude-agent-sdk"
 _ROOT: Final = "claude"
-_TRANSCRIPT_KINDS: Final = ("entry", "uuid", "part")
+_TRANSCRIPT_KINDS: Final = ("entry", "uuid")
 """Deleted in this order, so that an entry never exists without its marker and its parts."""
 
 
@@ -99,9 +98,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             LostValueError: Part of a large entry was erased.
         """
         rows = await self._client.scan_prefix(_agent_id(key), f"entry/{_subpath(key)}/")
-        return (
-            await load_items(self._client, _agent_id(key), rows, _legacy_parts_prefix(key)) or None
-        )
+        return await load_items(self._client, _agent_id(key), rows) or None
 
     async def list_sessions(self, project_key: str) -> list[SessionStoreListEntry]:
         """List a project's sessions.
@@ -215,15 +212,11 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             agent_id, [fit_name(prefix + item.marker) for item in batch if item.marker]
         )
         digests: dict[str, Any] = {key: row.value or [] for key, row in rows.items() if row.exists}
-        # Earlier releases put the hash in the key. Read those keys outside the transaction, whose
-        # stored read set would keep the hashes where they cannot be erased.
-        old_keys = [fit_name(f"{prefix}+{item.digest}") for item in batch if item.digest]
-        old_markers = await self._client.get_many(agent_id, old_keys)
         new_entries = []
         for item in batch:
-            key, old_key = fit_name(prefix + item.marker), fit_name(f"{prefix}+{item.digest}")
+            key = fit_name(prefix + item.marker)
             if item.digest:
-                if item.digest in digests.get(key, []) or old_markers[old_key]:
+                if item.digest in digests.get(key, []):
                     continue
                 digests[key] = [*digests.get(key, []), item.digest]
                 tx.write(agent_id, key, digests[key])
@@ -282,11 +275,6 @@ def _agent_id(key: Mapping[str, Any]) -> str:
 
 def _subpath(key: Mapping[str, Any]) -> str:
     return claude_subpath(key.get("subpath") or "")
-
-
-def _legacy_parts_prefix(key: Mapping[str, Any]) -> str:
-    """Return the key prefix of the parts that earlier releases wrote for a transcript."""
-    return f"part/{_subpath(key)}/"
 
 
 def _mtime_ms(row: StateResult) -> int:

@@ -38,9 +38,7 @@ class GoogleAdkDecoder(SessionDecoder):
     hides_bookkeeping = False  # A commit without steps can change the state.
 
     def owns(self, agent_id: str, key: str) -> bool:
-        is_session_key = key == "session" or key.startswith(
-            ("event/", "part/", "stored/", ADK_STATE)
-        )
+        is_session_key = key == "session" or key.startswith(("event/", "stored/", ADK_STATE))
         return is_session_key and _is_session(agent_id)
 
     async def paths(self, source: Source) -> list[str]:

@@ -6,7 +6,6 @@ A session's agent is named `google-adk/<app>/<user>/<session>`. User-scoped stat
     session            the time of the last event; null before the first
     state/<key>        a state value, in the agent of its scope
     event/<order>      an event
-    part/<name>/<n>    parts of a large event that an earlier release wrote
     stored/<hash>      deduplicates events, by a hash of their id and time. The value has a hash of
                        the event, and the revision that it was appended to.
 
@@ -20,8 +19,8 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
-from statehouse._values.items import decoded
 from statehouse._values.names import agent_path
+from statehouse._values.parts import decoded
 from statehouse.integrations._base.agent_names import store_names
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.large_values import ValueWriter, load_rows

@@ -128,7 +128,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         Raises:
             InvalidRequestError: The thread id is reserved for another integration.
         """
-        self._clients.run(check_thread_id, _agent_id(thread_id))
+        check_thread_id(_agent_id(thread_id))
         with self._clients.blocking.claim(_agent_id(thread_id), **options) as claim:
             yield self._with_claim(claim)
 
@@ -143,7 +143,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         Yields:
             A saver that may write the thread.
         """
-        await check_thread_id(self._client, _agent_id(thread_id))
+        check_thread_id(_agent_id(thread_id))
         async with self._client.claim(_agent_id(thread_id), **options) as claim:
             yield self._with_claim(claim)
 
@@ -170,7 +170,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         commit: CheckpointCommit | None = None,
     ) -> Config:
         graph = GraphKeys.of(config)
-        await check_thread_id(client, graph.thread)
+        check_thread_id(graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
         cached = self._states.get(graph)
@@ -235,7 +235,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         is_async: bool = False,
     ) -> None:
         graph = GraphKeys.of(config)
-        await check_thread_id(client, graph.thread)
+        check_thread_id(graph.thread)
         checkpoint_id = config["configurable"]["checkpoint_id"]
         prefix = graph.task_writes(checkpoint_id, task_id)
         inputs = self.step_inputs.take_for_task(graph, checkpoint_id, task_id)
@@ -331,7 +331,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
     async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
         thread = _agent_id(thread_id)
-        await check_thread_id(client, thread)
+        check_thread_id(thread)
         # Removing the agent would release this saver's own claim.
         holds_claim = self._claim is not None and self._claim.agent_id == thread
         delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
@@ -347,7 +347,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
         source, target = _agent_id(source_id), _agent_id(target_id)
         for thread in (source, target):
-            await check_thread_id(client, thread)
+            check_thread_id(thread)
         if await client.list_keys(source, prefix=CHECKPOINTS, limit=1):
             with suppress(AgentNotFoundError):  # It was deleted meanwhile.
                 await client.fork(source, target, actor="langgraph")
@@ -364,7 +364,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             if strategy == "delete":
                 await self._delete_thread(client, thread_id)
             else:
-                await check_thread_id(client, thread_id)
+                check_thread_id(thread_id)
                 erase = self._erase_on_delete
                 await deletion.prune(client, self.codec, self._begin, thread_id, erase)
 

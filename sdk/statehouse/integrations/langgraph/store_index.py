@@ -7,7 +7,7 @@ from typing import Any, Final
 from langgraph.store.base import ensure_embeddings, get_text_at_path
 
 from statehouse import Embedder, Embedding, InvalidRequestError, StateResult
-from statehouse._values.items import decoded
+from statehouse._values.parts import decoded
 from statehouse.integrations.langgraph.store_items import searchable_text
 
 _MODES: Final = ("semantic", "hybrid")

@@ -14,8 +14,7 @@ from langgraph.store.base import Item
 from statehouse import AsyncStatehouse, StateResult
 from statehouse._search.text import text_of
 from statehouse._values import converter
-from statehouse._values.items import decoded
-from statehouse._values.parts import is_reference
+from statehouse._values.parts import decoded, is_reference
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.large_values import ValueWriter, load_rows
 from statehouse.integrations.langgraph.store_layout import (

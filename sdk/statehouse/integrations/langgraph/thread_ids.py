@@ -2,17 +2,14 @@
 
 from typing import Final
 
-from statehouse import AsyncStatehouse, InvalidRequestError
-from statehouse.integrations.langgraph.layout import GraphKeys
+from statehouse import InvalidRequestError
 
 RESERVED_PREFIXES: Final = ("claude/", "google-adk/", "openai-agents/", "store/")
 
 
-async def check_thread_id(client: AsyncStatehouse, thread: str) -> None:
-    """Reject a reserved id, unless an earlier release already created a thread with it."""
-    if not thread.startswith(RESERVED_PREFIXES):
-        return
-    if not (await client.get_state(thread, GraphKeys(thread, "").newest)).exists:
+def check_thread_id(thread: str) -> None:
+    """Raise InvalidRequestError for a reserved id."""
+    if thread.startswith(RESERVED_PREFIXES):
         raise InvalidRequestError(
             f"{thread!r} is not a valid thread id: names that begin with"
             f" {thread.partition('/')[0]}/ belong to another integration. Nothing was written;"

@@ -1,8 +1,7 @@
 """A knowledge graph, compatible with the tools and the file of MCP's reference memory server.
 
 Each entity is a key `entity/<opaque id>` and each relation a key `relation/<opaque id>`. Names are
-only in the values, because key names cannot be erased; a `NameIndex` finds their keys. Keys
-that earlier releases named after their content stay in use, like any other id.
+only in the values, because key names cannot be erased; a `NameIndex` finds their keys.
 """
 
 from __future__ import annotations

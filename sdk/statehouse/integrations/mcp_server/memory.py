@@ -5,7 +5,7 @@ and commit metadata cannot be erased, so a fact is stored as `fact/<opaque id>` 
 ``{"key": ..., "value": ..., "reason": ...}``, and a `NameIndex` finds it by its key. To record
 why a fact is deleted, the commit first writes a version with a "reason" but no "value".
 
-Any other key of the agent, as earlier releases and the SDK write them, is a fact named by that key.
+Any other key of the agent, such as one that the SDK wrote, is a fact named by that key.
 Remembering it again moves it to the layout above.
 """
 
@@ -300,7 +300,7 @@ def _name(operation: Operation) -> str:
 
 
 def _changes(event: ReplayEvent) -> list[dict[str, Any]]:
-    """Summarize an event. Raw keys are omitted, because legacy ones may contain user data."""
+    """Summarize an event. Raw keys are omitted, because plain ones may contain user data."""
     system_changes = [
         {"system_change": item.system_change.kind}
         for item in event.operations

@@ -24,7 +24,7 @@ class OpenAIAgentsDecoder(SessionDecoder):
     framework = "openai-agents"
 
     def owns(self, agent_id: str, key: str) -> bool:
-        return agent_id.startswith(_AGENT_PREFIX) and key.startswith(("item/", "part/"))
+        return agent_id.startswith(_AGENT_PREFIX) and key.startswith("item/")
 
     async def paths(self, source: Source) -> list[str]:
         if not source.agent_id.startswith(_AGENT_PREFIX):

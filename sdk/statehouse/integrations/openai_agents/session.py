@@ -12,7 +12,6 @@ from typing import Any, Final, Self, TypeVar
 
 from statehouse import StateResult
 from statehouse._shared.extras import requires_extra
-from statehouse._values.items import is_large, parts_prefix
 from statehouse._values.names import fit_name
 from statehouse.integrations._base.batching import OPERATIONS_MAX, encoded
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
@@ -33,7 +32,6 @@ Result = TypeVar("Result")
 
 _ACTOR: Final = "openai-agents"
 _ITEM_PREFIX: Final = "item/"
-_LEGACY_PARTS_PREFIX: Final = "part/"
 _REPLACED_ITEMS_MAX: Final = 500
 """Each item needs a delete and a write, and a transaction allows 1,024 operations."""
 
@@ -229,18 +227,8 @@ class StatehouseSession(ClientOwner):
         writer.release(self._agent_id, rows)
         for row in rows:
             writer.tx.delete(self._agent_id, row.key)
-        if not self._erase_on_delete:
-            return
-        parts = _parts_of(rows)
-        if parts:
-            # Earlier releases let equal items share their parts.
-            parts -= _parts_of(await writer.tx.scan_prefix(self._agent_id, _ITEM_PREFIX))
-        keys = [row.key for row in rows]
-        schedule_erasure(writer.tx, self._agent_id, keys=keys, prefixes=sorted(parts))
-
-
-def _parts_of(rows: list[StateResult]) -> set[str]:
-    return {parts_prefix(_LEGACY_PARTS_PREFIX, row) for row in rows if is_large(row)}
+        if self._erase_on_delete:
+            schedule_erasure(writer.tx, self._agent_id, keys=[row.key for row in rows])
 
 
 def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:

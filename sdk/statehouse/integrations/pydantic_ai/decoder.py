@@ -33,9 +33,7 @@ from statehouse.models.state import StateResult
 
 _ENTRY_KEY: Final = re.compile(r"line/[^/]+/\d{12}")
 _HOSTED_TOOL_RESULT: Final = "builtin-tool-return"
-_STORE_KEY: Final = re.compile(
-    rf"{_ENTRY_KEY.pattern}|entry/[0-9a-f-]{{36}}|part/[0-9a-f]{{64}}/\d{{5}}|record/[^/]+"
-)
+_STORE_KEY: Final = re.compile(rf"{_ENTRY_KEY.pattern}|entry/[0-9a-f-]{{36}}|record/[^/]+")
 
 
 class PydanticAIDecoder(SessionDecoder):
@@ -85,7 +83,7 @@ class PydanticAIDecoder(SessionDecoder):
             messages = [_response(body, others), *map(_request_part, results)]
         else:
             messages = [_request_part(part) for part in parts]
-        # Requests of earlier releases have times only in their parts.
+        # Requests of earlier Pydantic AI releases have times only in their parts.
         times = (as_time(fields.get("timestamp")) for fields in (body, *reversed(parts)))
         time = next(filter(None, times), base_step.ended_at)
         has_failed = body.get("finish_reason") == "error"

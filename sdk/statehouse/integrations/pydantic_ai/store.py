@@ -6,7 +6,6 @@ line, so reading a history takes one scan per branch point. The keys:
     record/<conversation>       a conversation without its messages
     entry/<id>                  an entry's location: [line, position]
     line/<first id>/<position>  the entry
-    part/<name>/<number>        parts of a large entry that an earlier release wrote
     deleted/<conversation>/<n>  a deleted conversation whose messages are not erased yet
 """
 
@@ -24,7 +23,6 @@ from urllib.parse import quote
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
-from statehouse._values.items import is_large, parts_prefix
 from statehouse._values.names import fit_segment
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import OPERATIONS_MAX
@@ -45,7 +43,6 @@ with requires_extra("pydantic-ai"):
     )
 
 _ACTOR: Final = "pydantic-ai"
-_LEGACY_PARTS_PREFIX: Final = "part/"
 _ERASURE_JOB_PREFIX: Final = "deleted/"
 _JOB_NAME_BYTES_MAX: Final = 983
 """The longest conversation id that leaves room for the rest of an erasure job's key."""
@@ -246,19 +243,16 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         live_lines = await self._last_positions_by_line(await self.read_records()) if jobs else {}
         for job in jobs:
             keys, prefixes = [pydantic_record_key(job.value["conversation_id"])], []
-            parts: list[str] = []
             for line, last in job.value["lines"].items():
-                after = _line_key(line, live_lines[line]) if line in live_lines else ""
-                rows = await self._client.scan_prefix(self._agent_id, _line_key(line), after=after)
                 if line in live_lines:
-                    rows = [row for row in rows if row.key <= _line_key(line, last)]
-                    keys += [row.key for row in rows]
+                    after = _line_key(line, live_lines[line])
+                    unused = await self._client.list_keys(
+                        self._agent_id, prefix=_line_key(line), after=after
+                    )
+                    keys += [key for key in unused if key <= _line_key(line, last)]
                 else:
                     prefixes.append(_line_key(line))
-                parts += [parts_prefix(_LEGACY_PARTS_PREFIX, row) for row in rows if is_large(row)]
             erase = partial(erase_values, self._client, self._agent_id, before=job.commit_ts)
-            # Erase parts first: only their entries refer to them.
-            await erase(prefixes=parts, **_DELETION_METADATA)
             await erase(keys=keys, prefixes=prefixes, **_DELETION_METADATA)
             await delete_job(self._client, self._agent_id, job, **_DELETION_METADATA)
 

@@ -9,7 +9,6 @@ import pytest
 from click.testing import CliRunner
 from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.graph import Graph
-from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
@@ -177,24 +176,6 @@ def test_erasing_an_observation_or_a_relation_keeps_the_rest(statehouse):
     with_client(use, erase_on_delete=True)
     stored = everything_stored(statehouse)
     assert [word for word in ("diabetes", "lives in") if word in stored] == []
-
-
-def test_keys_of_an_earlier_release_stay_usable(statehouse):
-    statehouse.put("memory", "entity/Ada", ADA)
-    statehouse.put("memory", "entity/London / UK", LONDON)
-    statehouse.put("memory", 'relation/["Ada", "lives in", "London / UK"]', LIVES_IN)
-    statehouse.put("memory", "entity/a fact", "not part of the graph")
-
-    async def use(graph):
-        await create(graph)
-        assert await graph.read_graph() == {"entities": [ADA, LONDON], "relations": [LIVES_IN]}
-        await graph.delete_entities(["Ada"])
-        assert await graph.read_graph() == {"entities": [LONDON], "relations": []}
-        async with AsyncStatehouse() as client:
-            assert "Ada" not in str(await Memory(client, "memory").history())
-
-    with_client(use, erase_on_delete=True)
-    assert "maths" not in everything_stored(statehouse)
 
 
 def test_duplicate_entity_from_a_merge_has_all_observations(statehouse):

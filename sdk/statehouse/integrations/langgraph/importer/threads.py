@@ -35,7 +35,7 @@ async def copy_thread(
     client: AsyncStatehouse, source: SaverTables, thread: str, counts: Counts
 ) -> None:
     """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
-    await check_thread_id(client, fit_name(thread))
+    check_thread_id(fit_name(thread))
     ids = [
         (GraphKeys(thread, ns), checkpoint_id)
         for ns, checkpoint_id in source.checkpoint_ids(thread)
