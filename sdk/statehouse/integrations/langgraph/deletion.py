@@ -13,6 +13,7 @@ from statehouse import (
     StatehouseError,
 )
 from statehouse.integrations._base.batching import OPERATIONS_MAX
+from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import remove_if_empty
 from statehouse.integrations.langgraph.erasure import check_no_copies, copies_of, erase_deleted
 from statehouse.integrations.langgraph.layout import (
@@ -32,18 +33,18 @@ Begin = Callable[..., AsyncTransaction]
 
 async def delete_thread(client: AsyncStatehouse, begin: Begin, thread: str) -> None:
     """Delete the saver's keys, and remove the agent if it has no others."""
-    while True:
+
+    async def attempt() -> None:
         tx = begin(client, thread, reason="thread deleted")
         first = await tx.list_keys(thread, limit=1)
         last = await tx.list_keys(thread, limit=1, reverse=True)
         if not all(key.startswith(THREAD_KEYS) for key in first + last):
-            return await delete_thread_keys(client, begin, thread)
-        if not first and not (await _is_emptied_thread(client, thread)):
-            return None
-        tx.remove_agent(thread)
-        with suppress(ConflictError):
+            await delete_thread_keys(client, begin, thread)
+        elif first or await _is_emptied_thread(client, thread):
+            tx.remove_agent(thread)
             await tx.commit()
-            return None
+
+    await retry_conflicts(client, attempt)
 
 
 async def _is_emptied_thread(client: AsyncStatehouse, agent_id: str) -> bool:

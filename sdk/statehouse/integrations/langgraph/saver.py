@@ -36,6 +36,7 @@ from statehouse._values.names import fit_name
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.bridge import location_of, run_blocking
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
+from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import (
     checkpoint_ids,
@@ -202,13 +203,13 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             # The first result of a task wins.
             return tx, {result.key: result.record for result in reversed(results)}
 
-        while True:
+        async def attempt() -> tuple[Any, GraphState]:
             # Only a child of the latest checkpoint may reuse the stored chunks.
             state = self._states.get(graph)
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
             try:
-                tx, state = await writer.put(
+                return await writer.put(
                     client,
                     self.codec,
                     begin,
@@ -218,9 +219,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                     inputs,
                     begin_with_results,
                 )
-                break
             except ConflictError:
                 self._states.pop(graph, None)
+                raise
+
+        tx, state = await retry_conflicts(client, attempt)
         self._cache_state(graph, state)
         await self._save_head(client, tx)
         return graph.config(checkpoint["id"])
@@ -254,7 +257,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             if await self._group_commit.offer(graph, (graph, checkpoint_id, self._claim), result):
                 return
         begin = partial(self._begin, client, graph.thread, reason=reason, extra=inputs.extra)
-        await self._save_head(client, await writer.put_writes(begin, graph.thread, packed, inputs))
+        await self._save_head(
+            client, await writer.put_writes(client, begin, graph.thread, packed, inputs)
+        )
 
     async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
         if self._head_file is not None:

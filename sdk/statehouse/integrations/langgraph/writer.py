@@ -9,8 +9,9 @@ from dataclasses import dataclass, replace
 from secrets import token_hex
 from typing import Any, Final, Self
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
+from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse.integrations._base.batching import to_bytes
+from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.langgraph import transcripts
 from statehouse.integrations.langgraph.chunks import Layout, split
 from statehouse.integrations.langgraph.layout import (
@@ -162,10 +163,15 @@ async def put(
 
 
 async def put_writes(
-    begin: Begin, thread: str, packed: Sequence[Packed], inputs: Inputs = NO_INPUTS
+    client: AsyncStatehouse,
+    begin: Begin,
+    thread: str,
+    packed: Sequence[Packed],
+    inputs: Inputs = NO_INPUTS,
 ) -> Any:
     """Commit the result of `pack_writes`, and return the transaction."""
-    while True:
+
+    async def attempt() -> AsyncTransaction:
         records, parts = pack_records(packed, token_hex(6))
         part_commits = await write_parts(begin, thread, parts)
         tx = begin()
@@ -175,11 +181,10 @@ async def put_writes(
             write = tx.write if is_error_or_interrupt(key) else tx.create
             write(thread, key, value)
         _require_parts(tx, thread, part_commits)
-        try:
-            await tx.commit()
-        except ConflictError:
-            continue  # A concurrent checkpoint deleted the parts as orphans.
+        await tx.commit()  # Conflicts if a concurrent checkpoint deleted the parts as orphans.
         return tx
+
+    return await retry_conflicts(client, attempt)
 
 
 def _split_changed(

@@ -145,7 +145,7 @@ class _ThreadCopier:
                 replace(record, header=record.header | {IMPORTED_NODE: nodes.get(task, "")})
                 for record in writer.pack_writes(_CODEC, prefix, numbered, path)
             ]
-            await writer.put_writes(self._begin, graph.thread, packed)
+            await writer.put_writes(self._client, self._begin, graph.thread, packed)
         if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
             raise ValueError("Statehouse has different pending writes for it")
 
