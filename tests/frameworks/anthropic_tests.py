@@ -93,7 +93,8 @@ def test_any_number_of_files_can_be_deleted(statehouse):
     for directory, count in directories.items():
         with statehouse.begin_transaction() as tx:
             for number in range(count):
-                tx.write("memory", f"{directory}/{number}", "water")
+                path = f"{directory}/{number}"
+                tx.write("memory", path, {"path": path, "text": "water"})
     tool.call({"command": "create", "path": "/memories/a/more", "file_text": ""})
     assert "Successfully" in tool.call({"command": "delete", "path": "/memories/a"})
     tool.call({"command": "create", "path": "/memories/c", "file_text": ""})
