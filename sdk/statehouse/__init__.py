@@ -12,19 +12,31 @@ from typing import TYPE_CHECKING
 from statehouse._shared.version import __version__ as __version__
 
 if TYPE_CHECKING:
+    from statehouse._async.activity import AsyncActivityLog
     from statehouse._async.auth import AsyncAuth
-    from statehouse._async.client import AsyncAsOf, AsyncClaim, AsyncStatehouse
+    from statehouse._async.client import AsyncClaim, AsyncStatehouse
     from statehouse._async.cluster import AsyncCluster
-    from statehouse._async.leases import AsyncLease
+    from statehouse._async.cursors import AsyncCursors
+    from statehouse._async.effects import AsyncEffects
+    from statehouse._async.integrity import AsyncIntegrity
+    from statehouse._async.labels import AsyncLabels
+    from statehouse._async.leases import AsyncLease, AsyncLeases
     from statehouse._async.queue import AsyncQueue, AsyncTask
+    from statehouse._async.retention import AsyncRetention
     from statehouse._async.subscription import AsyncSubscription
     from statehouse._async.transaction import AsyncTransaction
     from statehouse._search.embedder import Embedder
+    from statehouse._sync.activity import ActivityLog
     from statehouse._sync.auth import Auth
-    from statehouse._sync.client import AsOf, Claim, Statehouse
+    from statehouse._sync.client import Claim, Statehouse
     from statehouse._sync.cluster import Cluster
-    from statehouse._sync.leases import Lease
+    from statehouse._sync.cursors import Cursors
+    from statehouse._sync.effects import Effects
+    from statehouse._sync.integrity import Integrity
+    from statehouse._sync.labels import Labels
+    from statehouse._sync.leases import Lease, Leases
     from statehouse._sync.queue import Queue, Task
+    from statehouse._sync.retention import Retention
     from statehouse._sync.subscription import Subscription
     from statehouse._sync.transaction import Transaction
     from statehouse._values.codec import Preview
@@ -115,6 +127,7 @@ if TYPE_CHECKING:
         KeyVersion,
         Label,
         Lineage,
+        ReadOptions,
         Verification,
         VerificationResult,
     )
@@ -138,16 +151,22 @@ __all__ = [
     "AccessCheck",
     "AccessToken",
     "Activity",
+    "ActivityLog",
     "AddProgress",
     "AgentExistsError",
     "AgentNotFoundError",
-    "AsOf",
-    "AsyncAsOf",
+    "AsyncActivityLog",
     "AsyncAuth",
     "AsyncClaim",
     "AsyncCluster",
+    "AsyncCursors",
+    "AsyncEffects",
+    "AsyncIntegrity",
+    "AsyncLabels",
     "AsyncLease",
+    "AsyncLeases",
     "AsyncQueue",
+    "AsyncRetention",
     "AsyncStatehouse",
     "AsyncSubscription",
     "AsyncTask",
@@ -161,6 +180,7 @@ __all__ = [
     "ConnectionError",
     "Cursor",
     "CursorMovedError",
+    "Cursors",
     "DataDirectoryError",
     "DeadLetter",
     "DeadlineExceededError",
@@ -171,6 +191,7 @@ __all__ = [
     "EffectFailedError",
     "EffectResultError",
     "EffectUnknownError",
+    "Effects",
     "Embedded",
     "Embedder",
     "Embedding",
@@ -189,6 +210,7 @@ __all__ = [
     "HistoryRewrittenError",
     "IdempotencyKeyError",
     "Impact",
+    "Integrity",
     "InvalidRequestError",
     "InvalidValueError",
     "KeyBlame",
@@ -196,12 +218,14 @@ __all__ = [
     "KeyVersion",
     "Label",
     "LabelNotFoundError",
+    "Labels",
     "Leader",
     "Lease",
     "LeaseHeldError",
     "LeaseHolder",
     "LeaseLostError",
     "LeaseToken",
+    "Leases",
     "Lineage",
     "LostValueError",
     "ManagedKeyError",
@@ -230,6 +254,7 @@ __all__ = [
     "Queue",
     "Quota",
     "Read",
+    "ReadOptions",
     "ReadRange",
     "RecentAgent",
     "RecentAgents",
@@ -237,6 +262,7 @@ __all__ = [
     "RecentRuns",
     "RemainingCopy",
     "ReplayEvent",
+    "Retention",
     "RetentionPreview",
     "RetentionRule",
     "Role",
@@ -301,6 +327,12 @@ if not TYPE_CHECKING:
         "_sync.client",
         "_sync.cluster",
         "_sync.leases",
+        "_sync.labels",
+        "_sync.cursors",
+        "_sync.effects",
+        "_sync.retention",
+        "_sync.activity",
+        "_sync.integrity",
         "_sync.queue",
         "_sync.subscription",
         "_sync.transaction",
@@ -308,6 +340,12 @@ if not TYPE_CHECKING:
         "_async.client",
         "_async.cluster",
         "_async.leases",
+        "_async.labels",
+        "_async.cursors",
+        "_async.effects",
+        "_async.retention",
+        "_async.activity",
+        "_async.integrity",
         "_async.queue",
         "_async.subscription",
         "_async.transaction",

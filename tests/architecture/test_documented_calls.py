@@ -15,16 +15,25 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PUBLIC_APIS = (
     statehouse.Statehouse,
     statehouse.Transaction,
-    statehouse.AsOf,
     statehouse.Subscription,
     statehouse,
 )
+GROUPS = {
+    "activity": statehouse.ActivityLog,
+    "cursors": statehouse.Cursors,
+    "effects": statehouse.Effects,
+    "integrity": statehouse.Integrity,
+    "labels": statehouse.Labels,
+    "leases": statehouse.Leases,
+    "retention": statehouse.Retention,
+}
 INLINE_CALL = re.compile(r"`((?:\w+\.)*\w+\([^`]*\))`")
 
 
-def signatures(name):
-    """Yield the parameters, without `self`, of each public callable with this name."""
-    for owner in PUBLIC_APIS:
+def signatures(dotted_name):
+    """Yield the parameters, without `self`, of each public callable with this dotted name."""
+    *path, name = dotted_name.split(".")
+    for owner in [GROUPS[path[-1]]] if path and path[-1] in GROUPS else PUBLIC_APIS:
         function = getattr(owner, name, None)
         if callable(function) and not name.startswith("_"):
             names = list(inspect.signature(function).parameters.values())
@@ -40,9 +49,7 @@ def calls(text):
         except SyntaxError:
             continue
         if isinstance(expression, ast.Call):
-            function = expression.func
-            name = function.attr if isinstance(function, ast.Attribute) else function.id
-            yield code, name, expression
+            yield code, ast.unparse(expression.func), expression
 
 
 def mismatch(call, parameters):

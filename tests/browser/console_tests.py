@@ -124,7 +124,7 @@ def test_keyboard_navigation_reaches_everything_and_keeps_focus(open_console, cl
     page.keyboard.type("by keys")
     page.keyboard.press("Enter")
     expect(page.locator(".flag.label")).to_contain_text("found")
-    assert [label.name for label in client.list_labels(walker)] == ["found"]
+    assert [label.name for label in client.labels.list(walker)] == ["found"]
 
 
 def test_timeline_zooms_in_and_out(open_console, walker):
@@ -234,7 +234,7 @@ def test_wrong_decision_can_be_found_and_fixed(open_console, client, agent_id):
     shop, retry = agent_id, f"{agent_id}-retry"
     client.put(shop, "policy", {"limit": 100, "currency": "EUR"}, reason="as the board decided")
     client.put(shop, "request/7", {"customer": "Ada", "amount": 800}, reason="customer email")
-    client.label(shop, "before-import")
+    client.labels.set(shop, "before-import")
     client.put(shop, "policy", {"limit": 1000, "currency": "EUR"}, reason="import of policy.csv")
     client.transact(lambda tx: decide(tx, shop), actor="clerk", reason="request 7 was open")
 
@@ -318,7 +318,7 @@ def test_pages_fit_the_window_and_have_enough_contrast(
     open_console, client, walker, scheme, tmp_path
 ):
     """The screenshots stay in pytest's temporary directory for manual review."""
-    client.label(walker, "noon")
+    client.labels.set(walker, "noon")
     page = open_console("/", color_scheme=scheme)
     check_layout(page, paths(walker), tmp_path)
 

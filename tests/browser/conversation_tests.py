@@ -142,8 +142,8 @@ def test_the_timeline_and_the_arrow_keys_scrub_through_the_conversation(open_con
 
 def test_earlier_pages_load_in_place_and_new_messages_arrive_live(open_console, client):
     def say(text):
-        client.append(
-            "openai-agents/live", "item/", {"role": "user", "content": text}, namespace="live"
+        client.with_options(namespace="live").append(
+            "openai-agents/live", "item/", {"role": "user", "content": text}
         )
 
     for number in range(50):

@@ -77,6 +77,6 @@ def test_full_node_can_be_backed_up_and_is_freed_by_retention(tmp_path):
         subprocess.run([*CTL, "backup", tmp_path / "full.backup"], env=environment, check=True)
         eventually(is_full)
         client.remove_agent("other")
-        client.set_retention(versions=1)
+        client.retention.set(versions=1)
         eventually(lambda: shutil.disk_usage(disk).free > 200 * MIB)
         eventually(lambda: accepts(client, "later", 1))

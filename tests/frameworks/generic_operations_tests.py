@@ -343,16 +343,17 @@ async def test_a_plain_delete_keeps_history(client, kind):
 
 
 @pytest.mark.parametrize("kind", [OpenAIPop, ClaudeSubagent, Pydantic, AnthropicFiles, McpGraph])
-async def test_the_next_delete_finishes_an_interrupted_erasure(statehouse, client, kind):
-    class Crashing:
-        def __getattr__(self, name):
-            if name == "erase":
-                raise OSError("killed")
-            return getattr(client, name)
+async def test_the_next_delete_finishes_an_interrupted_erasure(
+    statehouse, client, kind, monkeypatch
+):
+    def crash(*_, **__):
+        raise OSError("killed")
 
     await add_texts(kind(client, "s"), "secret" * 1000)
-    with pytest.raises(OSError, match="killed"):
-        await kind(Crashing(), "s", erase_on_delete=True).delete()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(client), "erase", crash)
+        with pytest.raises(OSError, match="killed"):
+            await kind(client, "s", erase_on_delete=True).delete()
     assert await kind(client, "s").read() == []
     await kind(client, "s", erase_on_delete=True).delete()
     assert "secret" not in everything_stored(statehouse)

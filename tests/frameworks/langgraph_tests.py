@@ -168,13 +168,13 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
             AsyncStatehouse(node.address) as client,
         ):
             app = with_deltas(saver)
-            await client.set_retention(versions=1)
+            await client.retention.set(versions=1)
             for number in range(4):
                 log = (await app.ainvoke({"log": [number]}, THREAD))["log"]
             before = [state async for state in app.aget_state_history(THREAD)]
             ahead_us = 2 * 24 * 60 * 60 * 10**6
             await client.put("other", "key", 1)
-            while (await client.preview_retention(versions=1)).versions:
+            while (await client.retention.preview(versions=1)).versions:
                 await asyncio.sleep(0.05)
             assert (await app.aget_state(THREAD)).values["log"] == log
             remaining = [state async for state in app.aget_state_history(THREAD)]

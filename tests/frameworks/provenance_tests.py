@@ -315,9 +315,11 @@ def test_a_store_in_another_namespace(app, url):
         graph.invoke({"messages": ["set_limit 1000"]}, thread("eve"))
         graph.invoke({"messages": ["refund 800"]}, thread("bob"))
     (reader,) = conversations.impact(
-        app.client, "store/policy", ":limit", namespace=namespace
+        app.client.with_options(namespace=namespace), "store/policy", ":limit"
     ).readers
-    writer = conversations.written_by(app.client, "store/policy", ":limit", namespace=namespace)
+    writer = conversations.written_by(
+        app.client.with_options(namespace=namespace), "store/policy", ":limit"
+    )
     assert (reader.namespace, reader.agent_id) == (app.client.namespace, "bob")
     assert (writer.namespace, writer.agent_id) == (app.client.namespace, "eve")
 
@@ -492,5 +494,5 @@ def test_a_restored_backup_keeps_the_provenance(tmp_path):
             readers = conversations.impact(client, "store/policy", ":limit").readers
             assert [reader.agent_id for reader in readers] == names
             assert conversations.written_by(client, "store/policy", ":limit").agent_id == "eve"
-            assert list(client.verify())[-1].ok
+            assert list(client.integrity.verify())[-1].ok
             assert check_events(client.replay(everything=True, with_proof=True), complete=True).ok

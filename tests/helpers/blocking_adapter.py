@@ -9,11 +9,12 @@ import contextlib
 import inspect
 import threading
 
-from statehouse._async.client import AsyncAsOf, AsyncStatehouse
+from statehouse._async.client import AsyncStatehouse
+from statehouse._async.group import AsyncGroup
 from statehouse._async.subscription import AsyncSubscription
 
 CALL_TIMEOUT_S = 120
-WRAPPED_TYPES = (AsyncAsOf, AsyncSubscription)
+WRAPPED_TYPES = (AsyncStatehouse, AsyncSubscription)
 _EXHAUSTED = object()
 
 
@@ -27,11 +28,14 @@ class BlockingAdapter:
         self._lock = threading.Lock()
         self._is_shut_down = False
         self._thread.start()
-        self.auth = _Handle(self._client.auth, self._wait)
-        self.cluster = _Handle(self._client.cluster, self._wait)
 
     def __getattr__(self, name):
         return _blocking(getattr(self._client, name), self._wait)
+
+    def with_options(self, **options):
+        view = object.__new__(BlockingAdapter)
+        vars(view).update(_client=self._client.with_options(**options), _wait=self._wait)
+        return view
 
     def begin_transaction(self, *arguments, **options):
         return _Handle(self._client.begin_transaction(*arguments, **options), self._wait)
@@ -102,6 +106,8 @@ class _Handle:
 
 def _blocking(member, wait):
     """Wrap an async method so that calls and iteration block."""
+    if isinstance(member, AsyncGroup):
+        return _Handle(member, wait)
     if not inspect.ismethod(member):
         return member
 

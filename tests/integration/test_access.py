@@ -108,32 +108,38 @@ def test_erasure_reports_and_erases_only_permitted_agents(secure):
     grants = Grant.on("gdpr/own*", "read", "erase"), Grant.on("gdpr/seen", "read")
     secure.create_user("eraser", *grants, Grant.on("gdpr/blind", "erase"))
     with secure.client() as admin, secure.client("eraser") as eraser:
-        admin.put("own", "phone", "555-0199", namespace="gdpr")
-        admin.put("blind", "phone", "555-0199", namespace="gdpr")
+        admin.with_options(namespace="gdpr").put("own", "phone", "555-0199")
+        admin.with_options(namespace="gdpr").put("blind", "phone", "555-0199")
         for fork in ("own-copy", "seen", "hidden"):
-            admin.fork("own", fork, namespace="gdpr")
-            admin.put(fork, "phone", "555-0199", namespace="gdpr")
-            admin.remove_agent(fork, namespace="gdpr")
-        assert eraser.list_agents(namespace="gdpr", removed=True) == ["own-copy", "seen"]
-        options = {"everything": True, "forks": True, "namespace": "gdpr", "timeout": 0}
-        erased = eraser.erase("own", **options)
+            admin.with_options(namespace="gdpr").fork("own", fork)
+            admin.with_options(namespace="gdpr").put(fork, "phone", "555-0199")
+            admin.with_options(namespace="gdpr").remove_agent(fork)
+        assert eraser.with_options(namespace="gdpr").list_agents(removed=True) == [
+            "own-copy",
+            "seen",
+        ]
+        options = {"everything": True, "forks": True, "timeout": 0}
+        erase = eraser.with_options(namespace="gdpr").erase
+        erased = erase("own", **options)
         assert [fork.agent for fork in erased.forks] == ["own-copy"]
         assert ([copy.agent for copy in erased.remaining], erased.incomplete) == (["seen"], True)
-        assert denied(eraser.erase, "hidden", **options, dry_run=True) == "eraser read gdpr/hidden"
-        assert eraser.erase("blind", **options).incomplete
-        assert admin.get("blind", "phone", namespace="gdpr") is None
+        assert denied(erase, "hidden", **options, dry_run=True) == "eraser read gdpr/hidden"
+        assert erase("blind", **options).incomplete
+        assert admin.with_options(namespace="gdpr").get("blind", "phone") is None
 
 
 def test_a_dry_run_knows_which_forks_the_user_may_erase(secure):
     secure.create_user("planner", Grant.on("plan/*", "read"), Grant.on("plan/own*", "erase"))
     with secure.client() as admin, secure.client("planner") as planner:
-        admin.put("own", "phone", "555-0199", namespace="plan")
+        admin.with_options(namespace="plan").put("own", "phone", "555-0199")
         for parent, fork in (("own", "foreign"), ("foreign", "own-copy")):
-            admin.fork(parent, fork, namespace="plan")
-            admin.put(fork, "phone", "555-0100", namespace="plan")
-        erase = partial(planner.erase, everything=True, forks=True, namespace="plan", timeout=0)
+            admin.with_options(namespace="plan").fork(parent, fork)
+            admin.with_options(namespace="plan").put(fork, "phone", "555-0100")
+        erase = partial(
+            planner.with_options(namespace="plan").erase, everything=True, forks=True, timeout=0
+        )
         assert denied(erase, "foreign") == "planner erase plan/foreign"
-        assert admin.get("own-copy", "phone", namespace="plan") == "555-0100"
+        assert admin.with_options(namespace="plan").get("own-copy", "phone") == "555-0100"
         for erased in (erase("own", dry_run=True), erase("own")):
             assert [fork.agent for fork in erased.forks] == ["own-copy"]
             assert [copy.agent for copy in erased.remaining] == ["foreign"]
@@ -142,12 +148,16 @@ def test_a_dry_run_knows_which_forks_the_user_may_erase(secure):
 def test_a_dry_run_does_not_disclose_the_keys_of_a_hidden_fork(secure):
     secure.create_user("prober", Grant.on("probe/own", "read", "write"))
     with secure.client() as admin, secure.client("prober") as prober:
-        prober.put("own", "unrelated", 1, namespace="probe")
-        admin.fork("own", "hidden", namespace="probe")
-        admin.put("hidden", "patient/ada", 1, namespace="probe")
+        prober.with_options(namespace="probe").put("own", "unrelated", 1)
+        admin.with_options(namespace="probe").fork("own", "hidden")
+        admin.with_options(namespace="probe").put("hidden", "patient/ada", 1)
         for guess in ("patient/ada", "patient/bob"):
-            prober.put("own", guess, 1, namespace="probe")
-            assert prober.erase("own", key=guess, dry_run=True, namespace="probe").incomplete
+            prober.with_options(namespace="probe").put("own", guess, 1)
+            assert (
+                prober.with_options(namespace="probe")
+                .erase("own", key=guess, dry_run=True)
+                .incomplete
+            )
 
 
 def test_roles_limit_reads_and_writes(secure):
@@ -186,14 +196,14 @@ def test_a_cached_search_follows_an_erasure_in_a_hidden_ancestor(secure):
     secure.create_user("fork-searcher", Grant.on("search/fork", "read"))
     with secure.client() as admin, secure.client("fork-searcher") as searcher:
         for key in ("bill", "secret"):
-            admin.put("parent", key, f"overdue {key}", namespace="search")
-        admin.fork("parent", "fork", namespace="search")
-        before = searcher.search("fork", "bill", namespace="search")
-        admin.erase("parent", key="secret", namespace="search", timeout=0)
+            admin.with_options(namespace="search").put("parent", key, f"overdue {key}")
+        admin.with_options(namespace="search").fork("parent", "fork")
+        before = searcher.with_options(namespace="search").search("fork", "bill")
+        admin.with_options(namespace="search").erase("parent", key="secret", timeout=0)
 
         # The erased record is not a hit, so only the score shows whether it is still indexed.
-        (hit,) = searcher.search("fork", "bill", namespace="search")
-        assert hit.score == admin.search("fork", "bill", namespace="search")[0].score
+        (hit,) = searcher.with_options(namespace="search").search("fork", "bill")
+        assert hit.score == admin.with_options(namespace="search").search("fork", "bill")[0].score
         assert hit.score != before[0].score
 
 
@@ -211,12 +221,12 @@ def test_data_of_other_users_is_hidden(secure):
         assert denied(clerk.merge, "bob", "bill-2") == "clerk read default/bob"
         assert denied(clerk.remove_agent, "bill-2") == "clerk erase default/bill-2"
         assert denied(lambda: list(clerk.replay())) == "clerk read default/*"
-        assert denied(clerk.set_retention, versions=1) == "clerk admin default/*"
+        assert denied(clerk.retention.set, versions=1) == "clerk admin default/*"
         assert denied(clerk.cluster.transfer_leadership) == "clerk operate *"
         assert denied(clerk.auth.set_user, "clerk", ["admin"]) == "clerk admin *"
         assert set(admin.list_agents()) > set(clerk.list_agents()) >= {"bill-2"}
         assert all(agent.startswith("bill-") for agent in clerk.list_agents())
-        admin.put("bob", "secret", 1, namespace="private")
+        admin.with_options(namespace="private").put("bob", "secret", 1)
         assert clerk.list_namespaces() == ["default"]
         (event,) = clerk.replay("bill-2", with_reads=True)
         assert event.reads == ()
@@ -248,7 +258,7 @@ def test_user_cannot_move_another_users_cursor(secure):
         clerk.subscribe("clerks", "bill-4", start=0).ack(last)
         subscription = reader.subscribe("clerks", "bill-4")
         assert denied(subscription.ack, reader.head().commit_ts) == "reader write default/*"
-        (cursor,) = reader.list_cursors()
+        (cursor,) = reader.cursors.list()
         assert cursor.position == last
 
 
@@ -258,14 +268,14 @@ def test_restricted_user_can_delete_only_its_own_cursors(secure):
     with secure.client("clerk") as clerk, secure.client("auditor") as auditor:
         clerk.put("bill-8", "k", 1)
         clerk.subscribe("mailer", "bill-8")
-        assert denied(auditor.delete_cursor, "mailer") == "auditor write default/*"
+        assert denied(auditor.cursors.delete, "mailer") == "auditor write default/*"
         with secure.client("outsider") as outsider:
             for name in ("mailer", "unknown"):
                 tx = outsider.begin_transaction()
                 tx._buffer_system_change("", CursorChange(name, 0, deleted=True))
                 assert denied(tx.commit) == "outsider read default/*"
-        clerk.delete_cursor("mailer")
-        assert "mailer" not in [cursor.name for cursor in clerk.list_cursors()]
+        clerk.cursors.delete("mailer")
+        assert "mailer" not in [cursor.name for cursor in clerk.cursors.list()]
 
 
 def test_reserved_access_namespace_cannot_be_addressed(secure):
@@ -276,7 +286,7 @@ def test_reserved_access_namespace_cannot_be_addressed(secure):
             ("a", "\0access", None),
         ):
             with pytest.raises(InvalidRequestError):
-                admin.put(agent, key, 1, namespace=namespace)
+                admin.with_options(namespace=namespace).put(agent, key, 1)
     location = {"namespace": "\0access", "agent_id": "\0access", "key": "user/admin"}
     bearer = ("authorization", f"Bearer {secure.credentials()['token']}")
     for name in ("Get", "ListKeys", "Replay"):
@@ -611,7 +621,7 @@ def test_console_conversation_hides_memory_and_readers_that_the_user_may_not_rea
     secure.create_user("support", *grants)
     with secure.client() as admin:
         for owner in ("rules", "salaries"):
-            admin.put(owner, "limit", 1, namespace="desk")
+            admin.with_options(namespace="desk").put(owner, "limit", 1)
         for session in ("ada", "ben"):
             with admin.begin_transaction(namespace="desk") as tx:
                 for owner in ("rules", "salaries"):
@@ -634,7 +644,7 @@ def test_idempotency_key_needs_access_to_its_records(secure):
     with secure.client("clerk") as clerk, secure.client("webhook") as webhook:
         error = denied(clerk.put, "bill-keyed", "k", 1, idempotency_key="k")
         assert error.endswith("default/.idempotency-keys")
-        put = partial(webhook.put, "a", "k", 1, namespace="keyed", idempotency_key="k")
+        put = partial(webhook.with_options(namespace="keyed").put, "a", "k", 1, idempotency_key="k")
         assert put() == put()
 
 

@@ -96,7 +96,7 @@ def test_full_disk_rejects_writes_serves_reads_and_recovers(tmp_path, agent_id):
             eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)
             noticed_s = time.monotonic()
             eventually(lambda: claim.renewed_s > noticed_s + claim.ttl, timeout_s=WAIT_S)
-        eventually(lambda: not client.list_leases(owner), timeout_s=WAIT_S)
+        eventually(lambda: not client.leases.list(owner), timeout_s=WAIT_S)
         fill(disk / "more", 160 * MIB)
         version = client.get_state(agent_id, "k").version
         eventually(lambda: is_rejected_as_full(client, agent_id), timeout_s=WAIT_S)

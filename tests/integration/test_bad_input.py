@@ -223,7 +223,7 @@ def test_reading_unwritten_data_returns_empty_results(stays_healthy, client, age
         assert client.list_keys(agent_id, **options) == []
         assert client.scan_prefix(agent_id, "p", **options) == []
         assert list(client.replay(agent_id, **options)) == []
-    assert client.list_agents(namespace=f"no-{agent_id}") == []
+    assert client.with_options(namespace=f"no-{agent_id}").list_agents() == []
 
 
 # -- Bypassing the SDK

@@ -182,8 +182,12 @@ def test_a_recorded_run_is_listed_with_its_status_tokens_and_cost(browser, clien
 def test_the_pages_of_runs_list_each_thread_and_run_once(browser, client):
     for number in range(25):
         message = {"role": "user", "content": f"topic {number}."}
-        client.append(f"openai-agents/many{number}", "item/", message, namespace="many")
-        client.put("plain", "key", number, run_id=f"topic {100 + number}.", namespace="many")
+        client.with_options(namespace="many").append(
+            f"openai-agents/many{number}", "item/", message
+        )
+        client.with_options(namespace="many").put(
+            "plain", "key", number, run_id=f"topic {100 + number}."
+        )
     topics, path = [], "/runs?ns=many"
     while path:
         page = get(browser, path)
@@ -210,7 +214,7 @@ def test_an_erased_thread_opens_without_its_content(browser, client, node):
     for name in ("refund-list", SESSION):
         with Statehouse(node.url, namespace="erased") as other:
             load_recording(other, name)
-        client.erase(name, everything=True, reason="request", namespace="erased")
+        client.with_options(namespace="erased").erase(name, everything=True, reason="request")
         first = next(iter(client.replay(name, namespace="erased"))).commit_ts
         for path in (f"/agent?id={name}", f"/agent?id={name}&at={first}", "/runs?", "/?"):
             assert "parcel" not in get(browser, f"{path}&ns=erased")
@@ -241,13 +245,13 @@ def test_a_trimmed_thread_shows_its_current_messages(tmp_path):
         node.start()
         with Statehouse(node.url) as client:
             load_recording(client, "chat-list")
-            client.set_retention(versions=1)
+            client.retention.set(versions=1)
         node.kill()
         node.clock_offset_s = 2 * 24 * 3600
         node.start()
         with Statehouse(node.url) as client, running_console(node.url) as address:
             client.put("other", "key", 1)
-            eventually(lambda: not client.preview_retention(versions=1).versions)
+            eventually(lambda: not client.retention.preview(versions=1).versions)
             browser = Browser(address)
             assert "answer to question 11" in get(browser, "/agent?id=chat-list")
             assert "chat-list" in get(browser, "/runs")

@@ -54,7 +54,7 @@ def test_effect_runs_once_and_retries_get_its_result(client, agent_id):
         assert receipt == {"receipt": 1}
     assert client.effect(agent_id, "run 2", "charge", bank.charge, key="a/b") == {"receipt": 2}
     assert bank.charges == [1, 2]
-    assert client.unknown_effects(agent_id) == []
+    assert client.effects.list_unknown(agent_id) == []
 
 
 def test_different_arguments_under_the_same_key_are_rejected(client, agent_id):
@@ -95,8 +95,8 @@ def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, 
         client.effect(agent_id, "r", "charge", lambda: bank.charge(error=TimeoutError()))
     with pytest.raises(EffectUnknownError) as unknown:
         attempt()
-    assert client.unknown_effects(agent_id, "r") == [unknown.value.effect]
-    assert client.unknown_effects(agent_id, "other") == []
+    assert client.effects.list_unknown(agent_id, "r") == [unknown.value.effect]
+    assert client.effects.list_unknown(agent_id, "other") == []
     assert attempt(on_unknown=lambda: {"receipt": "found"}) == {"receipt": "found"}
     assert attempt() == {"receipt": "found"}
     assert bank.charges == [1]
@@ -106,8 +106,8 @@ def test_operator_can_resolve_an_unknown_outcome(client, agent_id):
     bank = Bank()
     with pytest.raises(TimeoutError):
         client.effect(agent_id, "r", "charge", lambda: bank.charge(error=TimeoutError()))
-    (effect,) = client.unknown_effects(agent_id)
-    client.resolve_effect(agent_id, effect, result="seen on the statement")
+    (effect,) = client.effects.list_unknown(agent_id)
+    client.effects.resolve(agent_id, effect, result="seen on the statement")
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen on the statement"
 
 
@@ -150,8 +150,8 @@ def test_async_client_accepts_a_synchronous_action(cluster, agent_id):
 def test_claim_holder_runs_effects_through_its_claim(client, agent_id):
     bank = Bank()
     with client.claim(agent_id) as claim:
-        assert claim.effect("r", "charge", bank.charge) == {"receipt": 1}
-        assert claim.effect("r", "charge", bank.charge) == {"receipt": 1}
+        assert claim.client.effect(agent_id, "r", "charge", bank.charge) == {"receipt": 1}
+        assert claim.client.effect(agent_id, "r", "charge", bank.charge) == {"receipt": 1}
 
 
 def interrupt(client, agent_id):
@@ -194,7 +194,7 @@ def test_finished_effect_is_not_repeated_and_new_ones_run(client, agent_id, chan
     start = client.put(agent_id, "plan", 1)
     client.effect(agent_id, "r", "charge", bank.charge)
     change(client, agent_id, start)
-    assert client.unknown_effects(agent_id) == []
+    assert client.effects.list_unknown(agent_id) == []
     assert client.effect(agent_id, "r", "charge", bank.charge, on_unknown="retry") == {"receipt": 1}
     assert client.effect(agent_id, "new", "charge", bank.charge) == {"receipt": 2}
 
@@ -208,8 +208,8 @@ def test_interrupted_effect_can_be_resolved(client, agent_id, change):
     with pytest.raises(EffectUnknownError) as unknown:
         client.effect(agent_id, "r", "charge", bank.charge)
     if change in (roll_back, revert):
-        assert client.unknown_effects(agent_id) == [unknown.value.effect]
-    client.resolve_effect(agent_id, unknown.value.effect, result="seen")
+        assert client.effects.list_unknown(agent_id) == [unknown.value.effect]
+    client.effects.resolve(agent_id, unknown.value.effect, result="seen")
     assert client.effect(agent_id, "r", "charge", bank.charge) == "seen"
     assert bank.charges == []
 
@@ -250,7 +250,7 @@ def test_trimmed_outcome_is_not_repeated(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()
         with Statehouse(node.url) as client:
-            client.set_retention(versions=1)
+            client.retention.set(versions=1)
             client.effect("kept", "r", "charge", lambda: "receipt")
             for agent_id, change in changes.items():
                 start = client.put(agent_id, "plan", 1)
@@ -271,7 +271,7 @@ def test_trimmed_outcome_is_not_repeated(tmp_path):
             for agent_id in changes:
                 with pytest.raises(EffectUnknownError, match="erased or trimmed") as unknown:
                     client.effect(agent_id, "r", "charge", bank.charge, on_unknown="retry")
-                client.resolve_effect(agent_id, unknown.value.effect, result="seen")
+                client.effects.resolve(agent_id, unknown.value.effect, result="seen")
                 assert client.effect(agent_id, "r", "charge", bank.charge) == "seen"
                 assert client.effect(agent_id, "new", "charge", lambda: "new") == "new"
     assert bank.charges == []
@@ -300,7 +300,7 @@ def test_merged_outcome_does_not_replace_the_agents_own_result(client, agent_id,
     client.put(agent_id, "plan", 1)
     client.fork(agent_id, fork)
     interrupt(client, fork)
-    client.resolve_effect(fork, *client.unknown_effects(fork), **outcome)
+    client.effects.resolve(fork, *client.effects.list_unknown(fork), **outcome)
     client.effect(agent_id, "r", "charge", lambda: "own")
     client.merge(fork, agent_id, strategy="source")
     assert client.effect(agent_id, "r", "charge", lambda: "second") == "own"
@@ -317,17 +317,19 @@ def test_invalid_unknown_does_not_repeat_the_action(client, agent_id, unknown):
 
 def test_resolve_effect_does_not_overwrite_an_outcome(client, agent_id):
     interrupt(client, agent_id)
-    (effect,) = client.unknown_effects(agent_id)
+    (effect,) = client.effects.list_unknown(agent_id)
     client.effect(agent_id, "r", "charge", lambda: "receipt", on_unknown="retry")
     with pytest.raises(EffectUnknownError, match="is now done"):
-        client.resolve_effect(agent_id, effect, error="never happened")
+        client.effects.resolve(agent_id, effect, error="never happened")
 
 
 def test_owner_resolves_an_effect_through_its_claim(client, agent_id):
     interrupt(client, agent_id)
     with client.claim(agent_id) as claim:
-        claim.resolve_effect(*client.unknown_effects(agent_id), result="seen")
-        assert claim.effect("r", "charge", Bank().charge) == "seen"
+        claim.client.effects.resolve(
+            agent_id, *client.effects.list_unknown(agent_id), result="seen"
+        )
+        assert claim.client.effect(agent_id, "r", "charge", Bank().charge) == "seen"
 
 
 def test_attempts_share_the_idempotency_key_and_get_increasing_tokens(client, agent_id):
@@ -356,7 +358,7 @@ def test_paused_worker_and_its_successor_send_the_same_idempotency_key(client, a
         return sent.setdefault(context.idempotency_key, f"letter {len(sent) + 1}")
 
     def pause_and_send(context):
-        client.revoke_lease(agent_id, "effects/r/send")
+        client.leases.revoke(agent_id, "effects/r/send")
         client.effect(agent_id, "r", "send", send, on_unknown=lambda: None)
         return send(context)
 
@@ -370,7 +372,7 @@ def test_worker_that_lost_its_lease_does_not_start_the_action(client, agent_id):
     interrupt(client, agent_id)
 
     def pause():
-        client.revoke_lease(agent_id, "effects/r/charge")
+        client.leases.revoke(agent_id, "effects/r/charge")
 
     with pytest.raises(LeaseLostError):
         client.effect(agent_id, "r", "charge", bank.charge, on_unknown=pause)
@@ -392,10 +394,12 @@ def test_parallel_threads_of_a_claim_run_the_action_once(client, agent_id, monke
 
     monkeypatch.setattr(leases, "_wait_for_end", signal_then_wait)
     with client.claim(agent_id) as claim, ThreadPoolExecutor() as pool:
-        first = pool.submit(claim.effect, "r", "charge", slow_charge)
+        first = pool.submit(claim.client.effect, agent_id, "r", "charge", slow_charge)
         assert has_begun.wait(30)
         assert (
-            claim.effect("r", "charge", bank.charge, on_unknown=second_call_started.set)
+            claim.client.effect(
+                agent_id, "r", "charge", bank.charge, on_unknown=second_call_started.set
+            )
             == first.result()
         )
     assert bank.charges == [1]
@@ -407,14 +411,14 @@ def test_action_that_blocks_the_event_loop_keeps_its_lease_and_claim(cluster, cl
         commit_ts = client.put(f"{agent_id}-timer", "timer", True, ttl=3)
         with closing(client.replay(f"{agent_id}-timer", commit_ts + 1, follow=True)) as events:
             next(events)
-        return [lease.name for lease in client.list_leases(agent_id)]
+        return [lease.name for lease in client.leases.list(agent_id)]
 
     async def work():
         async with (
             AsyncStatehouse(cluster.endpoints) as async_client,
             async_client.claim(agent_id, ttl=2) as claim,
         ):
-            return await claim.effect("r", "charge", block)
+            return await claim.client.effect(agent_id, "r", "charge", block)
 
     assert asyncio.run(work()) == ["", "effects/r/charge"]
 
@@ -459,14 +463,14 @@ def test_process_killed_at_every_stage_charges_each_order_once(cluster, client, 
         result = subprocess.run(command, env=environment, timeout=120, check=False)
         assert result.returncode == (0 if crash_point == "never" else -signal.SIGKILL), crash_point
         # Revoke the dead process's leases, or the next run would wait for them to expire.
-        for lease in client.list_leases(agent_id):
-            client.revoke_lease(agent_id, lease.name)
+        for lease in client.leases.list(agent_id):
+            client.leases.revoke(agent_id, lease.name)
     assert bank.read_text().split() == ["0", "1", "2"]
 
 
 def test_unknown_effects_ignores_application_keys_under_the_same_prefix(client, agent_id):
     client.put(agent_id, "effects/sound", 1)
-    assert client.unknown_effects(agent_id) == []
+    assert client.effects.list_unknown(agent_id) == []
 
 
 @dataclass
@@ -490,10 +494,10 @@ def test_effect_whose_result_cannot_be_stored_is_not_run_again(client, agent_id,
         with pytest.raises(EffectResultError, match="happened") as caught:
             charge()
         assert caught.value.result is expected
-    assert client.unknown_effects(agent_id) == []
+    assert client.effects.list_unknown(agent_id) == []
     with pytest.raises(EffectUnknownError):
-        client.resolve_effect(agent_id, caught.value.effect, error="it did not happen")
-    client.resolve_effect(agent_id, caught.value.effect, result="receipt")
+        client.effects.resolve(agent_id, caught.value.effect, error="it did not happen")
+    client.effects.resolve(agent_id, caught.value.effect, result="receipt")
     assert charge() == "receipt"
     client.rollback(agent_id, caught.value.effect.commit_ts)
     assert charge() == "receipt"

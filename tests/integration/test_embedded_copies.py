@@ -25,7 +25,7 @@ def say(directory, *messages):
 
 def transcript(directory):
     with Statehouse(directory) as client:
-        assert list(client.verify())[-1].ok
+        assert list(client.integrity.verify())[-1].ok
         return [change.value for event in client.replay("chat") for change in event.operations]
 
 
@@ -133,7 +133,7 @@ def test_files_of_file_managers_are_ignored(directory):
     with Statehouse(directory) as client:
         client.put("agent", "key", 1)
         assert not client.erase("agent", key="key", timeout=30).waiting
-        assert list(client.verify())[-1].ok
+        assert list(client.integrity.verify())[-1].ok
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ def test_killed_node_is_replaced_and_commits_apply_once(directory, tmp_path):
             os.kill(node_pid(directory), signal.SIGKILL)
         for key, writer in writers.items():
             assert int(output_of(writer)) == client.get("agent", key)
-        *_, report = client.verify()
+        *_, report = client.integrity.verify()
         assert (report.finished, report.fault) == (True, "")
         socket_directory = os.path.dirname((directory / "local/address").read_text())
         os.kill(node_pid(directory), signal.SIGKILL)

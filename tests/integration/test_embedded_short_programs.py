@@ -120,16 +120,16 @@ def test_holder_is_fenced_if_a_wrong_clock_ends_its_lease(directory, shift_clock
 
 def test_retention_runs_in_a_program_that_only_opens_and_closes(directory, shift_clock):
     with Statehouse(directory) as client:
-        client.set_retention(versions=1)
+        client.retention.set(versions=1)
         for number in range(5):
             client.put("agent", "key", number)
-        assert client.preview_retention(versions=1).versions == 4
+        assert client.retention.preview(versions=1).versions == 4
     shift_clock(2 * 3600)
     with Statehouse(directory) as client:
         client.health()
     shift_clock(0)  # Now all history is too recent to trim.
     with Statehouse(directory) as client:
-        assert client.preview_retention(versions=1).versions == 0
+        assert client.retention.preview(versions=1).versions == 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")

@@ -133,4 +133,4 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
         event = next(iter(client.replay("person", erased.commit_ts)))
         assert event.metadata.reason == "she asked for it"
         for node in cluster.nodes:
-            assert list(client.verify(address=node.client_address))[-1].ok
+            assert list(client.integrity.verify(address=node.client_address))[-1].ok

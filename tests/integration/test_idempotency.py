@@ -73,7 +73,9 @@ def test_different_writes_are_rejected_and_namespaces_are_separate(client):
             client.put(agent_id, "k", value, idempotency_key="k")
         assert caught.value.commit_ts == commit_ts
     assert (client.get("a", "k"), client.get("b", "k")) == (1, None)
-    assert client.put("a", "k", 2, idempotency_key="k", namespace=uuid4().hex) > commit_ts
+    assert (
+        client.with_options(namespace=uuid4().hex).put("a", "k", 2, idempotency_key="k") > commit_ts
+    )
 
 
 def test_repeat_reads_what_the_original_read(client, other):
@@ -179,7 +181,7 @@ def test_keys_after_a_restore_and_after_trimming(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()
         with Statehouse(node.url) as client:
-            client.set_retention(versions=1)
+            client.retention.set(versions=1)
             commit_ts = client.put("a", "count", 10, idempotency_key="put")
             client.increment("a", "count", idempotency_key="kept")
             client.increment("a", "count")

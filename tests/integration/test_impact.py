@@ -54,7 +54,7 @@ def test_an_outdated_observation_commits_and_is_explained(client):
     assert explanation.commits[old.commit_ts].operations[0].value == 100
     assert (readers(client, 1), readers(client, 2)) == (["clerk"], [])
     assert check_events(client.replay("clerk", with_proof=True)).ok
-    *_, report = client.verify("clerk")
+    *_, report = client.integrity.verify("clerk")
     assert (report.finished, report.bad_commit_ts) == (True, None)
 
 

@@ -61,12 +61,12 @@ def test_lease_has_one_holder_and_others_wait(client):
         waiter = threading.Thread(target=second)
         waiter.start()
         time.sleep(0.3)
-        (held,) = client.list_leases("a")
+        (held,) = client.leases.list("a")
         assert (held.holder, held.commit_ts) == ("first", lease.token.commit_ts)
         order.append("first")
     waiter.join(60)
     assert order == ["first", "second"]
-    assert client.list_leases() == []
+    assert client.leases.list() == []
 
 
 @with_client
@@ -107,7 +107,7 @@ def test_holder_is_notified_when_its_lease_is_revoked(client):
     # With this TTL, no renewal during the test could reveal the loss.
     lease = client.lease("a", "lock", ttl=3600)
     lease.acquire()
-    client.revoke_lease("a", "lock")
+    client.leases.revoke("a", "lock")
     eventually(lambda: lease._lost is not None)
     with pytest.raises(LeaseLostError, match="it is free now"):
         lease.check()
@@ -116,7 +116,7 @@ def test_holder_is_notified_when_its_lease_is_revoked(client):
     lease.acquire()
     with pytest.raises(InvalidRequestError, match="already held"):
         lease.acquire()
-    client.revoke_lease("a", "lock")
+    client.leases.revoke("a", "lock")
     eventually(lambda: lease._lost is not None)
     with lease:
         lease.check()
@@ -125,14 +125,14 @@ def test_holder_is_notified_when_its_lease_is_revoked(client):
 @with_client
 def test_only_the_claim_holder_can_write_the_agent(client):
     with client.claim("a", holder="owner") as claim:
-        claim.put("k", 1)
-        with claim.begin_transaction(reason="work") as tx:
+        claim.client.put(claim.agent_id, "k", 1)
+        with claim.client.begin_transaction(reason="work") as tx:
             tx.write("a", "k", 2)
-        claim.transact(lambda tx: tx.write("a", "k", tx.get("a", "k") + 1))
-        commit_ts = claim.put("k", 9)
-        assert claim.revert(commit_ts) == commit_ts + 1
-        claim.put("k", 9)
-        claim.rollback(commit_ts + 1)
+        claim.client.transact(lambda tx: tx.write("a", "k", tx.get("a", "k") + 1))
+        commit_ts = claim.client.put(claim.agent_id, "k", 9)
+        assert claim.client.revert(claim.agent_id, commit_ts) == commit_ts + 1
+        claim.client.put(claim.agent_id, "k", 9)
+        claim.client.rollback(claim.agent_id, commit_ts + 1)
         with pytest.raises(StaleOwnerError, match="'owner'"):
             client.put("a", "k", 0)
         client.put("a", "inbox/1", "hello")
@@ -145,12 +145,12 @@ def test_only_the_claim_holder_can_write_the_agent(client):
 def test_revoked_claim_raises_stale_owner_error(client):
     claim = client.claim("a")
     claim.acquire()
-    client.revoke_lease("a")
+    client.leases.revoke("a")
     with client.claim("a", holder="next"):
         with pytest.raises(
             StaleOwnerError, match="the claim of agent 'a' has expired or was released"
         ):
-            claim.put("k", 1)
+            claim.client.put(claim.agent_id, "k", 1)
         with pytest.raises(StaleOwnerError):
             claim.release()
 
@@ -168,7 +168,7 @@ def test_out_of_range_ttl_is_rejected(client):
 @with_client
 def test_revoking_an_unheld_lease_fails(client):
     with pytest.raises(LeaseLostError):
-        client.revoke_lease("a", "lock")
+        client.leases.revoke("a", "lock")
 
 
 def test_closed_client_stops_renewing(tmp_path):
@@ -187,7 +187,7 @@ def test_closed_client_stops_renewing(tmp_path):
 @with_client
 def test_history_records_claims_and_expirations(client):
     with client.claim("a", holder="owner") as claim:
-        claim.put("k", 1, ttl=1)
+        claim.client.put(claim.agent_id, "k", 1, ttl=1)
     eventually(lambda: not client.get_state("a", "k").exists)
     events = list(client.replay("a", with_proof=True))
     (expired,) = [event for event in events if event.txn_id == "expired"]
@@ -196,7 +196,7 @@ def test_history_records_claims_and_expirations(client):
     assert ["claim acquired by owner" in acquired, "claim ended" in released] == [True, True]
     assert [version.exists for version in client.history("a", "k")] == [True, False]
     assert client.explain("a", "k").root.txn_id == "expired"
-    assert [*client.verify()][-1].ok
+    assert [*client.integrity.verify()][-1].ok
 
 
 @with_client
@@ -273,8 +273,8 @@ def test_lease_serializes_asyncio_tasks(tmp_path):
                 async def add(tx):
                     tx.write("a", "count", (await tx.get("a", "count")) + 1)
 
-                await claim.transact(add)
-                await claim.put("done", True)
+                await claim.client.transact(add)
+                await claim.client.put(claim.agent_id, "done", True)
                 with pytest.raises(StaleOwnerError):
                     await client.put("a", "done", False)
 

@@ -80,7 +80,7 @@ def test_task_is_released_immediately_if_claiming_fails(client, agent_id, monkey
     with pytest.raises(NoLeaderError):
         queue.claim()
     monkeypatch.undo()
-    assert client.list_leases(agent_id) == []
+    assert client.leases.list(agent_id) == []
     assert queue.claim().value == "late"
 
 
@@ -88,7 +88,7 @@ def test_worker_that_lost_its_lease_cannot_complete_the_task(client, agent_id):
     queue = Queue(client, agent_id)
     queue.put("slow")
     task = queue.claim()
-    client.revoke_lease(agent_id, task.key)
+    client.leases.revoke(agent_id, task.key)
     tx = client.begin_transaction()
     tx.write(agent_id, "result", "late")
     task.done(tx)

@@ -92,7 +92,7 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     ):
         assert client.get_state("scout", "step").value == COMMITS - 1
         assert len(list(client.history("scout", "step"))) == COMMITS
-        assert all(step.ok for step in client.verify())
+        assert all(step.ok for step in client.integrity.verify())
         members.add(client, joiner_peer)
         with client.begin_transaction() as tx:
             tx.write("scout", "step", "on two nodes")

@@ -83,7 +83,7 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
         eventually(
             lambda: write_twice(cluster, 2) == "", description="the new action to be accepted"
         )
-        assert client.get("a", "k", namespace="new") == b"abab"
+        assert client.with_options(namespace="new").get("a", "k") == b"abab"
 
         writers.stop()
         assert all(len(outcomes.acknowledged) > 20 for outcomes in writers.outcomes.values())
@@ -96,7 +96,8 @@ def test_clients_keep_writing_during_a_rolling_upgrade(
 
         def replicas_agree() -> bool:
             results = [
-                list(client.verify(address=node.client_address))[-1] for node in cluster.nodes
+                list(client.integrity.verify(address=node.client_address))[-1]
+                for node in cluster.nodes
             ]
             assert all(result.ok for result in results)
             return len({(result.through, result.chain_hash) for result in results}) == 1

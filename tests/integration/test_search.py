@@ -79,7 +79,7 @@ def test_invalid_arguments_are_rejected(client, agent_id, options):
 
 def test_later_searches_read_only_the_changes(client, agent_id, builds):
     before = client.search(agent_id, "dog")
-    client.label(agent_id, "before")
+    client.labels.set(agent_id, "before")
     assert client.search(agent_id, "dog", at="before")[0].score == before[0].score
     client.put(agent_id, "pet", "has a cat")
 

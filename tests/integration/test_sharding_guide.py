@@ -19,7 +19,7 @@ def populate(url, namespace):
     values = [os.urandom(24).hex() for _ in range(3)]
     with Statehouse(url, namespace) as client:
         client.put("support", "notes", values[0])
-        client.label("support", "start")
+        client.labels.set("support", "start")
         client.fork("support", "draft")
         client.put("draft", "reply", values[1])
         client.put("former", "notes", values[2])
@@ -75,8 +75,8 @@ def test_namespace_moves_with_its_history(machines, tmp_path):
         assert client.get("support", "late") == 1
         assert client.get("draft", "notes") == client.get("support", "notes", at="start")
         assert client.get("draft", "notes") == globex[0]
-        assert client.list_agents(namespace="acme") == []
-        assert list(client.verify())[-1].ok
+        assert client.with_options(namespace="acme").list_agents() == []
+        assert list(client.integrity.verify())[-1].ok
     # Step 4 notices any event that only one of the clusters has.
     with pytest.raises(markdown.PageFailure, match="AssertionError"):
         run(machines, [python("from statehouse import Statehouse"), check])

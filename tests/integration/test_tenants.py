@@ -54,8 +54,8 @@ def test_empty_commit_requires_write_permission_on_something(connect):
 def test_user_limited_to_a_prefix_can_delete_its_cursor(cluster):
     with cluster.client("ada", namespace="ada") as ada:
         ada.subscribe("mailer", "a")
-        ada.delete_cursor("mailer")
-        assert ada.list_cursors() == []
+        ada.cursors.delete("mailer")
+        assert ada.cursors.list() == []
 
 
 def test_user_cannot_take_the_op_ids_of_another(connect):
@@ -84,7 +84,7 @@ def test_v1_transactions_are_limited_across_connections(connect):
 def test_unread_responses_fail_only_their_user(cluster, connect, leads):
     with cluster.client() as admin:
         for number in range(3):
-            admin.put("a-large", f"k{number}", bytes(1_000_000), namespace="eve")
+            admin.with_options(namespace="eve").put("a-large", f"k{number}", bytes(1_000_000))
     scan = {"namespace": "eve", "agent_id": "a-large"}
     eve = connect("eve", leads)
 
@@ -119,7 +119,7 @@ def test_leases_are_limited_even_if_pipelined(tmp_path):
             # A lease may count twice for a moment, while its commit completes.
             for batch in range(LEASE_BATCHES - errors.count(None)):
                 eve.commit(*lease_batch(f"again-{batch}")).result()
-            assert len(admin.list_leases(namespace="eve")) == limits.USER_LEASES_MAX
+            assert len(admin.with_options(namespace="eve").leases.list()) == limits.USER_LEASES_MAX
             # The limit is checked first, because validating the names is much slower.
             assert rejection(eve.commit(acquire("eve", "\n")).exception()) == "user_leases_max"
 
@@ -132,7 +132,9 @@ def test_leases_are_limited_after_a_leader_change(cluster, connect):
         if eve.commit(*lease_batch(batch)).exception() is None:
             return True
         with cluster.client() as admin:
-            return len(admin.list_leases(namespace="eve")) == (batch + 1) * LEASE_BATCH
+            return (
+                len(admin.with_options(namespace="eve").leases.list()) == (batch + 1) * LEASE_BATCH
+            )
 
     def exceeded_limit():
         """Return the exceeded quota, or None until the new leader has counted the leases."""

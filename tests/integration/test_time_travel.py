@@ -51,14 +51,14 @@ class TestAsOf:
         assert [version.version for version in view.history(agent_id, "a/1")] == [1]
         assert [change.key for change in view.blame(agent_id)] == ["a/1", "a/2"]
         assert view.explain(agent_id, "a/1").root.operations[0].value == 1
-        assert [change.key for change in view.diff(agent_id).keys] == ["a/1", "a/2", "b"]
+        assert [change.key for change in view.diff(agent_id, point - 1).keys] == ["a/2"]
         assert [event.commit_ts for event in view.replay(agent_id)][-1] == point
         assert client.as_of(view.committed_at).commit_ts == point
 
     def test_label_is_accepted_wherever_a_point_is(self, client, agent_id):
         point = put(client, agent_id, "k", 1)
         put(client, agent_id, "k", 2)
-        assert client.label(agent_id, "then", point, actor="x", reason="why") == point
+        assert client.labels.set(agent_id, "then", point, actor="x", reason="why") == point
         assert client.get_state(agent_id, "k", at="then").value == 1
         assert client.read_state_at(agent_id, "k", "then").value == 1
         assert client.get_many(agent_id, ["k"], at="then")["k"].value == 1
@@ -74,16 +74,16 @@ class TestAsOf:
 
     def test_labels_are_moved_listed_deleted_and_audited(self, client, agent_id):
         first = put(client, agent_id, "k", 1)
-        client.label(agent_id, "b", first)
-        client.label(agent_id, "a")
-        client.label(agent_id, "b")
-        labels = client.list_labels(agent_id)
+        client.labels.set(agent_id, "b", first)
+        client.labels.set(agent_id, "a")
+        client.labels.set(agent_id, "b")
+        labels = client.labels.list(agent_id)
         assert [(label.name, label.version) for label in labels] == [("a", 1), ("b", 2)]
         assert labels[1].commit_ts > first
-        client.delete_label(agent_id, "b")
-        assert [label.name for label in client.list_labels(agent_id)] == ["a"]
+        client.labels.delete(agent_id, "b")
+        assert [label.name for label in client.labels.list(agent_id)] == ["a"]
         with pytest.raises(LabelNotFoundError, match="b"):
-            client.delete_label(agent_id, "b")
+            client.labels.delete(agent_id, "b")
         changes = [
             operation.system_change
             for event in client.replay(agent_id)
@@ -121,7 +121,7 @@ class TestAsOf:
                 lambda at=at: client.blame(agent_id, at),
                 lambda at=at: client.explain(agent_id, "k", at),
                 lambda at=at: client.diff(agent_id, at),
-                lambda at=at: client.label(agent_id, "x", at),
+                lambda at=at: client.labels.set(agent_id, "x", at),
                 lambda at=at: client.fork(agent_id, f"{agent_id}-fork", at),
             ):
                 with pytest.raises(kind):
@@ -257,10 +257,10 @@ class TestVerification:
         for node in cluster.nodes:
             address = node.client_address
             eventually(lambda at=address: client.head(address=at).commit_ts >= point)
-            *_, last = client.verify(address=address)
+            *_, last = client.integrity.verify(address=address)
             assert (last.ok, last.finished, last.address) == (True, True, address)
             assert last.through >= point
-        *_, last = client.verify(agent_id)
+        *_, last = client.integrity.verify(agent_id)
         assert (last.events, last.ok) == (1, True)
 
     def test_consistency_with_a_saved_head_is_verified(self, client, agent_id):
@@ -268,17 +268,17 @@ class TestVerification:
         points = [put(client, agent_id, "k", number) for number in range(30)]
         with client.begin_transaction() as tx:
             pass
-        client.label(agent_id, "then", tx.commit_ts)
-        new = client.verify_consistency(old)
+        client.labels.set(agent_id, "then", tx.commit_ts)
+        new = client.integrity.verify_consistency(old)
         assert new.commit_ts > points[-1]
-        assert client.verify_consistency(Head(0, bytes(32))).commit_ts >= new.commit_ts
+        assert client.integrity.verify_consistency(Head(0, bytes(32))).commit_ts >= new.commit_ts
         with pytest.raises(HistoryRewrittenError) as raised:
-            client.verify_consistency(Head(old.commit_ts, b"\x01" * 32))
+            client.integrity.verify_consistency(Head(old.commit_ts, b"\x01" * 32))
         assert raised.value.commit_ts == old.commit_ts + 1
 
     def test_proofs_hold_for_an_agent_and_for_a_fork(self, client, agent_id):
         put(client, agent_id, "k", {"a": "ü"}, actor="x", extra={"b": "1", "a": "2"})
-        client.label(agent_id, "then")
+        client.labels.set(agent_id, "then")
         put(client, agent_id, "raw", b"\x00\xff", caused_by=client.head().commit_ts)
         remove(client, agent_id, "raw")
         fork = f"{agent_id}-fork"

@@ -79,11 +79,11 @@ class TestSubscriptions:
         with client.subscribe(agent_id, agent_id) as subscription:
             timestamps = [event.commit_ts for event in itertools.islice(subscription, 2)]
         assert timestamps == points[2:]
-        (cursor,) = [entry for entry in client.list_cursors() if entry.name == agent_id]
+        (cursor,) = [entry for entry in client.cursors.list() if entry.name == agent_id]
         assert (cursor.position, cursor.agent_id) == (points[1], agent_id)
-        client.delete_cursor(agent_id)
+        client.cursors.delete(agent_id)
         with pytest.raises(NotFoundError):
-            client.delete_cursor(agent_id)
+            client.cursors.delete(agent_id)
 
     def test_slower_of_two_readers_gets_cursor_moved_error(self, client, agent_id):
         points = [put(client, agent_id, "k", number) for number in range(3)]
@@ -119,7 +119,7 @@ class TestSubscriptions:
         namespace = f"ns-{agent_id}"
         with client.begin_transaction(namespace=namespace) as tx:
             tx.write("a", "k", 1)
-        subscription = client.subscribe("all", namespace=namespace, start=0)
+        subscription = client.with_options(namespace=namespace).subscribe("all", start=0)
         event = next(iter(subscription))
         subscription.ack(event)
         assert [entry.commit_ts for entry in client.replay(namespace=namespace)] == [

@@ -193,7 +193,7 @@ class Scenario:
         }
         steps.log("start; values that expire:", expiring_keys)
         eventually(lambda: not any(steps.admin.get_state(*name).exists for name in expiring_keys))
-        eventually(lambda: not (is_restored and steps.admin.list_leases()))
+        eventually(lambda: not (is_restored and steps.admin.leases.list()))
         model.horizon = model.commit_ts
         for operation in steps.adopt():
             name = operation.agent_id, operation.key

@@ -200,10 +200,10 @@ def check_system_records(client, model, agent, visible):
     last = model.commit_ts
     check(
         f"labels of {agent!r}",
-        {label.name: label.commit_ts for label in client.list_labels(agent)},
+        {label.name: label.commit_ts for label in client.labels.list(agent)},
         {label.name: label.commit_ts for label in model.labels(NAMESPACE, agent, last)},
     )
-    held = {lease.name: lease.commit_ts for lease in client.list_leases(agent)}
+    held = {lease.name: lease.commit_ts for lease in client.leases.list(agent)}
     check(f"leases of {agent!r}", held, model.leases(agent))
     if model.exists(agent):
         lineage = client.lineage(agent)
@@ -231,7 +231,7 @@ def check_log(client, model):
     """Checks that the log matches the oracle's, and that both node and client verify it."""
     expected = model_history.events(model, model.commit_ts, NAMESPACE)
     check_events("replay of the namespace", model, client.replay(), expected)
-    result = list(client.verify())[-1]
+    result = list(client.integrity.verify())[-1]
     require(result.finished and result.ok, f"verify: {result}")
     proofs = statehouse.check_events(client.replay(everything=True, with_proof=True), complete=True)
     require(proofs.ok, f"proofs: {proofs}")

@@ -317,7 +317,7 @@ class Steps:
         client, at = self.client(agent), 0 if self.chance(0.2) else self.point(agent)
         self.log("label", agent, name, at or "deleted")
         self.commit_system_record(
-            lambda: client.label(agent, name, at) if at else client.delete_label(agent, name),
+            lambda: client.labels.set(agent, name, at) if at else client.labels.delete(agent, name),
             *(agent, system_records.Label(name, at), self.trimmed(agent, at) if at else ()),
         )
 
@@ -327,7 +327,7 @@ class Steps:
         rule = system_records.Rule(agents, keys, versions, max_age * 10**6)
         self.log(rule)
         self.node.skip_log()
-        self.admin.set_retention(agents=agents, keys=keys, versions=versions, max_age=max_age)
+        self.admin.retention.set(agents=agents, keys=keys, versions=versions, max_age=max_age)
         self.model.commit(writing.system_operation(rule))
         self.wait_for_retention()
 
@@ -567,7 +567,7 @@ class Steps:
         if action == "end":
             required_errors = [] if name in model.leases(agent) else [sdk.LeaseLostError]
             if (
-                self.attempt(lambda: self.admin.revoke_lease(agent, name), required_errors)
+                self.attempt(lambda: self.admin.leases.revoke(agent, name), required_errors)
                 is not REJECTED
             ):
                 model.commit(writing.system_operation(system_records.Lease(name), agent=agent))
@@ -589,7 +589,7 @@ class Steps:
         self.put(lambda value: admin.put(agent, "k", value), agent, "k", required_errors)
         self.attempt(lambda: admin.remove_agent(agent), required_errors)
         self.put(lambda value: admin.put(agent, "inbox/1", value), agent, "inbox/1")
-        self.put(lambda value: claim.put("k", value), agent, "k")
+        self.put(lambda value: claim.client.put(claim.agent_id, "k", value), agent, "k")
         claim.release()
         self.model.commit(writing.system_operation(system_records.Lease(""), agent=agent))
 
@@ -633,7 +633,7 @@ class Steps:
             require(is_unknown, f"{outcome!r}; its records: {records}")
             if self.chance(0.5):
                 self.log("end the effect")
-                client.resolve_effect(agent, outcome.effect, result=result)
+                client.effects.resolve(agent, outcome.effect, result=result)
                 self.adopt()
                 check("the settled effect", client.effect(agent, "run", name, action), result)
         else:

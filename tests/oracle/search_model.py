@@ -119,7 +119,7 @@ class Run:
         self.writer.remove_agent(agent)
 
     def set_retention(self, agent):
-        self.writer.set_retention(agents=agent, versions=self.random.randint(1, 2))
+        self.writer.retention.set(agents=agent, versions=self.random.randint(1, 2))
 
     def backfill(self, agent):
         self.writer.backfill_embeddings(agent, EMBEDDER, prefix="n/")

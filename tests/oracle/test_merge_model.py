@@ -151,7 +151,7 @@ async def compare(directory, seed, *, steps=STEPS, trim_every=0):
         history = History(client, seed)
         await history.write()
         if trim_every:
-            await client.set_retention(versions=1)
+            await client.retention.set(versions=1)
         for step in range(1, steps + 1):
             await history.step()
             if trim_every and step % trim_every == 0:
@@ -226,7 +226,7 @@ def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_pat
             await client.put("branch", "merged", 1)
             await client.merge("branch", "target")
             await client.merge("branch", "third")
-            await client.label("third", "draft")
+            await client.labels.set("third", "draft")
             await client.remove_agent("branch")
             await client.fork("third", "branch")
             await client.put("branch", "later", 2)
@@ -234,8 +234,8 @@ def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_pat
             await client.merge("third", "source")
             await client.delete("target", "merged")
             if is_trimmed:
-                await client.label("third", "draft")
-                await client.set_retention(versions=1)
+                await client.labels.set("third", "draft")
+                await client.retention.set(versions=1)
                 await clock.trim(served_node, client)
             merge = await client.merge("source", "target")
             assert [change.key for change in merge.written] == ["later"]
@@ -264,7 +264,7 @@ def test_a_merge_whose_base_was_trimmed_writes_nothing(tmp_path):
             await client.put("branch", "third", 1)
             await client.merge("branch", "target")
             await client.delete("target", "first")
-            await client.set_retention(versions=1)
+            await client.retention.set(versions=1)
             await clock.trim(served_node, client)
             with pytest.raises(TrimmedError, match=r"nothing was merged.*merge base"):
                 await client.merge("source", "target")

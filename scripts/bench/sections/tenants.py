@@ -229,7 +229,7 @@ def _prepare(cluster: SecureCluster, name: str) -> str:
     with cluster.client() as admin:
         admin.auth.set_role("limited", [], quota=Quota(commits_per_s=COMMITS_PER_S))
         for number in range(3):
-            admin.put("large", f"k{number}", os.urandom(1_000_000), namespace="guest")
+            admin.with_options(namespace="guest").put("large", f"k{number}", os.urandom(1_000_000))
         followers = [
             node for node in cluster.nodes if node.name != admin.cluster.status().leader_name
         ]

@@ -12,10 +12,11 @@ from typing import Any, Unpack
 from statehouse_proto.v2 import access_pb2
 
 from statehouse import config
+from statehouse._async.group import AsyncGroup
 from statehouse._calls import auth, reads
+from statehouse._calls.scope import Scope
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.drivers import AsyncSession
-from statehouse._wire import requests
 from statehouse._wire.requests import checked_name, checked_number
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.auth import (
@@ -34,15 +35,17 @@ from statehouse.models.events import MetadataFields, ReplayEvent
 from statehouse.models.state import us_of_datetime
 
 
-class AsyncAuth:
+class AsyncAuth(AsyncGroup):
     """Role-based access control (RBAC), available as `AsyncStatehouse.auth`.
 
     The built-in roles are admin, operator, reader and writer. Permissions are not enforced until
     the first user exists.
     """
 
-    def __init__(self, session: AsyncSession, client_config: config.ClientConfig) -> None:
-        self._session = session
+    def __init__(
+        self, session: AsyncSession, scope: Scope, client_config: config.ClientConfig
+    ) -> None:
+        super().__init__(session, scope)
         self._config = client_config
 
     def _transaction(self, metadata: Mapping[str, Any]) -> BaseTransaction:
@@ -51,7 +54,7 @@ class AsyncAuth:
                 "embedded mode has no users or roles, because the directory's owner may do"
                 " everything; serve it with statehoused and connect to its host:port"
             )
-        return BaseTransaction(self._config.namespace, None, requests.metadata(**metadata))
+        return self._scope.transaction(metadata)
 
     async def describe(self) -> Access:
         """Return the cluster's access configuration.
@@ -62,18 +65,16 @@ class AsyncAuth:
         Raises:
             PermissionDeniedError: The caller is not an admin.
         """
+        self._scope.check_unpinned()
         return await self._session.run(auth.access)
 
-    async def check_access(
-        self, verb: str, agent_id: str = "", *, user: str = "", namespace: str | None = None
-    ) -> AccessCheck:
-        """Check whether a user has a permission.
+    async def check_access(self, verb: str, agent_id: str = "", *, user: str = "") -> AccessCheck:
+        """Check whether a user has a permission in the client's namespace.
 
         Args:
             verb: "read", "write", "erase", "operate" or "admin".
             agent_id: The agent; "" means the whole namespace.
             user: The user to check. Defaults to the caller.
-            namespace: Overrides the client's namespace.
 
         Returns:
             Whether it is allowed, and by which roles.
@@ -82,8 +83,7 @@ class AsyncAuth:
             PermissionDeniedError: The caller named another user, and is not an admin.
         """
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
-        fields["namespace"] = self._config.namespace if namespace is None else namespace
-        request = requests.build(access_pb2.CheckAccessRequest, **fields)
+        request = self._scope.request(access_pb2.CheckAccessRequest, **fields)
         request.user, request.verb = user, verb
         return await self._session.run(reads.model, request, AccessCheck)
 
@@ -96,6 +96,7 @@ class AsyncAuth:
         Raises:
             PermissionDeniedError: The caller is not an admin.
         """
+        self._scope.check_unpinned()
         return await self._session.run(reads.items, access_pb2.ReplayAccessRequest(), "events")
 
     async def set_role(
@@ -256,6 +257,7 @@ class AsyncAuth:
             PermissionDeniedError: The caller is not an admin.
             OutcomeUnknownError: The change may or may not have been committed.
         """
+        self._transaction(metadata)  # Reject the write before looking for the token.
         name = await self._session.run(auth.owner_of, token_id)
 
         def change(user: User | None) -> UserChange:
@@ -358,6 +360,7 @@ class AsyncAuth:
         self, name: str, change: Callable[[User | None], UserChange], metadata: Mapping[str, Any]
     ) -> int:
         begin = partial(self._transaction, metadata)
+        self._scope.write_claims()
         return await self._session.run(auth.change_user, begin, checked_name(name, "name"), change)
 
 

@@ -1,4 +1,4 @@
-"""The client, and the two views that wrap it: claims and point-in-time reads."""
+"""The client, and the claim, which derives a client from it."""
 
 from __future__ import annotations
 
@@ -17,18 +17,23 @@ from collections.abc import (
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from os import PathLike
-from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import config
+from statehouse._async.activity import AsyncActivityLog
 from statehouse._async.auth import AsyncAuth
 from statehouse._async.cluster import AsyncCluster
-from statehouse._async.effects import STATE_METADATA, Action, EffectStore, OnUnknown
-from statehouse._async.leases import AsyncLease
+from statehouse._async.cursors import AsyncCursors
+from statehouse._async.effects import Action, AsyncEffects, EffectStore, OnUnknown
+from statehouse._async.integrity import AsyncIntegrity
+from statehouse._async.labels import AsyncLabels
+from statehouse._async.leases import AsyncLease, AsyncLeases
+from statehouse._async.retention import AsyncRetention
 from statehouse._async.subscription import AsyncSubscription
 from statehouse._async.transaction import AsyncTransaction
 from statehouse._calls import (
@@ -37,15 +42,12 @@ from statehouse._calls import (
     forks,
     history,
     impact,
-    labels,
-    leases,
     managed,
     merging,
     reads,
     replay,
     retention,
     search,
-    subscription,
 )
 from statehouse._calls.backfill import BackfillJob
 from statehouse._calls.managed import (
@@ -56,7 +58,7 @@ from statehouse._calls.managed import (
     check_no_references,
     check_unmanaged,
 )
-from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._calls.scope import Scope, unknown_option_error
 from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import AsyncSession, open_session
@@ -66,10 +68,8 @@ from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Embedded
 from statehouse._wire import commits, requests
 from statehouse._wire.requests import (
-    Request,
     checked_name,
     checked_number,
-    checked_us,
     checked_wait_s,
 )
 from statehouse.errors import (
@@ -80,15 +80,13 @@ from statehouse.errors import (
     PermissionDeniedError,
 )
 from statehouse.limits import METADATA_CAUSES_MAX
-from statehouse.models.activity import Activity, RecentAgents, RecentRuns
 from statehouse.models.diff import Diff
-from statehouse.models.effects import BEGUN, Effect
+from statehouse.models.effects import Effect
 from statehouse.models.events import (
     ErasureChange,
     MetadataFields,
     Progress,
     ReplayEvent,
-    RuleChange,
     TransactionFields,
     WriteFields,
     format_event_pretty,
@@ -96,28 +94,20 @@ from statehouse.models.events import (
 )
 from statehouse.models.explanation import Explanation
 from statehouse.models.history import (
-    Cursor,
     ForkPoint,
     Head,
     KeyBlame,
     KeyVersion,
-    Label,
     Lineage,
-    Verification,
+    ReadOptions,
 )
 from statehouse.models.impact import Impact
-from statehouse.models.leases import HeldLease, LeaseHolder
 from statehouse.models.merge import Merge, Resolver, Strategy
-from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
+from statehouse.models.retention import ErasureStatus
 from statehouse.models.search import Backfill, SearchHit, SearchMode
 from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
 
 Result = TypeVar("Result")
-
-_MAX_AGE_US_MAX: Final = 10**18
-
-_EFFECT_TTL_S_MAX: Final = 10.0
-"""After a crash, the next owner of a claim waits at most this long for an effect's lease."""
 
 
 class AsyncStatehouse:
@@ -131,11 +121,14 @@ class AsyncStatehouse:
     - Read with `get`, `get_state`, `scan_prefix` or `snapshot`. Pass `at=` to read the past.
     - Inspect history with `replay`, `history`, `explain` and `diff`.
     - Branch with `fork` and `merge`.
-    - Administer the cluster through `auth` and `cluster`.
+    - Derive a client for another namespace with `with_options`, for a point in history with
+      `as_of`, or for the single writer of an agent with `claim`.
+    - Manage `labels`, `cursors`, `leases`, `effects` and `retention`, and see recent `activity`.
+    - Administer the cluster through `auth`, `cluster` and `integrity`.
 
     Each commit has a commit_ts: its sequence number in the cluster. A *point* in history is a
     commit_ts, a timezone-aware datetime, or a label of the agent. Reads are linearizable unless you
-    pass `stale=True`.
+    pass `stale=True`; see `ReadOptions`.
 
     Besides the errors that it lists, any method that contacts the cluster can raise
     InvalidRequestError for a bad argument, PermissionDeniedError, or UnavailableError. When a
@@ -149,6 +142,8 @@ class AsyncStatehouse:
             assert await client.get("scout", "goal") == {"find": "water"}
         ```
     """
+
+    _owns_session = True
 
     def __init__(
         self,
@@ -167,7 +162,7 @@ class AsyncStatehouse:
                 to discover the others. Or a data directory, for embedded mode: a `Path`, or a
                 string that starts with `./`, `../`, `/` or `~/`. Defaults to STATEHOUSE_URL, then
                 to the URL in the credentials, then to localhost:50051.
-            namespace: The default for all calls. Defaults to STATEHOUSE_NAMESPACE, then to
+            namespace: The namespace of all calls. Defaults to STATEHOUSE_NAMESPACE, then to
                 "default".
             timeout: The deadline of each call including its retries, in seconds or as a timedelta.
                 Defaults to STATEHOUSE_TIMEOUT, then to 30 seconds.
@@ -185,15 +180,22 @@ class AsyncStatehouse:
             url, namespace, timeout, os.environ, credentials, tracing, search_cache_bytes
         )
         self._session = open_session(AsyncSession, self._config)
-        self.auth = AsyncAuth(self._session, self._config)
-        """Users, roles, tokens and certificate revocation."""
-        self.cluster = AsyncCluster(self._session)
-        """Node status, membership, leadership and backups."""
+        self._scope = Scope(self._config.namespace)
+
+    @classmethod
+    def _on_session(
+        cls, session: Any, settings: config.ClientConfig, scope: Scope, *, owns_session: bool
+    ) -> Self:
+        """Construct a client from resolved settings, on an existing session."""
+        client = cls.__new__(cls)
+        client._session, client._config, client._scope = session, settings, scope
+        client._owns_session = owns_session
+        return client
 
     @property
     def namespace(self) -> str:
-        """The default namespace of this client."""
-        return self._config.namespace
+        """The namespace of this client."""
+        return self._scope.namespace
 
     @property
     def timeout(self) -> float:
@@ -226,9 +228,11 @@ class AsyncStatehouse:
     async def close(self) -> None:
         """Close all connections. Calls in flight in other tasks fail.
 
-        The last client of a data directory also waits until its node has exited.
+        The last client of a data directory also waits until its node has exited. Closing a
+        client from `with_options`, `as_of` or a claim does nothing.
         """
-        await self._session.close()
+        if self._owns_session:
+            await self._session.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -237,7 +241,146 @@ class AsyncStatehouse:
         await self.close()
 
     def __repr__(self) -> str:
-        return f"<AsyncStatehouse {','.join(self._config.endpoints)} namespace={self.namespace!r}>"
+        scope = f"namespace={self.namespace!r}"
+        if self.commit_ts is not None:
+            scope += f" commit_ts={self.commit_ts}"
+        scope += "".join(f" claim={claim.agent_id!r}" for claim in self._scope.claims)
+        return f"<AsyncStatehouse {','.join(self._config.endpoints)} {scope}>"
+
+    # -- Scopes -----------------------------------------------------------------------------------
+
+    def with_options(
+        self,
+        *,
+        namespace: str | None = None,
+        stale: bool | None = None,
+        verified: bool | Head | None = None,
+    ) -> Self:
+        """Return a client with other options that shares this one's connections.
+
+        This is cheap and sends nothing. The new client keeps the options that you omit, and always
+        keeps the point of `as_of` and any claim. It works until this client is closed.
+
+        Args:
+            namespace: The namespace of all calls.
+            stale: The default of this read option; see `ReadOptions`. Transactions and other writes
+                never read stale data.
+            verified: The default of this read option, for the methods that support it and for the
+                reads of transactions.
+
+        Returns:
+            The client.
+
+        Raises:
+            InvalidRequestError: An option is invalid.
+
+        Example:
+            ```python
+            support = client.with_options(namespace="support", verified=True)
+            await support.put("ticket-7", "status", "open")
+            assert await support.get("ticket-7", "status") == "open"
+            ```
+        """
+        return self._with_scope(self._scope.with_options(namespace, stale, verified))
+
+    async def as_of(self, at: At | None, agent_id: str | None = None) -> Self:
+        """Return a read-only client that is pinned to a point in history.
+
+        For that client, "now" is the point: reads default to it, history ends there, and a later
+        point is out of range. Later writes do not affect its results, but erasure and retention do.
+
+        It raises InvalidRequestError for every write, for a label or a version number in place of a
+        point, and for methods that can only read the present, such as `watch` and `list_agents`.
+
+        Args:
+            at: A commit_ts, timezone-aware datetime or label; None means now.
+            agent_id: The agent that owns the label, if `at` is one.
+
+        Returns:
+            A client that shares this one's connections and options. Its `commit_ts` is the point.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+
+        Example:
+            ```python
+            await client.put("scout", "mood", "calm")
+            past = await client.as_of(None)
+            await client.put("scout", "mood", "curious")
+            assert await past.get("scout", "mood") == "calm"
+            ```
+        """
+        scope = self._scope
+        request = requests.resolve(scope.namespace, agent_id, scope.at(at), stale=scope.stale)
+        point = await self._session.run(history.resolve, request)
+        return self._with_scope(replace(scope, point=point))
+
+    @property
+    def commit_ts(self) -> int | Any:
+        """The commit that a client from `as_of` is pinned to; None for any other client."""
+        # Any rather than None, so that callers of as_of need no None check.
+        return self._scope.point and self._scope.point.commit_ts
+
+    @property
+    def committed_at(self) -> datetime | None:
+        """The time of that commit; also None for commit_ts 0, the empty state."""
+        return None if self._scope.point is None else self._scope.point.committed_at
+
+    def _with_scope(self, scope: Scope) -> Self:
+        return self._on_session(self._session, self._config, scope, owns_session=False)
+
+    def _scope_in(self, namespace: str | None) -> Scope:
+        """Apply the `namespace` argument of a v1 method."""
+        return self._scope if namespace is None else self._scope.with_options(namespace)
+
+    # -- Groups of methods ------------------------------------------------------------------------
+
+    @cached_property
+    def labels(self) -> AsyncLabels:
+        """Named points in an agent's history."""
+        return AsyncLabels(self._session, self._scope)
+
+    @cached_property
+    def cursors(self) -> AsyncCursors:
+        """The stored positions of subscriptions."""
+        return AsyncCursors(self._session, self._scope)
+
+    @cached_property
+    def leases(self) -> AsyncLeases:
+        """The leases and claims that are held."""
+        return AsyncLeases(self._session, self._scope)
+
+    @cached_property
+    def effects(self) -> AsyncEffects:
+        """The effects whose outcome is unknown."""
+        return AsyncEffects(self._session, self._scope)
+
+    @cached_property
+    def retention(self) -> AsyncRetention:
+        """The rules for how much history is kept."""
+        return AsyncRetention(self._session, self._scope)
+
+    @cached_property
+    def activity(self) -> AsyncActivityLog:
+        """Which agents and runs have committed, and when."""
+        return AsyncActivityLog(self._session, self._scope)
+
+    @cached_property
+    def integrity(self) -> AsyncIntegrity:
+        """Checks of the history against its hash chain."""
+        return AsyncIntegrity(self._session, self._scope)
+
+    @cached_property
+    def auth(self) -> AsyncAuth:
+        """Users, roles, tokens and certificate revocation."""
+        return AsyncAuth(self._session, self._scope, self._config)
+
+    @cached_property
+    def cluster(self) -> AsyncCluster:
+        """Node status, membership, leadership and backups."""
+        return AsyncCluster(self._session, self._scope)
 
     # -- Reads ------------------------------------------------------------------------------------
 
@@ -249,9 +392,7 @@ class AsyncStatehouse:
         *,
         type: type[Value],
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Value | None: ...
     @overload
     async def get(
@@ -262,9 +403,7 @@ class AsyncStatehouse:
         *,
         type: type[Value],
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Value | Default: ...
     @overload
     async def get(
@@ -275,9 +414,7 @@ class AsyncStatehouse:
         *,
         type: Any = None,
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Any: ...
     async def get(
         self,
@@ -287,9 +424,7 @@ class AsyncStatehouse:
         *,
         type: Any = None,
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Any:
         """Read the value of a key.
 
@@ -298,11 +433,8 @@ class AsyncStatehouse:
             key: The key.
             default: Returned if the key has no value.
             type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            at: The point to read. Defaults to now.
+            **options: `stale` and `verified`; see `ReadOptions`.
 
         Returns:
             The value, or `default`. Use `get_state` to get the version as well.
@@ -323,9 +455,7 @@ class AsyncStatehouse:
             assert await client.get("scout", "steps", default=0) == 0
             ```
         """
-        result = await self.get_state(
-            agent_id, key, namespace, at=at, stale=stale, verified=verified
-        )
+        result = await self._read_key(self._scope, agent_id, key, at, None, options)
         if type is not None and result.exists:
             return from_json(result.value, type, f"key {key!r} of agent {agent_id!r}")
         return result.value if result.exists else default
@@ -338,22 +468,17 @@ class AsyncStatehouse:
         *,
         at: At | None = None,
         version: int | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> StateResult:
         """Read a key with its version and commit.
 
         Args:
             agent_id: The agent.
             key: The key.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            namespace: The v1 form of `with_options(namespace=...)`.
+            at: The point to read. Defaults to now.
             version: Read this version of the key; versions start at 1. Not allowed with `at`.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             The record. If the key is missing or deleted, `exists` is False.
@@ -371,14 +496,24 @@ class AsyncStatehouse:
             assert (record.value, record.version, record.commit_ts) == ("calm", 1, commit_ts)
             ```
         """
-        if at is None and version is None and not (stale or verified) and preview_bytes is None:
+        return await self._read_key(self._scope_in(namespace), agent_id, key, at, version, options)
+
+    async def _read_key(
+        self,
+        scope: Scope,
+        agent_id: str,
+        key: str,
+        at: At | None,
+        version: int | None,
+        options: ReadOptions,
+    ) -> StateResult:
+        is_latest = at is None and version is None and scope.point is None
+        if is_latest and not (options or scope.stale):
             # Fast path: the most common read builds no protobuf message.
-            namespace = self.namespace if namespace is None else namespace
-            address = commits.key_address(namespace, agent_id, key)
-            return await self._session.run(reads.get_by_address, address, key, None)
-        fields: dict[str, Any] = {"agent_id": agent_id, "key": key, "at": at, "version": version}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified}
-        request = self._request(state.GetRequest, namespace, stale=stale, **fields)
+            address = commits.key_address(scope.namespace, agent_id, key)
+            return await self._session.run(reads.get_by_address, address, key, None, scope.verified)
+        fields = {"agent_id": agent_id, "key": key, "at": at, "version": version}
+        request = scope.request(state.GetRequest, options, **fields)
         if version == 0:
             return StateResult(None, 0, 0, False, key)
         return await self._session.run(reads.get, request)
@@ -392,7 +527,7 @@ class AsyncStatehouse:
             agent_id: The agent.
             key: The key.
             version: The version; versions start at 1.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
 
         Returns:
             The record. If there is no such version, or it is a tombstone, `exists` is False.
@@ -402,16 +537,13 @@ class AsyncStatehouse:
         """
         return await self.get_state(agent_id, key, namespace, version=version)
 
-    async def read_state_at(
-        self, agent_id: str, key: str, at: At, *, namespace: str | None = None
-    ) -> StateResult:
+    async def read_state_at(self, agent_id: str, key: str, at: At) -> StateResult:
         """Read a key at a point in history. An alias of `get_state(at=...)`.
 
         Args:
             agent_id: The agent.
             key: The key.
             at: A commit_ts, timezone-aware datetime or label.
-            namespace: Overrides the client's namespace.
 
         Returns:
             The record. If the key had no value then, `exists` is False.
@@ -421,30 +553,23 @@ class AsyncStatehouse:
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
         """
-        return await self.get_state(agent_id, key, namespace, at=at)
+        return await self.get_state(agent_id, key, at=at)
 
     async def get_many(
         self,
         agent_id: str,
         keys: Iterable[str],
         *,
-        namespace: str | None = None,
         at: At | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> dict[str, StateResult]:
         """Read several keys of an agent from one snapshot.
 
         Args:
             agent_id: The agent.
             keys: At most 1,024 keys.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            at: The point to read. Defaults to now.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             A record for each key, including missing ones, in the given order.
@@ -456,9 +581,8 @@ class AsyncStatehouse:
             TrimmedError: Retention has removed the data.
             HistoryRewrittenError: Verification failed.
         """
-        fields: dict[str, Any] = {"agent_id": agent_id, "keys": keys, "at": at}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified}
-        request = self._request(state.GetManyRequest, namespace, stale=stale, **fields)
+        fields = {"agent_id": agent_id, "keys": keys, "at": at}
+        request = self._scope.request(state.GetManyRequest, options, **fields)
         results = await self._session.run(reads.get_many, request) if request.keys else []
         return dict(zip(request.keys, results, strict=True))
 
@@ -469,25 +593,22 @@ class AsyncStatehouse:
         namespace: str | None = None,
         prefix: str = "",
         at: At | None = None,
-        stale: bool = False,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> list[str]:
         """List the keys of an agent that have a value, from one snapshot.
 
         Args:
             agent_id: The agent.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             prefix: Only keys with this prefix.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            at: The point to read. Defaults to now.
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this key: the last one of the previous page.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale` and `verified`; see `ReadOptions`.
 
         Returns:
             The keys in bytewise order.
@@ -499,9 +620,8 @@ class AsyncStatehouse:
             HistoryRewrittenError: Verification failed.
         """
         page = requests.page(prefix, limit, after, reverse)
-        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at}
-        fields |= {"page": page, "verified": verified}
-        request = self._request(state.ListKeysRequest, namespace, stale=stale, **fields)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
+        request = self._scope_in(namespace).request(state.ListKeysRequest, options, **fields)
         return await self._session.run(reads.items, request, "keys")
 
     async def scan_prefix(
@@ -511,12 +631,10 @@ class AsyncStatehouse:
         namespace: str | None = None,
         *,
         at: At | None = None,
-        stale: bool = False,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> list[StateResult]:
         """Read all keys with a prefix and their values, from one snapshot.
 
@@ -526,15 +644,12 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             prefix: The key prefix; "" means all keys.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            namespace: The v1 form of `with_options(namespace=...)`.
+            at: The point to read. Defaults to now.
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this key: the last one of the previous page.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             The records in bytewise order of their keys.
@@ -556,18 +671,47 @@ class AsyncStatehouse:
             ```
         """
         page = requests.page(prefix, limit, after, reverse)
-        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified}
-        request = self._request(state.ScanRequest, namespace, stale=stale, **fields)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
+        request = self._scope_in(namespace).request(state.ScanRequest, options, **fields)
+        return (await self._session.run(reads.scan, request))[0]
+
+    async def recent_keys(
+        self,
+        agent_id: str,
+        prefix: str = "",
+        *,
+        limit: int = 50,
+        at: At | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> list[StateResult]:
+        """Read the keys that were written last, and their values, from one snapshot.
+
+        The node examines the agent's events back to the oldest result, or the keys with the prefix
+        if those are fewer.
+
+        Args:
+            agent_id: The agent.
+            prefix: Only keys with this prefix.
+            limit: Return at most this many, up to 1,024.
+            at: The point to read. Defaults to now.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
+
+        Returns:
+            The live records in descending order of `committed_at`, and then in order of their keys.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+        """
+        page = requests.page(prefix, limit, "", reverse=False)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page, "recent": True}
+        request = self._scope.request(state.ScanRequest, options, **fields)
         return (await self._session.run(reads.scan, request))[0]
 
     async def read(
-        self,
-        *queries: Get | Scan,
-        at: int | datetime | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        self, *queries: Get | Scan, at: int | datetime | None = None, **options: Unpack[ReadOptions]
     ) -> list[Any]:
         """Run several reads, across agents, in one request and from one snapshot.
 
@@ -575,10 +719,7 @@ class AsyncStatehouse:
             *queries: At most 1,024 `Get` and `Scan` queries.
             at: Read at this commit_ts or timezone-aware datetime. Defaults to now. A query's own
                 `at` takes precedence.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             One item per query: a `StateResult` for a `Get`, and a list of them for a `Scan`.
@@ -589,29 +730,19 @@ class AsyncStatehouse:
             TrimmedError: Retention has removed the data.
             HistoryRewrittenError: Verification failed.
         """
-        messages = [requests.query(self._namespace(query.namespace), query) for query in queries]
-        options = {"at": at, "preview_bytes": preview_bytes, "verified": verified}
-        request = requests.build(state.ReadManyRequest, queries=messages, stale=stale, **options)
+        messages = [self._scope.query(query) for query in queries]
+        request = self._scope.request(state.ReadManyRequest, options, queries=messages, at=at)
         return (await self._session.run(reads.read_many, request))[0] if queries else []
 
     async def snapshot(
-        self,
-        agent_id: str,
-        at: At | None = None,
-        *,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        self, agent_id: str, at: At | None = None, **options: Unpack[ReadOptions]
     ) -> Snapshot:
         """Read the entire state of an agent.
 
         Args:
             agent_id: The agent.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            at: The point to read. Defaults to now.
+            **options: `stale` and `verified`; see `ReadOptions`.
 
         Returns:
             All keys that have a value, and the commit_ts at which they were read.
@@ -622,9 +753,7 @@ class AsyncStatehouse:
             TrimmedError: Retention has removed the data.
             HistoryRewrittenError: Verification failed.
         """
-        request = self._request(
-            state.ScanRequest, namespace, stale=stale, agent_id=agent_id, at=at, verified=verified
-        )
+        request = self._scope.request(state.ScanRequest, options, agent_id=agent_id, at=at)
         results, commit_ts = await self._session.run(reads.scan, request)
         records = {result.key: result for result in results}
         return Snapshot(request.namespace, agent_id, commit_ts, records)
@@ -632,27 +761,25 @@ class AsyncStatehouse:
     async def list_agents(
         self,
         *,
-        namespace: str | None = None,
         prefix: str = "",
-        stale: bool = False,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
         live: bool = False,
         removed: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> list[str]:
         """List the agents that have been written to in a namespace.
 
         Args:
-            namespace: Overrides the client's namespace.
             prefix: Only agent ids with this prefix.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this agent id: the last one of the previous page.
             live: Only agents that currently have at least one value.
             removed: List the removed agents whose ids have not been reused instead. Their history
                 can still be read and erased.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The agent ids in bytewise order.
@@ -664,14 +791,14 @@ class AsyncStatehouse:
             raise InvalidRequestError("live and removed are mutually exclusive")
         page = requests.page(prefix, limit, after, reverse)
         fields = {"prefix": prefix, "page": page, "live": live, "removed": removed}
-        request = self._request(state.ListAgentsRequest, namespace, stale=stale, **fields)
+        request = self._scope.request(state.ListAgentsRequest, options, **fields)
         return await self._session.run(reads.items, request, "agents")
 
-    async def list_namespaces(self, *, stale: bool = False) -> list[str]:
+    async def list_namespaces(self, **options: Unpack[ReadOptions]) -> list[str]:
         """List the namespaces that have been written to.
 
         Args:
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The names in bytewise order.
@@ -679,45 +806,8 @@ class AsyncStatehouse:
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        request = requests.build(state.ListNamespacesRequest, stale=stale)
+        request = self._scope.request(state.ListNamespacesRequest, options)
         return await self._session.run(reads.items, request, "namespaces")
-
-    async def as_of(
-        self,
-        at: At | None,
-        agent_id: str | None = None,
-        *,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> AsyncAsOf:
-        """Return a read-only view that is pinned to a point in history.
-
-        Args:
-            at: A commit_ts, timezone-aware datetime or label; None means now.
-            agent_id: The agent that owns the label, if `at` is one.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to serve this call and the view's reads. Needs no quorum.
-
-        Returns:
-            The view.
-
-        Raises:
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            LabelNotFoundError: The agent has no such label.
-            TrimmedError: Retention has removed the data.
-
-        Example:
-            ```python
-            await client.put("scout", "mood", "calm")
-            view = await client.as_of(None)
-            await client.put("scout", "mood", "curious")
-            assert await view.get("scout", "mood") == "calm"
-            ```
-        """
-        namespace = self._namespace(namespace)
-        request = requests.resolve(namespace, agent_id, at, stale=stale)
-        head = await self._session.run(history.resolve, request)
-        return AsyncAsOf(self, head, namespace, stale=stale)
 
     # -- Search -----------------------------------------------------------------------------------
 
@@ -734,8 +824,7 @@ class AsyncStatehouse:
         where: Callable[[StateResult], object] | None = None,
         text: Callable[[StateResult], str | None] | None = None,
         distinct: Callable[[StateResult], Hashable] | None = None,
-        namespace: str | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> list[SearchHit]:
         """Find the records of an agent that best match a query, now or at any point in history.
 
@@ -757,8 +846,7 @@ class AsyncStatehouse:
                 function, so pass the same pure function each time.
             distinct: Maps a record to a deduplication key. Of the records with the same key, only
                 the last written can be a hit. As with `text`, pass the same pure function.
-            namespace: Overrides the client's namespace.
-            verified: Have the node verify the hits, as in `get_state`.
+            **options: `verified`; see `ReadOptions`.
 
         Returns:
             The hits, best first, and those with equal scores in key order.
@@ -767,11 +855,12 @@ class AsyncStatehouse:
             EmbeddingError: The embedder failed on the query.
             TrimmedError: Retention has removed the state at that point.
         """
-        scope = self._namespace(namespace), agent_id
+        verified = self._scope.read_fields(["verified"], options)["verified"]
+        agent = self.namespace, agent_id
         request = search.Search(
-            *scope, query, prefix, limit, embedder, mode, text, where, distinct, verified
+            *agent, query, prefix, limit, embedder, mode, text, where, distinct, verified
         )
-        return (await self._session.run(search.search, request, at))[0]
+        return (await self._session.run(search.search, request, self._scope.at(at)))[0]
 
     async def backfill_embeddings(
         self,
@@ -780,7 +869,6 @@ class AsyncStatehouse:
         *,
         prefix: str = "",
         on_progress: Callable[[Backfill], object] | None = None,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> Backfill:
         """Embed the records that have no embedding from this model, replacing any other model's.
@@ -793,7 +881,6 @@ class AsyncStatehouse:
             embedder: The model.
             prefix: Only keys with this prefix.
             on_progress: Called after each batch of records.
-            namespace: Overrides the client's namespace.
             **metadata: The metadata of its commits, as in `begin_transaction`.
 
         Returns:
@@ -803,11 +890,12 @@ class AsyncStatehouse:
             EmbeddingError: The embedder failed. Earlier batches stay committed.
             ManagedKeyError: The keys belong to an integration. Nothing was written.
         """
+        claims = self._scope.write_claims()
         search.check_embedder(embedder)
         metadata.setdefault("reason", "embedding backfill")
         encoded = requests.metadata(**metadata)
-        scope = self._namespace(namespace), agent_id, prefix
-        job = BackfillJob(*scope, embedder, encoded, partial(datetime.now, UTC))
+        keys = self.namespace, agent_id, prefix
+        job = BackfillJob(*keys, embedder, encoded, partial(datetime.now, UTC), claims)
         callbacks.check_function(on_progress, "on_progress")
         return await self._session.run(job.run, on_progress)
 
@@ -819,7 +907,6 @@ class AsyncStatehouse:
         key: str,
         value: Any,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> int:
@@ -829,7 +916,6 @@ class AsyncStatehouse:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
             value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -849,24 +935,16 @@ class AsyncStatehouse:
             await client.put("scout", "seen/fox", True, ttl=3600, caused_by=commit_ts)
             ```
         """
-        async with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        async with self._begin(metadata) as tx:
             tx.put(agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
-    async def delete(
-        self,
-        agent_id: str,
-        key: str,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[WriteFields],
-    ) -> int:
+    async def delete(self, agent_id: str, key: str, **metadata: Unpack[WriteFields]) -> int:
         """Delete one key and commit. Its earlier versions stay in history; see `erase`.
 
         Args:
             agent_id: The agent.
             key: The key.
-            namespace: Overrides the client's namespace.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
@@ -877,7 +955,7 @@ class AsyncStatehouse:
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
             TransactionError: The commit failed for another reason. Nothing was written.
         """
-        async with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        async with self._begin(metadata) as tx:
             tx.delete(agent_id, key)
         return tx.commit_ts
 
@@ -887,7 +965,6 @@ class AsyncStatehouse:
         prefix: str,
         value: Any,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> str:
@@ -897,7 +974,6 @@ class AsyncStatehouse:
             agent_id: The agent.
             prefix: The start of the new key; not empty. The commit adds a sequence number to it.
             value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -918,7 +994,7 @@ class AsyncStatehouse:
             assert await client.list_keys("scout", prefix="log/") == [first, second]
             ```
         """
-        async with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        async with self._begin(metadata) as tx:
             tx.append(agent_id, prefix, value, ttl=ttl)
         return str(tx.results[0])
 
@@ -928,7 +1004,6 @@ class AsyncStatehouse:
         key: str,
         amount: int = 1,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> int:
@@ -938,7 +1013,6 @@ class AsyncStatehouse:
             agent_id: The agent.
             key: The key.
             amount: A signed 64-bit integer.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -960,7 +1034,7 @@ class AsyncStatehouse:
             assert await client.increment("scout", "steps", 10) == 11
             ```
         """
-        async with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        async with self._begin(metadata) as tx:
             tx.increment(agent_id, key, amount, ttl=ttl)
         if tx.results[0] is None:
             raise NotFoundError(
@@ -975,7 +1049,6 @@ class AsyncStatehouse:
         key: str,
         value: Any,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> bool:
@@ -985,7 +1058,6 @@ class AsyncStatehouse:
             agent_id: The agent.
             key: The key.
             value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -1005,7 +1077,7 @@ class AsyncStatehouse:
             assert not await client.create("scout", "name", "Bob")
             ```
         """
-        async with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        async with self._begin(metadata) as tx:
             tx.create(agent_id, key, value, ttl=ttl)
         return bool(tx.results[0])
 
@@ -1021,7 +1093,7 @@ class AsyncStatehouse:
         tool_call_id: str = "",
         caused_by: int | Sequence[int] = (),
         extra: Mapping[str, str] | None = None,
-        verified: bool = False,
+        verified: bool | Head | None = None,
         idempotency_key: str | None = None,
     ) -> AsyncTransaction:
         """Start a transaction. Nothing is sent until it reads or commits.
@@ -1031,7 +1103,7 @@ class AsyncStatehouse:
 
         Args:
             timeout_ms: The v1 form of `timeout`, in milliseconds.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             timeout: The transaction expires after this long, in seconds or as a timedelta. By
                 default it does not expire.
             actor: Who makes the change. Free text that is not authenticated.
@@ -1040,7 +1112,8 @@ class AsyncStatehouse:
             tool_call_id: The tool call that makes the change.
             caused_by: The commit_ts of one, or up to 64, earlier commits that led to this one.
             extra: Arbitrary string pairs. All metadata together is limited to 16 KiB.
-            verified: Check everything that the transaction reads against the hash chain.
+            verified: Check everything that the transaction reads against the hash chain, as in
+                `ReadOptions`. Defaults to the client's option.
             idempotency_key: Commit at most once with this key in the namespace, from any process.
                 A retry sees the original transaction's snapshot, writes nothing, and gets its
                 commit_ts and results. With different writes, `commit` raises an
@@ -1065,14 +1138,16 @@ class AsyncStatehouse:
                 raise InvalidRequestError("pass timeout or timeout_ms, not both")
             timeout_ms = math.ceil(1000 * checked_wait_s(timeout))
         metadata = requests.metadata(actor, reason, run_id, tool_call_id, caused_by, extra)
+        scope = self._scope_in(namespace)
         return AsyncTransaction(
-            self._session,
-            self._namespace(namespace),
-            timeout_ms,
-            metadata,
-            verified,
-            idempotency_key,
+            self._session, scope, timeout_ms, metadata, verified, idempotency_key
         )
+
+    def _begin(self, fields: Mapping[str, Any]) -> AsyncTransaction:
+        """Begin the transaction of another method, which has no `namespace` parameter."""
+        if "namespace" in fields:
+            raise unknown_option_error("namespace")
+        return self.begin_transaction(**fields)
 
     async def transact(
         self,
@@ -1080,7 +1155,6 @@ class AsyncStatehouse:
         *,
         attempts: int = TRANSACT_ATTEMPTS,
         timeout: float | timedelta | None = None,
-        namespace: str | None = None,
         **metadata: Unpack[TransactionFields],
     ) -> Result:
         """Run a function in a transaction and commit, retrying on conflicts.
@@ -1094,7 +1168,6 @@ class AsyncStatehouse:
             attempts: The maximum number of times to run `fn`.
             timeout: Stop retrying after this long, in seconds or as a timedelta. Defaults to the
                 client's timeout.
-            namespace: Overrides the client's namespace.
             **metadata: Passed to `begin_transaction`.
 
         Returns:
@@ -1120,7 +1193,7 @@ class AsyncStatehouse:
         retry = ConflictRetry(attempts, time.monotonic() + timeout_s)
         while True:
             try:
-                async with self.begin_transaction(namespace=namespace, **metadata) as tx:
+                async with self._begin(metadata) as tx:
                     result = await self._session.result_of(fn(tx))
                     callbacks.checked_result(result, "fn")
                 return result
@@ -1135,12 +1208,7 @@ class AsyncStatehouse:
     # -- Undo -------------------------------------------------------------------------------------
 
     async def revert(
-        self,
-        agent_id: str,
-        commit_ts: int,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
+        self, agent_id: str, commit_ts: int, **metadata: Unpack[MetadataFields]
     ) -> int:
         """Undo one commit's changes to an agent's keys, in a new commit.
 
@@ -1149,7 +1217,6 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             commit_ts: The commit to undo.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
@@ -1172,16 +1239,42 @@ class AsyncStatehouse:
             assert await client.get("scout", "limit") == 100
             ```
         """
-        return await self._revert(agent_id, commit_ts, namespace, metadata)
+        self._scope.write_claims()
+        versions: dict[str, int] = {}
+        causes = {commit_ts}
+        async for event in self.replay(
+            agent_id, commit_ts, commit_ts, with_before=True, preview_bytes=0, stale=False
+        ):
+            versions = {op.key: op.version for op in event.operations if op.system_change is None}
+            causes |= {op.before.commit_ts for op in event.operations if op.before is not None}
+        if not versions:
+            raise InvalidRequestError(
+                f"commit {commit_ts} wrote no key of agent {agent_id!r}; check with `replay`"
+            )
+        check_unmanaged("revert", agent_id, versions)
+        reason = metadata.get("reason") or f"revert of commit {commit_ts}"
+        fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
+        async with self._begin(fields) as tx:
+            # Erasing a deleted key creates no new version. This range read detects such an erasure.
+            await tx.list_keys(agent_id, prefix=min(versions), limit=1)
+            before = await self.get_many(
+                agent_id, versions, at=commit_ts - 1, verified=True, stale=False
+            )
+            current = await self.get_many(agent_id, versions, preview_bytes=0, stale=False)
+            for key, version in versions.items():
+                if current[key].version == version and current[key].commit_ts != commit_ts:
+                    # The agent was removed, and a fork with its id inherited the same version
+                    # number. This condition fails because of the removal.
+                    tx.require(agent_id, key, unchanged_since=commit_ts)
+                else:
+                    tx.require(agent_id, key, version=version)
+            check_no_references("revert", agent_id, {k: row.value for k, row in before.items()})
+            advice = "write the correct values directly"
+            await self._write_back(tx, agent_id, before, commit_ts - 1, advice)
+        return tx.commit_ts
 
     async def rollback(
-        self,
-        agent_id: str,
-        at: At,
-        *,
-        prefix: str = "",
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
+        self, agent_id: str, at: At, *, prefix: str = "", **metadata: Unpack[MetadataFields]
     ) -> int | None:
         """Reset an agent's keys to their values at an earlier point, in a new commit.
 
@@ -1191,7 +1284,6 @@ class AsyncStatehouse:
             agent_id: The agent.
             at: The commit_ts, timezone-aware datetime or label to return to.
             prefix: Only keys with this prefix.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
@@ -1215,61 +1307,8 @@ class AsyncStatehouse:
             assert await client.list_keys("scout") == ["goal"]
             ```
         """
-        return await self._rollback(agent_id, at, prefix, namespace, metadata)
-
-    async def _revert(
-        self,
-        agent_id: str,
-        commit_ts: int,
-        namespace: str | None,
-        metadata: Mapping[str, Any],
-        claim: HeldLease | None = None,
-    ) -> int:
-        versions: dict[str, int] = {}
-        causes = {commit_ts}
-        async for event in self.replay(
-            agent_id, commit_ts, commit_ts, namespace, with_before=True, preview_bytes=0
-        ):
-            versions = {op.key: op.version for op in event.operations if op.system_change is None}
-            causes |= {op.before.commit_ts for op in event.operations if op.before is not None}
-        if not versions:
-            raise InvalidRequestError(
-                f"commit {commit_ts} wrote no key of agent {agent_id!r}; check with `replay`"
-            )
-        check_unmanaged("revert", agent_id, versions)
-        reason = metadata.get("reason") or f"revert of commit {commit_ts}"
-        metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
-        async with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            if claim is not None:
-                tx.require(claim)
-            # Erasing a deleted key creates no new version. This range read detects such an erasure.
-            await tx.list_keys(agent_id, prefix=min(versions), limit=1)
-            before = await self.get_many(
-                agent_id, versions, namespace=namespace, at=commit_ts - 1, verified=True
-            )
-            current = await self.get_many(agent_id, versions, namespace=namespace, preview_bytes=0)
-            for key, version in versions.items():
-                if current[key].version == version and current[key].commit_ts != commit_ts:
-                    # The agent was removed, and a fork with its id inherited the same version
-                    # number. This condition fails because of the removal.
-                    tx.require(agent_id, key, unchanged_since=commit_ts)
-                else:
-                    tx.require(agent_id, key, version=version)
-            check_no_references("revert", agent_id, {k: row.value for k, row in before.items()})
-            advice = "write the correct values directly"
-            await self._write_back(tx, agent_id, before, commit_ts - 1, advice)
-        return tx.commit_ts
-
-    async def _rollback(
-        self,
-        agent_id: str,
-        at: At,
-        prefix: str,
-        namespace: str | None,
-        metadata: Mapping[str, Any],
-        claim: HeldLease | None = None,
-    ) -> int | None:
-        diff = await self.diff(agent_id, at, prefix=prefix, namespace=namespace)
+        self._scope.write_claims()
+        diff = await self.diff(agent_id, at, prefix=prefix, stale=False)
         if not diff:
             return None
         keys = [change.key for change in diff.keys]
@@ -1277,15 +1316,11 @@ class AsyncStatehouse:
         check_unmanaged(operation, agent_id, keys)
         causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
         reason = metadata.get("reason") or f"rollback to commit {diff.a}"
-        metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
-        async with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            if claim is not None:
-                tx.require(claim)
+        fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
+        async with self._begin(fields) as tx:
             # This also guards against concurrent writes to keys that did not differ or exist.
             tx._require_unwritten(agent_id, prefix, diff.b)
-            before = await self.get_many(
-                agent_id, keys, namespace=namespace, at=diff.a, verified=True
-            )
+            before = await self.get_many(agent_id, keys, at=diff.a, verified=True, stale=False)
             check_no_references(operation, agent_id, {k: row.value for k, row in before.items()})
             advice = "exclude the key with prefix=, or delete it first"
             await self._write_back(tx, agent_id, before, diff.a, advice)
@@ -1313,7 +1348,9 @@ class AsyncStatehouse:
         ttls: dict[str, timedelta] = {}
         if live_keys:
             fields = {"agent_id": agent_id, "keys": live_keys, "at": at, "preview_bytes": 0}
-            request = self._request(state.GetManyRequest, tx.namespace, with_ttl=True, **fields)
+            request = self._scope.request(
+                state.GetManyRequest, {"stale": False}, with_ttl=True, **fields
+            )
             ttls = await self._session.run(reads.get_ttls, request)
         for key, record in before.items():
             if record.exists:
@@ -1333,15 +1370,14 @@ class AsyncStatehouse:
         limit: int | None = None,
         last: int | None = None,
         follow: bool = False,
-        stale: bool = False,
         prefix: str = "",
         run_id: str = "",
         caused_by: int | None = None,
         with_proof: bool = False,
         with_reads: bool = False,
         with_before: bool = False,
-        preview_bytes: int | None = None,
         everything: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> AsyncIterator[ReplayEvent]:
         """Iterate over committed events in commit order.
 
@@ -1351,21 +1387,20 @@ class AsyncStatehouse:
             agent_id: The agent; "" means the whole namespace.
             start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
             end_ts: The last point to include.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             limit: Yield at most this many events.
             last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
             follow: Keep yielding new events indefinitely. Not allowed with `end_ts`, `limit`,
                 `run_id` or `caused_by`.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
             prefix: Only operations on keys with this prefix.
             run_id: Only events of this run.
             caused_by: Only events that name this commit_ts as a cause. Not allowed with `run_id`.
             with_proof: Include the input of each event's hash, for `check_events`.
             with_reads: Include what each transaction read.
             with_before: Include the previous record of each key.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
             everything: Replay the whole cluster, including changes to users and roles. For admins
                 only. Not allowed with `agent_id`, `namespace` or `run_id`.
+            **options: `stale` and `preview_bytes`; see `ReadOptions`.
 
         Yields:
             One event per transaction, with the operations that match.
@@ -1383,22 +1418,24 @@ class AsyncStatehouse:
                 assert [operation.key for operation in event.operations] == ["goal"]
             ```
         """
+        scope = self._scope_in(namespace)
+        if follow:
+            scope.check_unpinned()
         request = requests.replay(
-            self._namespace(namespace),
+            scope.namespace,
             agent_id,
             start_ts,
-            end_ts,
+            scope.end(end_ts),
             limit=limit,
             last=last,
             follow=follow,
-            stale=stale,
             prefix=prefix,
             run_id=run_id,
             caused_by=caused_by,
             with_proof=with_proof,
             with_reads=with_reads,
             with_before=with_before,
-            preview_bytes=preview_bytes,
+            **scope.read_fields(state.ReplayRequest.DESCRIPTOR.fields_by_name, options),
         )
         if everything:
             requests.widen(request, agent_id, namespace)
@@ -1425,7 +1462,7 @@ class AsyncStatehouse:
             agent_id: The agent; "" means the whole namespace.
             start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
             end_ts: The last point to include.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             verbose: Show complete values and transaction ids.
             limit: Yield at most this many events.
             last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
@@ -1455,10 +1492,7 @@ class AsyncStatehouse:
         after_version: int | None = None,
         reverse: bool = False,
         limit: int | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> AsyncIterator[KeyVersion]:
         """Iterate over the versions of a key, including tombstones.
 
@@ -1473,11 +1507,7 @@ class AsyncStatehouse:
             after_version: Start after this version: the last one of the previous page.
             reverse: Yield the newest version first.
             limit: Yield at most this many versions.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Yields:
             Each version with the commit that created it, oldest first by default.
@@ -1494,18 +1524,15 @@ class AsyncStatehouse:
             assert values == ["calm", "curious"]
             ```
         """
-        request = self._request(
+        request = self._scope.request(
             history_pb2.VersionsRequest,
-            namespace,
+            options,
             agent_id=agent_id,
             key=key,
             after_version=after_version,
             newest_first=reverse,
             limit=limit,
-            stale=stale,
-            preview_bytes=preview_bytes,
-            verified=verified,
-            **requests.span(start_ts, end_ts, limit),
+            **requests.span(start_ts, self._scope.end(end_ts), limit),
         )
         return self._session.iterate(history.versions, request)
 
@@ -1516,18 +1543,16 @@ class AsyncStatehouse:
         *,
         prefix: str = "",
         fields: bool = True,
-        namespace: str | None = None,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> list[KeyBlame]:
         """Find the commit that last set each key of an agent.
 
         Args:
             agent_id: The agent.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            at: The point to read. Defaults to now.
             prefix: Only keys with this prefix.
             fields: Also report the commit that set each top-level field of a JSON object.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             One entry for each key that has a value.
@@ -1537,14 +1562,13 @@ class AsyncStatehouse:
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
         """
-        request = self._request(
+        request = self._scope.request(
             history_pb2.BlameRequest,
-            namespace,
+            options,
             agent_id=agent_id,
             at=at,
             prefix=prefix,
             fields=fields,
-            stale=stale,
         )
         return await self._session.run(reads.items, request, "keys")
 
@@ -1556,8 +1580,7 @@ class AsyncStatehouse:
         *,
         version: int | None = None,
         limit: int = 1000,
-        namespace: str | None = None,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Explanation:
         """Trace the provenance of a key's value.
 
@@ -1567,11 +1590,10 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             key: The key.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            at: The point to read. Defaults to now.
             version: Explain this version of the key. Not allowed with `at`.
             limit: Include at most this many commits, nearest first.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The graph of commits. Its `root` is None if the key was never written.
@@ -1584,7 +1606,7 @@ class AsyncStatehouse:
         """
         _check_positive(version=version, limit=limit)
         fields = {"agent_id": agent_id, "key": key, "at": at, "version": version, "limit": limit}
-        request = self._request(history_pb2.ExplainRequest, namespace, stale=stale, **fields)
+        request = self._scope.request(history_pb2.ExplainRequest, options, **fields)
         return await self._session.run(history.explain, request)
 
     async def impact(
@@ -1597,8 +1619,7 @@ class AsyncStatehouse:
         limit: int | None = 100,
         after: int = 0,
         progress: Callable[[int, int], object] | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Impact[ReplayEvent]:
         """Find the commits that read a version of a key: the reverse of `explain`.
 
@@ -1614,8 +1635,7 @@ class AsyncStatehouse:
             limit: The page size. None returns all readers.
             after: The `next` of the previous page.
             progress: Called during the scan with the number of commits scanned and the total.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             One page of commits, oldest first. The `reads` of each hold only the matching read.
@@ -1635,9 +1655,9 @@ class AsyncStatehouse:
             ```
         """
         _check_positive(version=version, last_version=last_version, limit=limit)
-        fields = {"agent_id": agent_id, "key": key, "after": after, "stale": stale}
+        fields = {"agent_id": agent_id, "key": key, "after": after}
         fields |= {"version": version, "last_version": last_version}
-        request = self._request(history_pb2.ImpactRequest, namespace, **fields)
+        request = self._scope.request(history_pb2.ImpactRequest, options, **fields)
         callbacks.check_function(progress, "progress")
         return await self._session.run(impact.page, request, limit, progress)
 
@@ -1649,9 +1669,7 @@ class AsyncStatehouse:
         *,
         other: str | None = None,
         prefix: str = "",
-        namespace: str | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
+        **options: Unpack[ReadOptions],
     ) -> Diff:
         """Compare an agent's state at two points, or the states of two agents.
 
@@ -1662,10 +1680,7 @@ class AsyncStatehouse:
             b: The point of the second state. None means now.
             other: Take the second state from this agent.
             prefix: Only keys with this prefix.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`,
-                without comparing its fields.
+            **options: `stale` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             The keys that were added, removed or changed from `a` to `b`.
@@ -1685,227 +1700,8 @@ class AsyncStatehouse:
         """
         other = None if other is None else requests.checked_name(other, "other")
         fields = {"agent_id": agent_id, "a": a, "b": b, "other_agent_id": other, "prefix": prefix}
-        fields["preview_bytes"] = preview_bytes
-        request = self._request(history_pb2.DiffRequest, namespace, stale=stale, **fields)
+        request = self._scope.request(history_pb2.DiffRequest, options, **fields)
         return await self._session.run(history.diff, request)
-
-    async def label(
-        self,
-        agent_id: str,
-        name: str,
-        at: At | None = None,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Name a point in an agent's history, or move an existing label.
-
-        Args:
-            agent_id: The agent.
-            name: The label. It must not parse as a number or a time, or start with "merged/" or
-                "merged-keys/".
-            at: The commit_ts, timezone-aware datetime or label to point to. Defaults to now.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts that the label points to.
-
-        Raises:
-            AgentNotFoundError: The agent has never been written to.
-            InvalidRequestError: The name is not allowed, or `at` is not a valid point.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return await self._session.run(labels.set_label, tx, agent_id, name, at)
-
-    async def list_labels(
-        self, agent_id: str, *, namespace: str | None = None, stale: bool = False
-    ) -> list[Label]:
-        """List the labels of an agent. A fork inherits those of its parent.
-
-        Args:
-            agent_id: The agent.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The labels in bytewise order of their names.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = self._request(
-            history_pb2.ListLabelsRequest, namespace, agent_id=agent_id, stale=stale
-        )
-        return await self._session.run(reads.items, request, "labels")
-
-    async def delete_label(
-        self,
-        agent_id: str,
-        name: str,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Delete a label.
-
-        Args:
-            agent_id: The agent.
-            name: The label.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the deletion.
-
-        Raises:
-            LabelNotFoundError: The agent has no such label.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return await self._session.run(labels.delete_label, tx, agent_id, name)
-
-    # -- Activity ---------------------------------------------------------------------------------
-
-    async def recent_keys(
-        self,
-        agent_id: str,
-        prefix: str = "",
-        *,
-        limit: int = 50,
-        namespace: str | None = None,
-        at: At | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
-    ) -> list[StateResult]:
-        """Read the keys that were written last, and their values, from one snapshot.
-
-        The node examines the agent's events back to the oldest result, or the keys with the prefix
-        if those are fewer.
-
-        Args:
-            agent_id: The agent.
-            prefix: Only keys with this prefix.
-            limit: Return at most this many, up to 1,024.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
-
-        Returns:
-            The live records in descending order of `committed_at`, and then in order of their keys.
-
-        Raises:
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            LabelNotFoundError: The agent has no such label.
-            TrimmedError: Retention has removed the data.
-            HistoryRewrittenError: Verification failed.
-        """
-        page = requests.page(prefix, limit, "", reverse=False)
-        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified, "recent": True}
-        request = self._request(state.ScanRequest, namespace, stale=stale, **fields)
-        return (await self._session.run(reads.scan, request))[0]
-
-    async def recent_agents(
-        self,
-        prefix: str = "",
-        *,
-        delimiter: str = "",
-        before: int | None = None,
-        limit: int = 50,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> RecentAgents:
-        """List agents by their last commit, most recent first.
-
-        Args:
-            prefix: Only agent ids with this prefix.
-            delimiter: Group agents whose id contains this text, such as "/", after the prefix into
-                one entry, as a directory listing does.
-            before: Only agents whose last commit is before this commit_ts: `next` of the previous
-                page.
-            limit: The approximate page size.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            One page of agents.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {"prefix": prefix, "delimiter": delimiter, "before": before, "limit": limit}
-        request = self._request(history_pb2.RecentAgentsRequest, namespace, stale=stale, **fields)
-        return await self._session.run(history.recent, request, RecentAgents, "agents")
-
-    async def recent_runs(
-        self,
-        agent_id: str = "",
-        *,
-        prefix: str = "",
-        before: int | None = None,
-        limit: int = 50,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> RecentRuns:
-        """List runs by their last commit, most recent first.
-
-        Args:
-            agent_id: Only runs that wrote to this agent; "" means the whole namespace.
-            prefix: Only run ids with this prefix.
-            before: Only runs whose last commit is before this commit_ts: `next` of the previous
-                page.
-            limit: The approximate page size.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            One page of runs.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {"prefix": prefix, "before": before, "limit": limit}
-        request = self._request(history_pb2.RecentRunsRequest, namespace, stale=stale, **fields)
-        request.agent_id = requests.checked_name(agent_id, "agent_id", empty=True)
-        return await self._session.run(history.recent, request, RecentRuns, "runs")
-
-    async def activity(
-        self,
-        agent_id: str,
-        start_ts: At | None = None,
-        end_ts: At | None = None,
-        *,
-        columns: int = 60,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> Activity:
-        """Count an agent's events in time buckets of equal length.
-
-        Args:
-            agent_id: The agent.
-            start_ts: The first point to include. Defaults to the agent's first event.
-            end_ts: The last point to include. Defaults to the agent's last event.
-            columns: The number of buckets, at most 1,000.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The histogram.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {"agent_id": agent_id, "columns": columns, **requests.span(start_ts, end_ts, None)}
-        request = self._request(history_pb2.ActivityRequest, namespace, stale=stale, **fields)
-        return await self._session.run(reads.model, request, Activity)
 
     # -- Forks ------------------------------------------------------------------------------------
 
@@ -1914,8 +1710,6 @@ class AsyncStatehouse:
         agent_id: str,
         new_agent_id: str,
         at: At | None = None,
-        *,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> ForkPoint:
         """Create an agent that starts with another agent's state and history.
@@ -1926,7 +1720,6 @@ class AsyncStatehouse:
             agent_id: The parent.
             new_agent_id: The id of the fork.
             at: Fork from this commit_ts, timezone-aware datetime or label. Defaults to now.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
@@ -1949,18 +1742,15 @@ class AsyncStatehouse:
             assert await client.get("scout", "route") == "north"
             ```
         """
-        tx = self._transaction(namespace, metadata)
+        tx = self._scope.transaction(metadata)
         return await self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
 
-    async def lineage(
-        self, agent_id: str, *, namespace: str | None = None, stale: bool = False
-    ) -> Lineage:
+    async def lineage(self, agent_id: str, **options: Unpack[ReadOptions]) -> Lineage:
         """Look up the ancestors and the forks of an agent.
 
         Args:
             agent_id: The agent.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The chain of forks that led to the agent, nearest first, and the forks made from it.
@@ -1968,9 +1758,8 @@ class AsyncStatehouse:
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        request = self._request(
-            history_pb2.LineageRequest, namespace, agent_id=agent_id, stale=stale
-        )
+        self._scope.check_unpinned()  # A point selects the ancestors, but not the forks.
+        request = self._scope.request(history_pb2.LineageRequest, options, agent_id=agent_id)
         return await self._session.run(reads.model, request, Lineage)
 
     async def merge(
@@ -1984,7 +1773,6 @@ class AsyncStatehouse:
         source_at: At | None = None,
         atomic: bool = True,
         dry_run: bool = False,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> Merge:
         """Three-way merge `source` into `target`, in one transaction by default.
@@ -2006,7 +1794,6 @@ class AsyncStatehouse:
             atomic: If False, use several transactions when one is not enough. Call `merge` again to
                 finish an interrupted merge.
             dry_run: Only report what would be written, and the conflicts.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
@@ -2031,7 +1818,7 @@ class AsyncStatehouse:
             ```
         """
         request = merging.MergeRequest(
-            self._namespace(namespace),
+            self.namespace,
             source,
             target,
             Choices(strategy, resolve),
@@ -2040,6 +1827,7 @@ class AsyncStatehouse:
             prefix,
             source_at,
             atomic,
+            self._scope.write_claims(),
         )
         return await self._session.run(merging.merge_agents, request)
 
@@ -2051,10 +1839,9 @@ class AsyncStatehouse:
         agent_id: str = "",
         *,
         prefix: str = "",
-        namespace: str | None = None,
         after: int | None = None,
         progress: Literal[False] = False,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> AsyncIterator[ReplayEvent]: ...
 
     @overload
@@ -2063,10 +1850,9 @@ class AsyncStatehouse:
         agent_id: str = "",
         *,
         prefix: str = "",
-        namespace: str | None = None,
         after: int | None = None,
         progress: bool,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> AsyncIterator[ReplayEvent | Progress]: ...
 
     def watch(
@@ -2074,10 +1860,9 @@ class AsyncStatehouse:
         agent_id: str = "",
         *,
         prefix: str = "",
-        namespace: str | None = None,
         after: int | None = None,
         progress: bool = False,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> AsyncIterator[ReplayEvent] | AsyncIterator[ReplayEvent | Progress]:
         """Iterate over events as they are committed, indefinitely.
 
@@ -2087,13 +1872,12 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent; "" means the whole namespace.
             prefix: Only operations on keys with this prefix.
-            namespace: Overrides the client's namespace.
             after: Start after this commit_ts; 0 means the beginning. By default it starts when
                 iteration begins.
             progress: Also yield `Progress` items between events, with the commit_ts up to which
                 everything has been delivered. While the cluster is committing, they arrive several
                 times a second, which increases the load on the node.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Yields:
             Each event, and `Progress` items if requested.
@@ -2112,18 +1896,14 @@ class AsyncStatehouse:
                 break
             ```
         """
-        request = requests.watch(self._namespace(namespace), agent_id, prefix, after, stale=stale)
+        self._scope.check_unpinned()
+        stale = self._scope.read_fields(["consistency"], options)["stale"]
+        request = requests.watch(self.namespace, agent_id, prefix, after, stale=stale)
         request.progress_notify = progress
         return self._session.iterate(replay.events, request, progress, after is None)
 
     async def subscribe(
-        self,
-        name: str,
-        agent_id: str = "",
-        *,
-        prefix: str = "",
-        namespace: str | None = None,
-        start: int | None = None,
+        self, name: str, agent_id: str = "", *, prefix: str = "", start: int | None = None
     ) -> AsyncSubscription:
         """Open a durable subscription, which resumes after the last acknowledged event.
 
@@ -2133,7 +1913,6 @@ class AsyncStatehouse:
             name: The name of the cursor that stores the position in the cluster.
             agent_id: The agent; "" means the whole namespace.
             prefix: Only operations on keys with this prefix.
-            namespace: Overrides the client's namespace.
             start: A new cursor starts after this commit_ts; 0 means the beginning. Defaults to now.
 
         Returns:
@@ -2153,50 +1932,8 @@ class AsyncStatehouse:
             assert subscription.position == event.commit_ts
             ```
         """
-        stream = AsyncSubscription(
-            self._session, self._namespace(namespace), name, agent_id, prefix
-        )
+        stream = AsyncSubscription(self._session, self._scope, name, agent_id, prefix)
         return await self._session.run(stream._start, start)
-
-    async def list_cursors(
-        self, *, namespace: str | None = None, stale: bool = False
-    ) -> list[Cursor]:
-        """List the cursors of all subscriptions in a namespace.
-
-        Args:
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The cursors in bytewise order of their names.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = self._request(history_pb2.ListCursorsRequest, namespace, stale=stale)
-        return await self._session.run(reads.items, request, "cursors")
-
-    async def delete_cursor(
-        self, name: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
-    ) -> int:
-        """Delete the cursor of a subscription.
-
-        Args:
-            name: The name of the subscription.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the deletion.
-
-        Raises:
-            NotFoundError: There is no such cursor.
-            ConflictError: The cursor moved concurrently.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return await self._session.run(subscription.delete_cursor, tx, name)
 
     # -- Leases -----------------------------------------------------------------------------------
 
@@ -2208,7 +1945,6 @@ class AsyncStatehouse:
         *,
         timeout: float | timedelta | None = None,
         holder: str | None = None,
-        namespace: str | None = None,
     ) -> AsyncLease:
         """Return a distributed lock, scoped to an agent, that expires unless it is renewed.
 
@@ -2224,7 +1960,6 @@ class AsyncStatehouse:
             timeout: How long to wait for another holder, in seconds or as a timedelta. Defaults to
                 the client's timeout.
             holder: The name that other clients see. Defaults to the host name and process id.
-            namespace: Overrides the client's namespace.
 
         Returns:
             The lease, not yet acquired.
@@ -2241,8 +1976,7 @@ class AsyncStatehouse:
             ```
         """
         name = checked_name(name, "name")
-        namespace = self._namespace(namespace)
-        return AsyncLease(self._session, namespace, agent_id, name, ttl, timeout, holder)
+        return AsyncLease(self._session, self._scope, agent_id, name, ttl, timeout, holder)
 
     def claim(
         self,
@@ -2251,7 +1985,6 @@ class AsyncStatehouse:
         *,
         timeout: float | timedelta | None = None,
         holder: str | None = None,
-        namespace: str | None = None,
     ) -> AsyncClaim:
         """Return a lease on a whole agent: while it is held, only its holder can write the agent.
 
@@ -2264,10 +1997,10 @@ class AsyncStatehouse:
             timeout: How long to wait for another holder, in seconds or as a timedelta. Defaults to
                 the client's timeout.
             holder: The name that other clients see. Defaults to the host name and process id.
-            namespace: Overrides the client's namespace.
 
         Returns:
-            The claim, not yet acquired. Use it as a context manager, and write through it.
+            The claim, not yet acquired. Use it as a context manager, and write through its
+            `client`.
 
         Raises:
             InvalidRequestError: A name or a duration is invalid.
@@ -2275,60 +2008,10 @@ class AsyncStatehouse:
         Example:
             ```python
             async with client.claim("scout", holder="worker-1") as claim:
-                await claim.put("mood", "calm")
+                await claim.client.put("scout", "mood", "calm")
             ```
         """
-        return AsyncClaim(self, self._namespace(namespace), agent_id, ttl, timeout, holder)
-
-    async def list_leases(
-        self, agent_id: str | None = None, *, namespace: str | None = None, stale: bool = False
-    ) -> list[LeaseHolder]:
-        """List the leases and claims that are currently held.
-
-        Args:
-            agent_id: Only those of this agent. Defaults to the whole namespace.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            One entry per lease; a claim has an empty name.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {} if agent_id is None else {"agent_id": agent_id}
-        request = self._request(state.ListLeasesRequest, namespace, stale=stale, **fields)
-        return await self._session.run(reads.items, request, "leases")
-
-    async def revoke_lease(
-        self,
-        agent_id: str,
-        name: str = "",
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """End a lease or a claim, regardless of who holds it.
-
-        The holder's transactions that require it fail from then on.
-
-        Args:
-            agent_id: The agent.
-            name: The name of the lease; "" means the claim on the agent.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the revocation.
-
-        Raises:
-            LeaseLostError: The lease is not held.
-            StaleOwnerError: The agent is not claimed.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return await self._session.run(leases.revoke, tx, agent_id, name)
+        return AsyncClaim(self, agent_id, ttl, timeout, holder)
 
     # -- Effects ----------------------------------------------------------------------------------
 
@@ -2346,7 +2029,6 @@ class AsyncStatehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
-        namespace: str | None = None,
     ) -> Value: ...
     @overload
     async def effect(
@@ -2362,7 +2044,6 @@ class AsyncStatehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
-        namespace: str | None = None,
     ) -> Any: ...
     async def effect(
         self,
@@ -2377,7 +2058,6 @@ class AsyncStatehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
-        namespace: str | None = None,
     ) -> Any:
         """Run an external action once per agent, run, name and key, and record its result.
 
@@ -2400,8 +2080,7 @@ class AsyncStatehouse:
             failures: Exceptions that mean the effect did not happen. They are recorded and
                 re-raised.
             ttl: How long after a worker's crash another one may continue, in seconds or as a
-                timedelta.
-            namespace: Overrides the client's namespace.
+                timedelta. Under a claim, it is at most the claim's TTL.
 
         Returns:
             The recorded result, which is the same at every call: as `type`, or else as plain JSON.
@@ -2409,7 +2088,7 @@ class AsyncStatehouse:
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
             EffectResultError: It happened, but its result cannot be stored or is not a `type`.
-            EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
+            EffectUnknownError: No outcome is recorded; record one with `effects.resolve`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
@@ -2427,208 +2106,13 @@ class AsyncStatehouse:
             assert len(charges) == 1
             ```
         """
-        store = self._effects(agent_id, namespace)
+        store = EffectStore(self._session, self._scope, agent_id)
         effect = Effect(run_id, name, key, arguments)
         return await store.run(effect, action, on_unknown, failures, ttl, type)
 
-    async def unknown_effects(
-        self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
-    ) -> list[Effect]:
-        """List the effects that began, have no outcome, and are not being attempted now.
+    # -- Removal and erasure ----------------------------------------------------------------------
 
-        This replays the commits of those effects. If there are hundreds, or retention has trimmed
-        the agent, the node scans its whole history for them. Erased effects are not listed.
-
-        Args:
-            agent_id: The agent that stores the records.
-            run_id: Only effects of this run.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            The effects, to be passed to `resolve_effect`.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
-        states: dict[str, str] = {}
-        async for event in self.replay(
-            agent_id, namespace=namespace, prefix=prefix, preview_bytes=0
-        ):
-            keys = [
-                operation.key for operation in event.operations if operation.system_change is None
-            ]
-            effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
-            states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
-        leased_keys = {
-            lease.name for lease in await self.list_leases(agent_id, namespace=namespace)
-        }
-        store = self._effects(agent_id, namespace)
-        candidates = [key for key in sorted(states.keys() - leased_keys) if states[key] == BEGUN]
-        effects = [(await store.find(Effect.from_record_key(key)))[0] for key in candidates]
-        return [effect for effect in effects if effect is not None and effect.state == BEGUN]
-
-    async def resolve_effect(
-        self,
-        agent_id: str,
-        effect: Effect,
-        *,
-        result: Any = None,
-        error: str = "",
-        namespace: str | None = None,
-    ) -> Effect:
-        """Record the outcome of an effect that has none, or a result that could not be stored.
-
-        Args:
-            agent_id: The agent that stores the record.
-            effect: From `unknown_effects`, or from an EffectError.
-            result: What later calls of `effect` return.
-            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            The effect as it is now recorded.
-
-        Raises:
-            EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-        store = self._effects(agent_id, namespace)
-        return await store.resolve(effect, result, error)
-
-    # -- Retention and erasure --------------------------------------------------------------------
-
-    async def set_retention(
-        self,
-        *,
-        agents: str = "",
-        keys: str = "",
-        versions: int = 0,
-        max_age: float | timedelta = 0,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Create or replace the retention rule for these agent and key prefixes.
-
-        Versions that the rule does not keep are trimmed permanently, and an event is trimmed with
-        its last version; call `preview_retention` first. Current values are always kept, as is
-        anything that a label, a fork or a cursor needs. If `versions` and `max_age` are both 0, or
-        no rule matches, everything is kept.
-
-        If several rules match, the longest agent prefix wins, and then the longest key prefix.
-
-        Args:
-            agents: The rule applies to agents whose id has this prefix; "" means all.
-            keys: The rule applies to keys with this prefix; "" means all.
-            versions: Keep this many of the latest versions of each key.
-            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
-                The last hour is always kept.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the change.
-
-        Raises:
-            OutcomeUnknownError: The change may or may not have been committed.
-
-        Example:
-            ```python
-            await client.set_retention(keys="heartbeat", versions=1)
-            await client.set_retention(agents="scratch/", max_age=timedelta(days=30))
-            ```
-        """
-        rule = _checked_rule(agents, keys, versions, max_age)
-        return await self._set_rule(rule, namespace, metadata)
-
-    async def delete_retention(
-        self,
-        *,
-        agents: str = "",
-        keys: str = "",
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Delete the retention rule for exactly these prefixes.
-
-        Args:
-            agents: The agent prefix of the rule.
-            keys: The key prefix of the rule.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the deletion.
-
-        Raises:
-            NotFoundError: There is no such rule.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        rules = await self.list_retention_rules(namespace=namespace)
-        if all((rule.agents, rule.keys) != (agents, keys) for rule in rules):
-            raise NotFoundError(f"no retention rule for agents {agents!r} and keys {keys!r}")
-        return await self._set_rule(RuleChange(agents, keys, deleted=True), namespace, metadata)
-
-    async def list_retention_rules(
-        self, *, namespace: str | None = None, stale: bool = False
-    ) -> list[RetentionRule]:
-        """List the retention rules of a namespace.
-
-        Args:
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The rules.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = self._request(history_pb2.ListRulesRequest, namespace, stale=stale)
-        return await self._session.run(retention.rules, request)
-
-    async def preview_retention(
-        self,
-        *,
-        agents: str = "",
-        keys: str = "",
-        versions: int = 0,
-        max_age: float | timedelta = 0,
-        namespace: str | None = None,
-    ) -> RetentionPreview:
-        """Dry-run a retention rule.
-
-        Args:
-            agents: The rule applies to agents whose id has this prefix; "" means all.
-            keys: The rule applies to keys with this prefix; "" means all.
-            versions: Keep this many of the latest versions of each key.
-            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
-                The last hour is always kept.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            What the rule would trim, and what labels, forks and cursors would pin.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        rule = state.RuleChange(**_checked_rule(agents, keys, versions, max_age).to_dict())
-        request = self._request(history_pb2.PreviewRuleRequest, namespace, rule=rule)
-        return await self._session.run(retention.preview_rule, request)
-
-    async def _set_rule(
-        self, rule: RuleChange, namespace: str | None, metadata: Mapping[str, Any]
-    ) -> int:
-        tx = self._transaction(namespace, metadata)
-        tx._buffer_system_change("", rule)
-        return await self._session.run(committed, tx, "the retention rule", "it is safe to retry")
-
-    async def remove_agent(
-        self, agent_id: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
-    ) -> int:
+    async def remove_agent(self, agent_id: str, **metadata: Unpack[MetadataFields]) -> int:
         """Remove an agent with all its keys, labels and leases.
 
         Its history stays readable at earlier points; see `erase`. The id can be reused, and
@@ -2636,7 +2120,6 @@ class AsyncStatehouse:
 
         Args:
             agent_id: The agent.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `AsyncStatehouse.begin_transaction`.
 
@@ -2647,7 +2130,7 @@ class AsyncStatehouse:
             AgentNotFoundError: There is no such agent.
             OutcomeUnknownError: The change may or may not have been committed.
         """
-        tx = self._transaction(namespace, metadata)
+        tx = self._scope.transaction(metadata)
         return await self._session.run(retention.remove_agent, tx, agent_id)
 
     async def erase(
@@ -2663,7 +2146,6 @@ class AsyncStatehouse:
         dry_run: bool = False,
         timeout: float | timedelta = 600.0,
         on_progress: Callable[[ErasureStatus], None] | None = None,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> ErasureStatus:
         """Erase values permanently: from all history and all disks, even if the id was reused.
@@ -2689,7 +2171,6 @@ class AsyncStatehouse:
                 timedelta. Members that have not done so by then are listed in `waiting`.
             on_progress: Called once the erasure has committed, then whenever the pending members
                 change. Without it, a wait of more than 5 seconds is logged as a warning.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit and never erased. Include a `reason`.
 
         Returns:
@@ -2708,6 +2189,7 @@ class AsyncStatehouse:
             assert await client.get("customer-7", "phone", at=commit_ts) is None
             ```
         """
+        claims = self._scope.write_claims()
         if sum(map(bool, (key, prefix, everything))) != 1:
             raise InvalidRequestError("pass exactly one of key, prefix and everything=True")
         if remove and (before or not everything):
@@ -2721,26 +2203,25 @@ class AsyncStatehouse:
         )
         check_erasable(checked_name(agent_id, "agent_id"), target.key or target.prefix)
         if before and not key and PENDING_WRITES.startswith(prefix):
-            await self._check_pending_writes(agent_id, before, namespace)
+            await self._check_pending_writes(agent_id, before)
         request = erasure.ErasureRequest(
-            self._namespace(namespace),
+            self.namespace,
             agent_id,
             target,
             metadata.get("reason", ""),
             requests.metadata(**metadata),
             forks,
             remove,
+            claims,
         )
         if dry_run:
             return await self._session.run(erasure.dry_run, request)
         callbacks.check_function(on_progress, "on_progress")
         return await self._session.run(erasure.erase, request, checked_wait_s(timeout), on_progress)
 
-    async def _check_pending_writes(
-        self, agent_id: str, before: int, namespace: str | None
-    ) -> None:
+    async def _check_pending_writes(self, agent_id: str, before: int) -> None:
         async def scan(prefix: str) -> list[StateResult]:
-            return await self.scan_prefix(agent_id, prefix, namespace, preview_bytes=0)
+            return await self.scan_prefix(agent_id, prefix, stale=False, preview_bytes=0)
 
         # Skip the check for a caller who has the erase permission but not the read permission.
         with suppress(PermissionDeniedError):
@@ -2750,23 +2231,17 @@ class AsyncStatehouse:
     # -- Verification -----------------------------------------------------------------------------
 
     async def head(
-        self,
-        at: At | None = None,
-        *,
-        agent_id: str | None = None,
-        namespace: str | None = None,
-        address: str | None = None,
+        self, at: At | None = None, *, agent_id: str | None = None, address: str | None = None
     ) -> Head:
         """Return the latest commit, with the hash of all history up to it.
 
-        Store it outside the cluster, and pass it to `verify_consistency` or as `verified=` later to
-        detect rewritten history.
+        Store it outside the cluster, and pass it to `integrity.verify_consistency` or as
+        `verified=` later to detect rewritten history.
 
         Args:
             at: Return the last commit at this point instead. If that was trimmed, the result is the
                 next commit whose hash is still stored.
             agent_id: The agent that owns the label, if `at` is one.
-            namespace: Overrides the client's namespace.
             address: Query the node at this `host:port`, which may lag behind the leader.
 
         Returns:
@@ -2776,719 +2251,35 @@ class AsyncStatehouse:
             PointOutOfRangeError: The point is after the latest commit, or a time before the first.
             LabelNotFoundError: The agent has no such label.
         """
-        namespace = self._namespace(namespace)
-        request = requests.resolve(namespace, agent_id, at, stale=address is not None)
+        scope = self._scope
+        stale = scope.stale or address is not None
+        request = requests.resolve(scope.namespace, agent_id, scope.at(at), stale=stale)
         return await self._session.run(history.head, request, address)
-
-    def verify(
-        self,
-        agent_id: str = "",
-        *,
-        namespace: str | None = None,
-        address: str | None = None,
-        after: int = 0,
-    ) -> AsyncIterator[Verification]:
-        """Have one node check its stored history against the hash chain.
-
-        Args:
-            agent_id: Check only this agent's events; "" means all events of the cluster.
-            namespace: Overrides the client's namespace.
-            address: The `host:port` of the node. Defaults to any live node.
-            after: Start after this commit_ts. Not allowed with `agent_id`.
-
-        Yields:
-            Progress reports. The last one has `finished` set, and `ok` is the result: corruption
-            is reported there, not raised.
-
-        Raises:
-            InvalidRequestError: Both `agent_id` and `after` are given.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = requests.verify(self._namespace(namespace), agent_id, after)
-        return self._session.iterate(history.verify, request, address)
-
-    async def verify_consistency(self, old: Head) -> Head:
-        """Check that the current history extends an earlier head.
-
-        Fetches all events since that head and recomputes the hash chain in this process, so no node
-        has to be trusted.
-
-        Args:
-            old: A head from `head`, or from an earlier call of this method.
-
-        Returns:
-            The current head.
-
-        Raises:
-            HistoryRewrittenError: History has changed; the error names the first commit that does
-                not match.
-            HistoryReplacedError: The cluster has been restored or recovered to a point before
-                `old`.
-
-        Example:
-            ```python
-            old = await client.head()
-            commit_ts = await client.put("scout", "goal", "water")
-            new = await client.verify_consistency(old)
-            assert new.commit_ts >= commit_ts
-            ```
-        """
-        if not isinstance(old, Head) or len(old.chain_hash) != 32:
-            raise InvalidRequestError(f"expected a Head from head(), got {old!r:.80}")
-        return await self._session.run(history.verify_consistency, old, self.namespace)
-
-    # -- Helpers ----------------------------------------------------------------------------------
-
-    def _namespace(self, namespace: str | None) -> str:
-        if namespace is None:
-            return self.namespace
-        return requests.checked_name(namespace, "namespace")
-
-    def _transaction(self, namespace: str | None, metadata: Mapping[str, Any]) -> BaseTransaction:
-        return BaseTransaction(self._namespace(namespace), None, requests.metadata(**metadata))
-
-    def _request(
-        self, kind: Callable[..., Request], namespace: str | None, **fields: Any
-    ) -> Request:
-        return requests.build(kind, namespace=self._namespace(namespace), **fields)
-
-    def _effects(
-        self, agent_id: str, namespace: str | None, claim: HeldLease | None = None
-    ) -> EffectStore:
-        return EffectStore(self._session, self._namespace(namespace), agent_id, claim)
 
 
 class AsyncClaim(AsyncLease):
-    """A lease on a whole agent, created by `AsyncStatehouse.claim`.
-
-    Write to the agent through these methods. They require the claim in each transaction, so they
-    cannot commit once it is lost.
-    """
+    """A lease on a whole agent, created by `AsyncStatehouse.claim`. Write through its `client`."""
 
     def __init__(
         self,
         client: AsyncStatehouse,
-        namespace: str,
         agent_id: str,
         ttl: float | timedelta,
         timeout: float | timedelta | None,
         holder: str | None,
     ) -> None:
-        super().__init__(client._session, namespace, agent_id, "", ttl, timeout, holder)
-        self._client = client
-
-    def begin_transaction(self, **metadata: Unpack[TransactionFields]) -> AsyncTransaction:
-        """Start a transaction that commits only while the claim is held.
-
-        Args:
-            **metadata: Passed to `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The open transaction.
-
-        Raises:
-            StaleOwnerError: The claim is not held, or is known to be lost.
-        """
-        tx = self._client.begin_transaction(namespace=self.namespace, **metadata)
-        tx.require(self)
-        return tx
-
-    async def transact(
-        self, fn: Callable[[AsyncTransaction], Awaitable[Result]], **options: Any
-    ) -> Result:
-        """Run `AsyncStatehouse.transact` under the claim.
-
-        Args:
-            fn: An async function that takes the transaction. It may run several times.
-            **options: Passed to `AsyncStatehouse.transact`.
-
-        Returns:
-            What `fn` returned in the attempt that committed.
-
-        Raises:
-            StaleOwnerError: The claim is not held. Nothing was written.
-            ConflictError: The attempts or the time ran out.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-
-        def fenced(tx: AsyncTransaction) -> Awaitable[Result]:
-            tx.require(self)
-            return fn(tx)
-
-        return await self._client.transact(fenced, namespace=self.namespace, **options)
-
-    @overload
-    async def effect(
-        self,
-        run_id: str,
-        name: str,
-        action: Action,
-        *,
-        type: type[Value],
-        key: str = "",
-        arguments: Any = None,
-        on_unknown: OnUnknown = None,
-        failures: tuple[type[Exception], ...] = (),
-    ) -> Value: ...
-    @overload
-    async def effect(
-        self,
-        run_id: str,
-        name: str,
-        action: Action,
-        *,
-        type: Any = None,
-        key: str = "",
-        arguments: Any = None,
-        on_unknown: OnUnknown = None,
-        failures: tuple[type[Exception], ...] = (),
-    ) -> Any: ...
-    async def effect(
-        self,
-        run_id: str,
-        name: str,
-        action: Action,
-        *,
-        type: Any = None,
-        key: str = "",
-        arguments: Any = None,
-        on_unknown: OnUnknown = None,
-        failures: tuple[type[Exception], ...] = (),
-    ) -> Any:
-        """Run `AsyncStatehouse.effect` under the claim.
-
-        Args:
-            run_id: The run that the effect belongs to.
-            name: What the effect does, such as "charge".
-            action: Performs the effect. If it has a required parameter, it receives an
-                `EffectContext`.
-            type: Return the result as this type, such as `Receipt`.
-            key: Distinguishes effects with the same name.
-            arguments: Any value that `put` accepts as JSON. It is recorded, and must be equal at
-                every attempt.
-            on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
-                EffectUnknownError. "retry" runs the action again. A function, called like `action`,
-                returns the result, or None if the effect did not happen.
-            failures: Exceptions that mean the effect did not happen. They are recorded and
-                re-raised.
-
-        Returns:
-            The recorded result, which is the same at every call: as `type`, or else as plain JSON.
-
-        Raises:
-            EffectFailedError: An earlier attempt raised one of `failures`.
-            EffectResultError: It happened, but its result cannot be stored or is not a `type`.
-            EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
-            InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
-            LeaseHeldError: Another attempt was still running after the client's timeout.
-            LeaseLostError: The lease expired before the action was called.
-            StaleOwnerError: The claim is not held.
-        """
-        effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
-        store = self._client._effects(self.agent_id, self.namespace, self)
-        return await store.run(effect, action, on_unknown, failures, ttl, type)
-
-    async def resolve_effect(
-        self, effect: Effect, *, result: Any = None, error: str = ""
-    ) -> Effect:
-        """Record the outcome of an effect that has none, under the claim.
-
-        Args:
-            effect: From `unknown_effects`, or from an EffectError.
-            result: What later calls of `effect` return.
-            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
-
-        Returns:
-            The effect as it is now recorded.
-
-        Raises:
-            EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
-            StaleOwnerError: The claim is not held. Nothing was written.
-        """
-        store = self._client._effects(self.agent_id, self.namespace, self)
-        return await store.resolve(effect, result, error)
-
-    async def put(
-        self,
-        key: str,
-        value: Any,
-        *,
-        ttl: float | timedelta | None = None,
-        **metadata: Unpack[WriteFields],
-    ) -> int:
-        """Write one key of the claimed agent and commit.
-
-        Args:
-            key: The key.
-            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
-                timedelta.
-            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts.
-
-        Raises:
-            InvalidRequestError: A name, the value or `ttl` is invalid or too large.
-            StaleOwnerError: The claim is not held. Nothing was written.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-        async with self.begin_transaction(**metadata) as tx:
-            tx.put(self.agent_id, key, value, ttl=ttl)
-        return tx.commit_ts
-
-    async def delete(self, key: str, **metadata: Unpack[WriteFields]) -> int:
-        """Delete one key of the claimed agent and commit.
-
-        Args:
-            key: The key.
-            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts.
-
-        Raises:
-            StaleOwnerError: The claim is not held. Nothing was written.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-        async with self.begin_transaction(**metadata) as tx:
-            tx.delete(self.agent_id, key)
-        return tx.commit_ts
-
-    async def revert(self, commit_ts: int, **metadata: Unpack[MetadataFields]) -> int:
-        """Run `AsyncStatehouse.revert` under the claim.
-
-        Args:
-            commit_ts: The commit to undo.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the reverting commit.
-
-        Raises:
-            ConflictError: One of the keys has changed since that commit; the error lists them.
-            InvalidRequestError: The commit wrote no key of this agent, or an old value was erased.
-            ManagedKeyError: It would corrupt an integration's data.
-            StaleOwnerError: The claim is not held. Nothing was written.
-        """
-        return await self._client._revert(self.agent_id, commit_ts, self.namespace, metadata, self)
-
-    async def rollback(
-        self, at: At, *, prefix: str = "", **metadata: Unpack[MetadataFields]
-    ) -> int | None:
-        """Run `AsyncStatehouse.rollback` under the claim.
-
-        Args:
-            at: The commit_ts, timezone-aware datetime or label to return to.
-            prefix: Only keys with this prefix.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `AsyncStatehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the new commit, or None if nothing differed.
-
-        Raises:
-            ConflictError: A key with the prefix was written concurrently.
-            InvalidRequestError: `at` is invalid, an old value was erased or trimmed, or the changes
-                do not fit in one transaction.
-            ManagedKeyError: It would corrupt an integration's data.
-            StaleOwnerError: The claim is not held. Nothing was written.
-        """
-        return await self._client._rollback(
-            self.agent_id, at, prefix, self.namespace, metadata, self
-        )
-
-
-class AsyncAsOf:
-    """A read-only view that is pinned to one commit, created by `AsyncStatehouse.as_of`.
-
-    Its methods are those of the client, and read the state at that commit. Later writes do not
-    affect the results, but erasure and retention do.
-    """
-
-    def __init__(
-        self, client: AsyncStatehouse, head: Head, namespace: str, *, stale: bool = False
-    ) -> None:
-        self._client = client
-        self._head = head
-        self._namespace = namespace
-        self._stale = stale
+        super().__init__(client._session, client._scope, agent_id, "", ttl, timeout, holder)
+        self._parent = client
 
     @property
-    def commit_ts(self) -> int:
-        """The commit that the view is pinned to."""
-        return self._head.commit_ts
+    def client(self) -> AsyncStatehouse:
+        """A client whose every commit requires this claim, whichever agent it writes.
 
-    @property
-    def committed_at(self) -> datetime | None:
-        """The time of that commit; None for commit_ts 0, the empty state."""
-        return self._head.committed_at
-
-    @property
-    def head(self) -> Head:
-        """That commit with the hash of all history up to it."""
-        return self._head
-
-    @overload
-    async def get(
-        self, agent_id: str, key: str, *, type: type[Value], namespace: str | None = None
-    ) -> Value | None: ...
-    @overload
-    async def get(
-        self,
-        agent_id: str,
-        key: str,
-        default: Default,
-        *,
-        type: type[Value],
-        namespace: str | None = None,
-    ) -> Value | Default: ...
-    @overload
-    async def get(
-        self,
-        agent_id: str,
-        key: str,
-        default: Any = None,
-        *,
-        type: Any = None,
-        namespace: str | None = None,
-    ) -> Any: ...
-    async def get(
-        self,
-        agent_id: str,
-        key: str,
-        default: Any = None,
-        *,
-        type: Any = None,
-        namespace: str | None = None,
-    ) -> Any:
-        """Read the value of a key.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            default: Returned if the key has no value.
-            type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The value, or `default`.
-
-        Raises:
-            TypeMismatchError: The value is not valid for `type`.
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
+        Its writes raise StaleOwnerError, and write nothing, unless the claim is held. It cannot
+        make changes to the `cluster`, because those are not transactions.
         """
-        return await self._client.get(agent_id, key, default, type=type, **self._pinned(namespace))
-
-    async def get_state(
-        self, agent_id: str, key: str, *, namespace: str | None = None
-    ) -> StateResult:
-        """Read a key with its version and commit.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The record. If the key had no value, `exists` is False.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return await self._client.get_state(agent_id, key, **self._pinned(namespace))
-
-    async def get_many(
-        self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
-    ) -> dict[str, StateResult]:
-        """Read several keys of an agent.
-
-        Args:
-            agent_id: The agent.
-            keys: At most 1,024 keys.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            A record for each key, including missing ones, in the given order.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return await self._client.get_many(agent_id, keys, **self._pinned(namespace))
-
-    async def list_keys(
-        self,
-        agent_id: str,
-        *,
-        namespace: str | None = None,
-        prefix: str = "",
-        limit: int | None = None,
-        reverse: bool = False,
-        after: str = "",
-    ) -> list[str]:
-        """List the keys of an agent that had a value.
-
-        Args:
-            agent_id: The agent.
-            namespace: Overrides the view's namespace.
-            prefix: Only keys with this prefix.
-            limit: Return at most this many.
-            reverse: Use descending order.
-            after: Start after this key: the last one of the previous page.
-
-        Returns:
-            The keys in bytewise order.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        page: dict[str, Any] = {"limit": limit, "reverse": reverse, "after": after}
-        pinned = self._pinned(namespace)
-        return await self._client.list_keys(agent_id, prefix=prefix, **page, **pinned)
-
-    async def scan_prefix(
-        self,
-        agent_id: str,
-        prefix: str,
-        *,
-        namespace: str | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
-        after: str = "",
-    ) -> list[StateResult]:
-        """Read all keys with a prefix and their values.
-
-        Args:
-            agent_id: The agent.
-            prefix: The key prefix; "" means all keys.
-            namespace: Overrides the view's namespace.
-            limit: Return at most this many.
-            reverse: Use descending order.
-            after: Start after this key: the last one of the previous page.
-
-        Returns:
-            The records in bytewise order of their keys.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return await self._client.scan_prefix(
-            agent_id, prefix, limit=limit, reverse=reverse, after=after, **self._pinned(namespace)
-        )
-
-    async def read(self, *queries: Get | Scan, preview_bytes: int | None = None) -> list[Any]:
-        """Run several reads, across agents, in one request.
-
-        Args:
-            *queries: At most 1,024 `Get` and `Scan` queries.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-
-        Returns:
-            One item per query: a `StateResult` for a `Get`, and a list of them for a `Scan`.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        pinned = [replace(query, namespace=query.namespace or self._namespace) for query in queries]
-        return await self._client.read(
-            *pinned, at=self.commit_ts, stale=self._stale, preview_bytes=preview_bytes
-        )
-
-    async def snapshot(self, agent_id: str, *, namespace: str | None = None) -> Snapshot:
-        """Read the entire state of an agent.
-
-        Args:
-            agent_id: The agent.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            All keys that had a value.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return await self._client.snapshot(agent_id, **self._pinned(namespace))
-
-    def history(
-        self,
-        agent_id: str,
-        key: str,
-        *,
-        start_ts: At | None = None,
-        after_version: int | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-        namespace: str | None = None,
-    ) -> AsyncIterator[KeyVersion]:
-        """Iterate over the versions of a key up to the view's commit.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
-            after_version: Start after this version: the last one of the previous page.
-            reverse: Yield the newest version first.
-            limit: Yield at most this many versions.
-            namespace: Overrides the view's namespace.
-
-        Yields:
-            Each version with the commit that created it, oldest first by default.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return self._client.history(
-            agent_id,
-            key,
-            start_ts=start_ts,
-            after_version=after_version,
-            reverse=reverse,
-            limit=limit,
-            **self._pinned(namespace, "end_ts"),
-        )
-
-    async def blame(
-        self, agent_id: str, *, prefix: str = "", fields: bool = True, namespace: str | None = None
-    ) -> list[KeyBlame]:
-        """Find the commit that had last set each key of an agent.
-
-        Args:
-            agent_id: The agent.
-            prefix: Only keys with this prefix.
-            fields: Also report the commit that set each top-level field of a JSON object.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            One entry for each key that had a value.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        pinned = self._pinned(namespace)
-        return await self._client.blame(agent_id, prefix=prefix, fields=fields, **pinned)
-
-    async def explain(
-        self, agent_id: str, key: str, *, limit: int = 1000, namespace: str | None = None
-    ) -> Explanation:
-        """Trace the provenance of a key's value; see `AsyncStatehouse.explain`.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            limit: Include at most this many commits, nearest first.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The graph of commits.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return await self._client.explain(agent_id, key, limit=limit, **self._pinned(namespace))
-
-    async def diff(
-        self,
-        agent_id: str,
-        to: At | None = None,
-        *,
-        other: str | None = None,
-        prefix: str = "",
-        namespace: str | None = None,
-    ) -> Diff:
-        """Compare an agent's state in this view with another state.
-
-        Args:
-            agent_id: The agent.
-            to: The point of the other state: a commit_ts, timezone-aware datetime or label. None
-                means now.
-            other: Take the other state from this agent.
-            prefix: Only keys with this prefix.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The keys that were added, removed or changed.
-
-        Raises:
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            LabelNotFoundError: The agent has no such label.
-            TrimmedError: Retention has removed the data.
-        """
-        pinned = self._pinned(namespace, "a")
-        return await self._client.diff(agent_id, b=to, other=other, prefix=prefix, **pinned)
-
-    def replay(
-        self,
-        agent_id: str = "",
-        start_ts: At | None = None,
-        *,
-        namespace: str | None = None,
-        limit: int | None = None,
-        last: int | None = None,
-        prefix: str = "",
-        run_id: str = "",
-        caused_by: int | None = None,
-    ) -> AsyncIterator[ReplayEvent]:
-        """Iterate over the events up to the view's commit, in commit order.
-
-        Args:
-            agent_id: The agent; "" means the whole namespace.
-            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
-            namespace: Overrides the view's namespace.
-            limit: Yield at most this many events.
-            last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
-            prefix: Only operations on keys with this prefix.
-            run_id: Only events of this run.
-            caused_by: Only events that name this commit_ts as a cause. Not allowed with `run_id`.
-
-        Yields:
-            One event per transaction, with the operations that match.
-
-        Raises:
-            TrimmedError: Retention has removed events from `start_ts` on.
-        """
-        return self._client.replay(
-            agent_id,
-            start_ts,
-            limit=limit,
-            last=last,
-            prefix=prefix,
-            run_id=run_id,
-            caused_by=caused_by,
-            **self._pinned(namespace, "end_ts"),
-        )
-
-    def __repr__(self) -> str:
-        committed_at = f" of {self.committed_at.isoformat()}" if self.committed_at else ""
-        return f"<{type(self).__name__} commit_ts {self.commit_ts}{committed_at}>"
-
-    def _pinned(self, namespace: str | None, point: str = "at") -> dict[str, Any]:
-        """Return the client arguments that pin a call; `point` names the one for the commit_ts."""
-        namespace = self._namespace if namespace is None else namespace
-        return {"namespace": namespace, point: self.commit_ts, "stale": self._stale}
-
-
-def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
-    return RuleChange(
-        checked_name(agents, "agents", empty=True),
-        checked_name(keys, "keys", empty=True),
-        checked_number(versions, "versions"),
-        checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX),
-    )
+        scope = self._parent._scope
+        return self._parent._with_scope(replace(scope, claims=(*scope.claims, self)))
 
 
 def _latest_causes(causes: set[int]) -> list[int]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
 
+from statehouse._async.group import AsyncGroup
 from statehouse._calls import cluster
-from statehouse._session.drivers import AsyncSession
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
 
 
-class AsyncCluster:
+class AsyncCluster(AsyncGroup):
     """Cluster administration, available as `AsyncStatehouse.cluster`.
 
     Example:
@@ -19,9 +19,6 @@ class AsyncCluster:
         assert status.leader_name in [member.name for member in status.members]
         ```
     """
-
-    def __init__(self, session: AsyncSession) -> None:
-        self._session = session
 
     async def status(self, address: str | None = None) -> NodeStatus:
         """Return one node's status and its view of the cluster. Needs no quorum.
@@ -48,6 +45,7 @@ class AsyncCluster:
                 interrupted. It is safe to repeat.
             PermissionDeniedError: The nodes use TLS, and the caller is not the user `admin`.
         """
+        self._scope.check_unfenced()
         await self._session.run(cluster.initialize)
 
     def add_member(self, peer_address: str) -> AsyncIterator[AddProgress]:
@@ -65,6 +63,7 @@ class AsyncCluster:
                 still be in progress; check `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return self._session.iterate(cluster.add_member, peer_address)
 
     async def update_member(self, peer_address: str) -> Member:
@@ -83,6 +82,7 @@ class AsyncCluster:
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return await self._session.run(cluster.update_member, peer_address)
 
     async def commit_no_op(self) -> int:
@@ -96,6 +96,7 @@ class AsyncCluster:
             ProtocolError: The node runs a release that lacks this call.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return await self._session.run(cluster.commit_no_op)
 
     async def remove_member(self, name: str) -> list[Member]:
@@ -113,6 +114,7 @@ class AsyncCluster:
                 `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return await self._session.run(cluster.remove_member, name)
 
     def stream_backup(
@@ -133,6 +135,7 @@ class AsyncCluster:
             UnavailableError: The connection failed. The stream is not resumed.
             PermissionDeniedError: The caller may not take backups.
         """
+        self._scope.check_unpinned()
         return self._session.iterate(cluster.copy_state, address, known)
 
     async def record_backup(self) -> None:
@@ -144,6 +147,7 @@ class AsyncCluster:
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller may not take backups.
         """
+        self._scope.check_unfenced()
         await self._session.run(cluster.record_backup)
 
     async def export_erasures(self, *, after: int = 0) -> ErasureExport:
@@ -162,6 +166,7 @@ class AsyncCluster:
             PointOutOfRangeError: `after` is later than the last commit.
             PermissionDeniedError: The caller may not read all namespaces.
         """
+        self._scope.check_unpinned()
         return await self._session.run(cluster.export_erasures, after)
 
     async def transfer_leadership(self, name: str | None = None) -> Leader:
@@ -178,4 +183,5 @@ class AsyncCluster:
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return await self._session.run(cluster.transfer_leadership, name)

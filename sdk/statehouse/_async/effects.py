@@ -16,9 +16,12 @@ from typing import Any, Final, Literal
 
 from statehouse_proto.v2 import history_pb2 as wire
 
-from statehouse._async.leases import AsyncLease
+from statehouse import limits
+from statehouse._async.group import AsyncGroup
+from statehouse._async.leases import AsyncLease, AsyncLeases
 from statehouse._async.transaction import AsyncTransaction
-from statehouse._calls import history, leases, reads
+from statehouse._calls import history, leases, reads, replay
+from statehouse._calls.scope import Scope
 from statehouse._session.drivers import AsyncSession
 from statehouse._values import callbacks, codec, converter
 from statehouse._wire import commits, requests
@@ -50,20 +53,60 @@ _UNFINISHED_ACTION: Final = (
 )
 
 
-class EffectStore:
-    """The effects of one agent. If a claim is given, every write requires it."""
+class AsyncEffects(AsyncGroup):
+    """The effects whose outcome is unknown, available as `AsyncStatehouse.effects`."""
 
-    def __init__(
-        self,
-        session: AsyncSession,
-        namespace: str,
-        agent_id: str,
-        claim: HeldLease | None = None,
-    ) -> None:
+    async def list_unknown(self, agent_id: str, run_id: str | None = None) -> list[Effect]:
+        """List the effects that began, have no outcome, and are not being attempted now.
+
+        This replays the commits of those effects. If there are hundreds, or retention has trimmed
+        the agent, the node scans its whole history for them. Erased effects are not listed.
+
+        Args:
+            agent_id: The agent that stores the records.
+            run_id: Only effects of this run.
+
+        Returns:
+            The effects, to be passed to `effects.resolve`.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        self._scope.check_unpinned()
+        return await EffectStore(self._session, self._scope, agent_id).list_unknown(run_id)
+
+    async def resolve(
+        self, agent_id: str, effect: Effect, *, result: Any = None, error: str = ""
+    ) -> Effect:
+        """Record the outcome of an effect that has none, or a result that could not be stored.
+
+        Args:
+            agent_id: The agent that stores the record.
+            effect: From `effects.list_unknown`, or from an EffectError.
+            result: What later calls of `effect` return.
+            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
+
+        Returns:
+            The effect as it is now recorded.
+
+        Raises:
+            EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+        return await EffectStore(self._session, self._scope, agent_id).resolve(
+            effect, result, error
+        )
+
+
+class EffectStore:
+    """The effects of one agent. Reads are linearizable, whatever the scope."""
+
+    def __init__(self, session: AsyncSession, scope: Scope, agent_id: str) -> None:
         self._session = session
         self._agent_id = agent_id
-        self._namespace = namespace
-        self._claims = () if claim is None else (claim,)
+        self._namespace = scope.namespace
+        self._scope = scope.with_options(stale=False)
 
     async def run(
         self,
@@ -75,6 +118,7 @@ class EffectStore:
         result_type: Any,
     ) -> Any:
         """Run the action unless the effect has an outcome, and return its result."""
+        claims = self._scope.write_claims()
         if not (on_unknown is None or on_unknown == "retry" or callable(on_unknown)):
             raise InvalidRequestError(
                 f'on_unknown must be None, "retry" or a function, got {on_unknown!r}'
@@ -92,10 +136,13 @@ class EffectStore:
         if recorded is not None and recorded.has_ended:
             _check_arguments(recorded, effect)
             return _outcome_of(recorded, result_type, recorded.result)
-        lease = AsyncLease(self._session, self._namespace, self._agent_id, effect.record_key, ttl)
+        # After a crash, the next owner of a claim must not wait longer for the effect's lease.
+        ttl_us = requests.checked_us(ttl, "ttl", limits.LEASE_TTL_US_MIN, limits.LEASE_TTL_US_MAX)
+        ttl = min([ttl_us / 1e6, *(claim.ttl for claim in claims)])
+        lease = AsyncLease(self._session, self._scope, self._agent_id, effect.record_key, ttl)
         await lease.acquire()
         try:
-            with self._session.keep_alive(leases.renew, lease, *self._claims):
+            with self._session.keep_alive(leases.renew, lease, *claims):
                 outcome, result = await self._attempt(effect, action, on_unknown, failures, lease)
         finally:
             with suppress(StatehouseError):
@@ -104,6 +151,7 @@ class EffectStore:
 
     async def resolve(self, effect: Effect, result: Any, error: str) -> Effect:
         """Record an outcome, unless another attempt began or ended since `effect` was read."""
+        self._scope.write_claims()
         recorded, read_at = await self.find(effect)
         is_superseded = recorded is not None and recorded.commit_ts != effect.commit_ts
         if recorded is not None and recorded.state == DONE and recorded.error and not error:
@@ -114,6 +162,23 @@ class EffectStore:
             raise _taken_over_error(recorded)
         final_record = replace(effect, state=FAILED if error else DONE, result=result, error=error)
         return await self._write(final_record, read_at)
+
+    async def list_unknown(self, run_id: str | None) -> list[Effect]:
+        """Return the effects that began, have no outcome, and whose lease is not held."""
+        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
+        request = requests.replay(self._namespace, self._agent_id, prefix=prefix, preview_bytes=0)
+        states: dict[str, str] = {}
+        async for event in self._session.iterate(replay.events, request):
+            keys = [
+                operation.key for operation in event.operations if operation.system_change is None
+            ]
+            effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
+            states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
+        held = await AsyncLeases(self._session, self._scope).list(self._agent_id)
+        leased_keys = {lease.name for lease in held}
+        candidates = [key for key in sorted(states.keys() - leased_keys) if states[key] == BEGUN]
+        effects = [(await self.find(Effect.from_record_key(key)))[0] for key in candidates]
+        return [effect for effect in effects if effect is not None and effect.state == BEGUN]
 
     async def find(self, effect: Effect) -> tuple[Effect | None, int]:
         """Return the effect's record, or None if it never began, and the commit_ts of the read."""
@@ -236,8 +301,8 @@ class EffectStore:
             reason=str(effect),
             extra={STATE_METADATA: effect.state},
         )
-        tx = AsyncTransaction(self._session, self._namespace, None, metadata)
-        for lease in (*self._claims, *required):
+        tx = AsyncTransaction(self._session, self._scope, None, metadata)
+        for lease in required:
             tx.require(lease)
         tx.put(self._agent_id, effect.record_key, effect.to_record(), if_unchanged_since=read_at)
         try:
@@ -281,7 +346,7 @@ def _outcome_of(effect: Effect, result_type: Any, original: Any) -> Any:
     if effect.state == FAILED:
         raise EffectFailedError(f"{effect} failed: {effect.error}", effect)
     if effect.error:
-        problem = f"its result was not stored; record one with `resolve_effect` ({effect.error})"
+        problem = f"its result was not stored; record one with `effects.resolve` ({effect.error})"
     else:
         try:
             return converter.from_json(effect.result, result_type, "its recorded result")
@@ -296,12 +361,12 @@ def _outcome_unknown(effect: Effect) -> EffectUnknownError:
     if effect.state == LOST:
         return EffectUnknownError(
             f"{effect} may have finished, but its record was erased or trimmed; it was not run "
-            "again. Find out whether it happened, then record that with `resolve_effect`",
+            "again. Find out whether it happened, then record that with `effects.resolve`",
             effect,
         )
     return EffectUnknownError(
         f"{effect} began at commit_ts {effect.commit_ts}, and its outcome is unknown. Find out "
-        "whether it happened and record that with `resolve_effect`, or pass `on_unknown=`",
+        "whether it happened and record that with `effects.resolve`, or pass `on_unknown=`",
         effect,
     )
 

@@ -6,14 +6,20 @@ import os
 import socket
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Self
+from typing import Self, Unpack
+
+from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import limits
-from statehouse._calls import leases
+from statehouse._async.group import AsyncGroup
+from statehouse._calls import leases, reads
+from statehouse._calls.scope import Scope
 from statehouse._session.drivers import AsyncSession
 from statehouse._wire.requests import checked_name, checked_us, checked_wait_s
 from statehouse.errors import InvalidRequestError, StatehouseError
-from statehouse.models.leases import HeldLease
+from statehouse.models.events import MetadataFields
+from statehouse.models.history import ReadOptions
+from statehouse.models.leases import HeldLease, LeaseHolder
 
 
 class AsyncLease(HeldLease):
@@ -27,7 +33,7 @@ class AsyncLease(HeldLease):
     def __init__(
         self,
         session: AsyncSession,
-        namespace: str,
+        scope: Scope,
         agent_id: str,
         name: str,
         ttl: float | timedelta,
@@ -37,8 +43,9 @@ class AsyncLease(HeldLease):
         checked_name(agent_id, "agent_id")
         ttl_us = checked_us(ttl, "ttl", limits.LEASE_TTL_US_MIN, limits.LEASE_TTL_US_MAX)
         holder = f"{socket.gethostname()}:{os.getpid()}" if holder is None else holder
-        super().__init__(namespace, agent_id, name, checked_name(holder, "holder"), ttl_us)
+        super().__init__(scope.namespace, agent_id, name, checked_name(holder, "holder"), ttl_us)
         self._session = session
+        self._claims = scope.write_claims()
         self._wait_s = session.timeout_s if timeout is None else checked_wait_s(timeout)
         self._stop_renewing: Callable[[], object] | None = None
 
@@ -53,7 +60,7 @@ class AsyncLease(HeldLease):
         """
         if self.commit_ts:
             raise InvalidRequestError(f"{self} is already held; release it first")
-        await self._session.run(leases.acquire, self, self._wait_s)
+        await self._session.run(leases.acquire, self, self._wait_s, self._claims)
         self._stop_renewing = self._session.repeat(leases.RENEWAL_DELAY_S, leases.renew, self)
 
     async def release(self) -> None:
@@ -82,3 +89,50 @@ class AsyncLease(HeldLease):
             # Do not mask the exception that ended the block.
             if error is None:
                 raise
+
+
+class AsyncLeases(AsyncGroup):
+    """The leases and claims that are held, available as `AsyncStatehouse.leases`."""
+
+    async def revoke(
+        self, agent_id: str, name: str = "", **metadata: Unpack[MetadataFields]
+    ) -> int:
+        """End a lease or a claim, regardless of who holds it.
+
+        The holder's transactions that require it fail from then on.
+
+        Args:
+            agent_id: The agent.
+            name: The name of the lease; "" means the claim on the agent.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the revocation.
+
+        Raises:
+            LeaseLostError: The lease is not held.
+            StaleOwnerError: The agent is not claimed.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        tx = self._scope.transaction(metadata)
+        return await self._session.run(leases.revoke, tx, agent_id, name)
+
+    async def list(
+        self, agent_id: str | None = None, **options: Unpack[ReadOptions]
+    ) -> list[LeaseHolder]:
+        """List the leases and claims that are currently held.
+
+        Args:
+            agent_id: Only those of this agent. Defaults to the whole namespace.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            One entry per lease; a claim has an empty name.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        fields = {} if agent_id is None else {"agent_id": agent_id}
+        request = self._scope.request(state.ListLeasesRequest, options, **fields)
+        return await self._session.run(reads.items, request, "leases")

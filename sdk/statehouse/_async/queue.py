@@ -106,7 +106,7 @@ class AsyncQueue(Generic[Value]):
         """Open the queue, without contacting the cluster.
 
         Args:
-            client: The client. The queue is in its default namespace.
+            client: The client. The queue is in its namespace.
             agent_id: The agent that stores the tasks.
             type: Return tasks as this type. An attempt at one that does not match it fails.
             ttl: The TTL of a task's lease, in seconds or as a timedelta.
@@ -318,7 +318,7 @@ class AsyncQueue(Generic[Value]):
 
     async def _next(self) -> AsyncTask[Value] | None:
         await self._promote_due_tasks()
-        leased_keys = {lease.name for lease in await self.client.list_leases(self.agent_id)}
+        leased_keys = {lease.name for lease in await self.client.leases.list(self.agent_id)}
         after = ""
         while page := await self.client.list_keys(
             self.agent_id, prefix=_READY_PREFIX, limit=_PAGE_SIZE, after=after

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Self
 
+from statehouse._calls.scope import Scope
 from statehouse._calls.subscription import SubscriptionReader
 from statehouse._session.drivers import AsyncSession
 from statehouse.models.events import ReplayEvent
@@ -20,9 +21,9 @@ class AsyncSubscription(SubscriptionReader):
     """
 
     def __init__(
-        self, session: AsyncSession, namespace: str, name: str, agent_id: str, prefix: str
+        self, session: AsyncSession, scope: Scope, name: str, agent_id: str, prefix: str
     ) -> None:
-        super().__init__(namespace, name, agent_id, prefix)
+        super().__init__(scope.namespace, name, agent_id, prefix, scope.write_claims())
         self._session = session
 
     async def __aiter__(self) -> AsyncIterator[ReplayEvent]:

@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterable
 from typing import Any, Self, overload
 
 from statehouse._calls.idempotency import IdempotencyKey
+from statehouse._calls.scope import Scope
 from statehouse._calls.search import Search
 from statehouse._calls.transaction import BaseTransaction
 from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import AsyncSession
 from statehouse._values.converter import Default, Value, from_json
+from statehouse.models.history import Head
 from statehouse.models.search import SearchHit, SearchMode
 from statehouse.models.state import Get, Scan, StateResult
 
@@ -40,16 +42,16 @@ class AsyncTransaction(BaseTransaction):
     def __init__(
         self,
         session: AsyncSession,
-        namespace: str,
+        scope: Scope,
         timeout_ms: int | None,
         metadata: bytes | None,
-        verified: bool = False,
+        verified: bool | Head | None = None,
         idempotency_key: str | None = None,
     ) -> None:
-        super().__init__(namespace, timeout_ms, metadata)
+        super().__init__(scope.namespace, timeout_ms, metadata, scope.write_claims())
         if idempotency_key is not None:
-            self._idempotency_key = IdempotencyKey(namespace, idempotency_key)
-        self._verified = verified
+            self._idempotency_key = IdempotencyKey(scope.namespace, idempotency_key)
+        self._verified = scope.verified if verified is None else verified
         self._session = session
 
     @overload

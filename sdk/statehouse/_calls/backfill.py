@@ -18,6 +18,7 @@ from statehouse._values.parts import is_reference
 from statehouse._wire import requests
 from statehouse.errors import ConflictError, TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TTL_US_MIN
+from statehouse.models.leases import HeldLease
 from statehouse.models.search import Backfill
 from statehouse.models.state import StateResult
 
@@ -39,6 +40,7 @@ class BackfillJob:
     embedder: Embedder
     metadata: bytes | None
     now: Callable[[], datetime]
+    claims: tuple[HeldLease, ...] = ()
 
     async def run(
         self, session: Session, on_progress: Callable[[Backfill], object] | None
@@ -82,7 +84,7 @@ class BackfillJob:
         ttls = await reads.get_ttls(session, request)
         pending, written_count = dict(zip(keys, writes, strict=True)), 0
         while pending:
-            tx = BaseTransaction(self.namespace, None, self.metadata)
+            tx = BaseTransaction(self.namespace, None, self.metadata, self.claims)
             buffered = self._buffer(tx, pending, ttls)
             try:
                 if buffered:

@@ -14,6 +14,7 @@ from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.models.events import ErasureChange, RemovalChange
+from statehouse.models.leases import HeldLease
 from statehouse.models.retention import ErasureStatus, RemainingCopy
 
 _REMAINING_COPIES_MAX: Final = 100
@@ -40,6 +41,7 @@ class ErasureRequest(NamedTuple):
     metadata: bytes | None
     forks: bool
     remove: bool
+    claims: tuple[HeldLease, ...] = ()
 
 
 class _Preview(NamedTuple):
@@ -182,7 +184,7 @@ async def _commit(
     session: Session, request: ErasureRequest, agent_preview: wire.ErasureReach
 ) -> int:
     agent_id, removes = request.agent_id, request.remove and not agent_preview.removed
-    tx = BaseTransaction(request.namespace, None, request.metadata)
+    tx = BaseTransaction(request.namespace, None, request.metadata, request.claims)
     tx._buffer_system_change(agent_id, request.change)
     if removes:
         tx._buffer_system_change(agent_id, RemovalChange())

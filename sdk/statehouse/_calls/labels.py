@@ -30,7 +30,7 @@ async def delete_label(session: Session, tx: BaseTransaction, agent_id: str, nam
     tx._buffer_system_change(agent_id, LabelChange(requests.checked_own_label(name), 0))
     try:
         return await committed(
-            session, tx, f"the deletion of label {name!r}", "check list_labels()"
+            session, tx, f"the deletion of label {name!r}", "check labels.list()"
         )
     except errors.NotFoundError as error:
         raise errors.LabelNotFoundError(str(error)) from None

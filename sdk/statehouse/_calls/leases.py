@@ -29,14 +29,19 @@ _RESPONSE_GRACE_S: Final = 0.2
 _LEASE_LOST_ERRORS: Final = (errors.LeaseLostError, errors.StaleOwnerError)
 
 
-async def acquire(session: Session, lease: HeldLease, wait_s: float) -> None:
-    """Acquire a lease, waiting up to `wait_s` for its holder before raising LeaseHeldError."""
+async def acquire(
+    session: Session, lease: HeldLease, wait_s: float, claims: tuple[HeldLease, ...] = ()
+) -> None:
+    """Acquire a lease, waiting up to `wait_s` for its holder before raising LeaseHeldError.
+
+    The acquisition requires the claims. Renewals and the release require only the lease itself.
+    """
     give_up_at_s = time.monotonic() + wait_s
     # Fetched first, so that a failure does not leave the lease held.
     lease.epoch = await session.epoch()
     while True:
         sent_s = time.monotonic()
-        tx = BaseTransaction(lease.namespace, None, None)
+        tx = BaseTransaction(lease.namespace, None, None, claims)
         tx._buffer_system_change(
             lease.agent_id, LeaseChange(lease.name, lease.holder, round(lease.ttl * 1e6))
         )

@@ -33,6 +33,7 @@ from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.diff import ABSENT, Diff, value_or_absent
 from statehouse.models.events import ErasureChange
 from statehouse.models.history import Lineage
+from statehouse.models.leases import HeldLease
 from statehouse.models.merge import Merge, MergedKey
 from statehouse.models.state import At
 
@@ -53,6 +54,7 @@ class MergeRequest(NamedTuple):
     source_at: At | None = None
     atomic: bool = True
     """Whether the merge must be a single commit."""
+    claims: tuple[HeldLease, ...] = ()
 
 
 async def merge_agents(session: Session, request: MergeRequest) -> Merge:
@@ -372,7 +374,7 @@ class _MergeState:
     ) -> None:
         request, versions = self._request, self._label_versions
         metadata = _metadata(request.metadata, base, source)
-        tx = BaseTransaction(request.namespace, None, metadata)
+        tx = BaseTransaction(request.namespace, None, metadata, request.claims)
         ttls = await self._ttls(step, source)
         for merged in step.written:
             if merged.value is ABSENT:

@@ -9,6 +9,7 @@ from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.models.events import CursorChange, ReplayEvent
+from statehouse.models.leases import HeldLease
 
 
 class SubscriptionReader:
@@ -26,8 +27,16 @@ class SubscriptionReader:
 
     _last_move: BaseTransaction | None = None
 
-    def __init__(self, namespace: str, name: str, agent_id: str, prefix: str) -> None:
+    def __init__(
+        self,
+        namespace: str,
+        name: str,
+        agent_id: str,
+        prefix: str,
+        claims: tuple[HeldLease, ...] = (),
+    ) -> None:
         self.namespace = namespace
+        self._claims = claims
         self.name = requests.checked_name(name, "name")
         self.agent_id = requests.checked_name(agent_id, "agent_id", empty=True)
         self.prefix = requests.checked_name(prefix, "prefix", empty=True)
@@ -93,7 +102,7 @@ class SubscriptionReader:
         return self.position
 
     async def _move(self, session: Session, position: int, version: int) -> None:
-        tx = BaseTransaction(self.namespace, None, None)
+        tx = BaseTransaction(self.namespace, None, None, self._claims)
         self.version = version
         tx._acknowledge(self, self._change_to(position))
         await self._send(session, tx)
@@ -126,4 +135,4 @@ async def delete_cursor(session: Session, tx: BaseTransaction, name: str) -> int
             f"namespace {tx.namespace!r} has no cursor {name!r}; list its cursors"
         )
     tx._buffer_system_change("", CursorChange(name, 0, deleted=True), if_version=cursor.version)
-    return await committed(session, tx, f"the deletion of cursor {name!r}", "check list_cursors()")
+    return await committed(session, tx, f"the deletion of cursor {name!r}", "check cursors.list()")

@@ -31,6 +31,7 @@ from statehouse.models.events import (
     ReplayEvent,
     SystemChange,
 )
+from statehouse.models.history import Head
 from statehouse.models.leases import HeldLease
 from statehouse.models.search import SearchHit
 from statehouse.models.state import Get, Scan, StateResult
@@ -95,7 +96,7 @@ class BaseTransaction:
     _state = _OPEN
     _commit_attempted = False
     _expires_s: float | None = None
-    _verified = False
+    _verified: bool | Head = False
     _read_at: int | None = None
     """The commit_ts of the snapshot that all reads see. The first read sets it."""
     _ranges: tuple[bytes, ...] = ()
@@ -108,7 +109,13 @@ class BaseTransaction:
     """Whether the commit must not wait behind the client's other commits."""
     _acknowledged: tuple[tuple[int, Subscriber, CursorChange], ...] = ()
 
-    def __init__(self, namespace: str, timeout_ms: int | None, metadata: bytes | None) -> None:
+    def __init__(
+        self,
+        namespace: str,
+        timeout_ms: int | None,
+        metadata: bytes | None,
+        claims: tuple[HeldLease, ...] = (),
+    ) -> None:
         # A cloned VM repeats the random numbers; mixing in the clock keeps the ids distinct.
         self.txn_id = f"{_random.getrandbits(128) ^ time.monotonic_ns():032x}"
         """Identifies the transaction in events."""
@@ -123,6 +130,8 @@ class BaseTransaction:
         self._metadata = metadata
         self._written: dict[KeyAddress, Encoded | None] = {}
         self._read: dict[KeyAddress, StateResult] = {}
+        for claim in claims:
+            self.require(claim)
 
     @property
     def results(self) -> list[Any]:
@@ -419,7 +428,7 @@ class BaseTransaction:
 
         Args:
             agent_id: The agent.
-            name: The label; see `Statehouse.label`.
+            name: The label; see `Statehouse.labels.set`.
             at: The commit_ts to point to. Defaults to the commit of this transaction.
             namespace: Overrides the transaction's namespace.
 

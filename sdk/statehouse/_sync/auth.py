@@ -14,9 +14,10 @@ from statehouse_proto.v2 import access_pb2
 
 from statehouse import config
 from statehouse._calls import auth, reads
+from statehouse._calls.scope import Scope
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.drivers import BlockingSession
-from statehouse._wire import requests
+from statehouse._sync.group import Group
 from statehouse._wire.requests import checked_name, checked_number
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.auth import (
@@ -35,15 +36,17 @@ from statehouse.models.events import MetadataFields, ReplayEvent
 from statehouse.models.state import us_of_datetime
 
 
-class Auth:
+class Auth(Group):
     """Role-based access control (RBAC), available as `Statehouse.auth`.
 
     The built-in roles are admin, operator, reader and writer. Permissions are not enforced until
     the first user exists.
     """
 
-    def __init__(self, session: BlockingSession, client_config: config.ClientConfig) -> None:
-        self._session = session
+    def __init__(
+        self, session: BlockingSession, scope: Scope, client_config: config.ClientConfig
+    ) -> None:
+        super().__init__(session, scope)
         self._config = client_config
 
     def _transaction(self, metadata: Mapping[str, Any]) -> BaseTransaction:
@@ -52,7 +55,7 @@ class Auth:
                 "embedded mode has no users or roles, because the directory's owner may do"
                 " everything; serve it with statehoused and connect to its host:port"
             )
-        return BaseTransaction(self._config.namespace, None, requests.metadata(**metadata))
+        return self._scope.transaction(metadata)
 
     def describe(self) -> Access:
         """Return the cluster's access configuration.
@@ -63,18 +66,16 @@ class Auth:
         Raises:
             PermissionDeniedError: The caller is not an admin.
         """
+        self._scope.check_unpinned()
         return self._session.run(auth.access)
 
-    def check_access(
-        self, verb: str, agent_id: str = "", *, user: str = "", namespace: str | None = None
-    ) -> AccessCheck:
-        """Check whether a user has a permission.
+    def check_access(self, verb: str, agent_id: str = "", *, user: str = "") -> AccessCheck:
+        """Check whether a user has a permission in the client's namespace.
 
         Args:
             verb: "read", "write", "erase", "operate" or "admin".
             agent_id: The agent; "" means the whole namespace.
             user: The user to check. Defaults to the caller.
-            namespace: Overrides the client's namespace.
 
         Returns:
             Whether it is allowed, and by which roles.
@@ -83,8 +84,7 @@ class Auth:
             PermissionDeniedError: The caller named another user, and is not an admin.
         """
         fields: dict[str, Any] = {"agent_id": agent_id} if agent_id else {}
-        fields["namespace"] = self._config.namespace if namespace is None else namespace
-        request = requests.build(access_pb2.CheckAccessRequest, **fields)
+        request = self._scope.request(access_pb2.CheckAccessRequest, **fields)
         request.user, request.verb = user, verb
         return self._session.run(reads.model, request, AccessCheck)
 
@@ -97,6 +97,7 @@ class Auth:
         Raises:
             PermissionDeniedError: The caller is not an admin.
         """
+        self._scope.check_unpinned()
         return self._session.run(reads.items, access_pb2.ReplayAccessRequest(), "events")
 
     def set_role(
@@ -255,6 +256,7 @@ class Auth:
             PermissionDeniedError: The caller is not an admin.
             OutcomeUnknownError: The change may or may not have been committed.
         """
+        self._transaction(metadata)  # Reject the write before looking for the token.
         name = self._session.run(auth.owner_of, token_id)
 
         def change(user: User | None) -> UserChange:
@@ -353,6 +355,7 @@ class Auth:
         self, name: str, change: Callable[[User | None], UserChange], metadata: Mapping[str, Any]
     ) -> int:
         begin = partial(self._transaction, metadata)
+        self._scope.write_claims()
         return self._session.run(auth.change_user, begin, checked_name(name, "name"), change)
 
 

@@ -1,5 +1,5 @@
 # Generated from _async/client.py by scripts/tools/generate_sync.py; do not edit.
-"""The client, and the two views that wrap it: claims and point-in-time reads."""
+"""The client, and the claim, which derives a client from it."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from collections.abc import (
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from os import PathLike
-from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
@@ -31,15 +31,12 @@ from statehouse._calls import (
     forks,
     history,
     impact,
-    labels,
-    leases,
     managed,
     merging,
     reads,
     replay,
     retention,
     search,
-    subscription,
 )
 from statehouse._calls.backfill import BackfillJob
 from statehouse._calls.managed import (
@@ -50,15 +47,20 @@ from statehouse._calls.managed import (
     check_no_references,
     check_unmanaged,
 )
-from statehouse._calls.transaction import BaseTransaction, committed
+from statehouse._calls.scope import Scope, unknown_option_error
 from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import BlockingSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
+from statehouse._sync.activity import ActivityLog
 from statehouse._sync.auth import Auth
 from statehouse._sync.cluster import Cluster
-from statehouse._sync.effects import STATE_METADATA, Action, EffectStore, OnUnknown
-from statehouse._sync.leases import Lease
+from statehouse._sync.cursors import Cursors
+from statehouse._sync.effects import Action, Effects, EffectStore, OnUnknown
+from statehouse._sync.integrity import Integrity
+from statehouse._sync.labels import Labels
+from statehouse._sync.leases import Lease, Leases
+from statehouse._sync.retention import Retention
 from statehouse._sync.subscription import Subscription
 from statehouse._sync.transaction import Transaction
 from statehouse._values import callbacks
@@ -66,10 +68,8 @@ from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Embedded
 from statehouse._wire import commits, requests
 from statehouse._wire.requests import (
-    Request,
     checked_name,
     checked_number,
-    checked_us,
     checked_wait_s,
 )
 from statehouse.errors import (
@@ -80,15 +80,13 @@ from statehouse.errors import (
     PermissionDeniedError,
 )
 from statehouse.limits import METADATA_CAUSES_MAX
-from statehouse.models.activity import Activity, RecentAgents, RecentRuns
 from statehouse.models.diff import Diff
-from statehouse.models.effects import BEGUN, Effect
+from statehouse.models.effects import Effect
 from statehouse.models.events import (
     ErasureChange,
     MetadataFields,
     Progress,
     ReplayEvent,
-    RuleChange,
     TransactionFields,
     WriteFields,
     format_event_pretty,
@@ -96,28 +94,20 @@ from statehouse.models.events import (
 )
 from statehouse.models.explanation import Explanation
 from statehouse.models.history import (
-    Cursor,
     ForkPoint,
     Head,
     KeyBlame,
     KeyVersion,
-    Label,
     Lineage,
-    Verification,
+    ReadOptions,
 )
 from statehouse.models.impact import Impact
-from statehouse.models.leases import HeldLease, LeaseHolder
 from statehouse.models.merge import Merge, Resolver, Strategy
-from statehouse.models.retention import ErasureStatus, RetentionPreview, RetentionRule
+from statehouse.models.retention import ErasureStatus
 from statehouse.models.search import Backfill, SearchHit, SearchMode
 from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
 
 Result = TypeVar("Result")
-
-_MAX_AGE_US_MAX: Final = 10**18
-
-_EFFECT_TTL_S_MAX: Final = 10.0
-"""After a crash, the next owner of a claim waits at most this long for an effect's lease."""
 
 
 class Statehouse:
@@ -131,11 +121,14 @@ class Statehouse:
     - Read with `get`, `get_state`, `scan_prefix` or `snapshot`. Pass `at=` to read the past.
     - Inspect history with `replay`, `history`, `explain` and `diff`.
     - Branch with `fork` and `merge`.
-    - Administer the cluster through `auth` and `cluster`.
+    - Derive a client for another namespace with `with_options`, for a point in history with
+      `as_of`, or for the single writer of an agent with `claim`.
+    - Manage `labels`, `cursors`, `leases`, `effects` and `retention`, and see recent `activity`.
+    - Administer the cluster through `auth`, `cluster` and `integrity`.
 
     Each commit has a commit_ts: its sequence number in the cluster. A *point* in history is a
     commit_ts, a timezone-aware datetime, or a label of the agent. Reads are linearizable unless you
-    pass `stale=True`.
+    pass `stale=True`; see `ReadOptions`.
 
     Besides the errors that it lists, any method that contacts the cluster can raise
     InvalidRequestError for a bad argument, PermissionDeniedError, or UnavailableError. When a
@@ -149,6 +142,8 @@ class Statehouse:
             assert client.get("scout", "goal") == {"find": "water"}
         ```
     """
+
+    _owns_session = True
 
     def __init__(
         self,
@@ -167,7 +162,7 @@ class Statehouse:
                 to discover the others. Or a data directory, for embedded mode: a `Path`, or a
                 string that starts with `./`, `../`, `/` or `~/`. Defaults to STATEHOUSE_URL, then
                 to the URL in the credentials, then to localhost:50051.
-            namespace: The default for all calls. Defaults to STATEHOUSE_NAMESPACE, then to
+            namespace: The namespace of all calls. Defaults to STATEHOUSE_NAMESPACE, then to
                 "default".
             timeout: The deadline of each call including its retries, in seconds or as a timedelta.
                 Defaults to STATEHOUSE_TIMEOUT, then to 30 seconds.
@@ -185,15 +180,22 @@ class Statehouse:
             url, namespace, timeout, os.environ, credentials, tracing, search_cache_bytes
         )
         self._session = open_session(BlockingSession, self._config)
-        self.auth = Auth(self._session, self._config)
-        """Users, roles, tokens and certificate revocation."""
-        self.cluster = Cluster(self._session)
-        """Node status, membership, leadership and backups."""
+        self._scope = Scope(self._config.namespace)
+
+    @classmethod
+    def _on_session(
+        cls, session: Any, settings: config.ClientConfig, scope: Scope, *, owns_session: bool
+    ) -> Self:
+        """Construct a client from resolved settings, on an existing session."""
+        client = cls.__new__(cls)
+        client._session, client._config, client._scope = session, settings, scope
+        client._owns_session = owns_session
+        return client
 
     @property
     def namespace(self) -> str:
-        """The default namespace of this client."""
-        return self._config.namespace
+        """The namespace of this client."""
+        return self._scope.namespace
 
     @property
     def timeout(self) -> float:
@@ -226,9 +228,11 @@ class Statehouse:
     def close(self) -> None:
         """Close all connections. Calls in flight in other threads fail.
 
-        The last client of a data directory also waits until its node has exited.
+        The last client of a data directory also waits until its node has exited. Closing a
+        client from `with_options`, `as_of` or a claim does nothing.
         """
-        self._session.close()
+        if self._owns_session:
+            self._session.close()
 
     def __enter__(self) -> Self:
         return self
@@ -237,7 +241,146 @@ class Statehouse:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<Statehouse {','.join(self._config.endpoints)} namespace={self.namespace!r}>"
+        scope = f"namespace={self.namespace!r}"
+        if self.commit_ts is not None:
+            scope += f" commit_ts={self.commit_ts}"
+        scope += "".join(f" claim={claim.agent_id!r}" for claim in self._scope.claims)
+        return f"<Statehouse {','.join(self._config.endpoints)} {scope}>"
+
+    # -- Scopes -----------------------------------------------------------------------------------
+
+    def with_options(
+        self,
+        *,
+        namespace: str | None = None,
+        stale: bool | None = None,
+        verified: bool | Head | None = None,
+    ) -> Self:
+        """Return a client with other options that shares this one's connections.
+
+        This is cheap and sends nothing. The new client keeps the options that you omit, and always
+        keeps the point of `as_of` and any claim. It works until this client is closed.
+
+        Args:
+            namespace: The namespace of all calls.
+            stale: The default of this read option; see `ReadOptions`. Transactions and other writes
+                never read stale data.
+            verified: The default of this read option, for the methods that support it and for the
+                reads of transactions.
+
+        Returns:
+            The client.
+
+        Raises:
+            InvalidRequestError: An option is invalid.
+
+        Example:
+            ```python
+            support = client.with_options(namespace="support", verified=True)
+            support.put("ticket-7", "status", "open")
+            assert support.get("ticket-7", "status") == "open"
+            ```
+        """
+        return self._with_scope(self._scope.with_options(namespace, stale, verified))
+
+    def as_of(self, at: At | None, agent_id: str | None = None) -> Self:
+        """Return a read-only client that is pinned to a point in history.
+
+        For that client, "now" is the point: reads default to it, history ends there, and a later
+        point is out of range. Later writes do not affect its results, but erasure and retention do.
+
+        It raises InvalidRequestError for every write, for a label or a version number in place of a
+        point, and for methods that can only read the present, such as `watch` and `list_agents`.
+
+        Args:
+            at: A commit_ts, timezone-aware datetime or label; None means now.
+            agent_id: The agent that owns the label, if `at` is one.
+
+        Returns:
+            A client that shares this one's connections and options. Its `commit_ts` is the point.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+
+        Example:
+            ```python
+            client.put("scout", "mood", "calm")
+            past = client.as_of(None)
+            client.put("scout", "mood", "curious")
+            assert past.get("scout", "mood") == "calm"
+            ```
+        """
+        scope = self._scope
+        request = requests.resolve(scope.namespace, agent_id, scope.at(at), stale=scope.stale)
+        point = self._session.run(history.resolve, request)
+        return self._with_scope(replace(scope, point=point))
+
+    @property
+    def commit_ts(self) -> int | Any:
+        """The commit that a client from `as_of` is pinned to; None for any other client."""
+        # Any rather than None, so that callers of as_of need no None check.
+        return self._scope.point and self._scope.point.commit_ts
+
+    @property
+    def committed_at(self) -> datetime | None:
+        """The time of that commit; also None for commit_ts 0, the empty state."""
+        return None if self._scope.point is None else self._scope.point.committed_at
+
+    def _with_scope(self, scope: Scope) -> Self:
+        return self._on_session(self._session, self._config, scope, owns_session=False)
+
+    def _scope_in(self, namespace: str | None) -> Scope:
+        """Apply the `namespace` argument of a v1 method."""
+        return self._scope if namespace is None else self._scope.with_options(namespace)
+
+    # -- Groups of methods ------------------------------------------------------------------------
+
+    @cached_property
+    def labels(self) -> Labels:
+        """Named points in an agent's history."""
+        return Labels(self._session, self._scope)
+
+    @cached_property
+    def cursors(self) -> Cursors:
+        """The stored positions of subscriptions."""
+        return Cursors(self._session, self._scope)
+
+    @cached_property
+    def leases(self) -> Leases:
+        """The leases and claims that are held."""
+        return Leases(self._session, self._scope)
+
+    @cached_property
+    def effects(self) -> Effects:
+        """The effects whose outcome is unknown."""
+        return Effects(self._session, self._scope)
+
+    @cached_property
+    def retention(self) -> Retention:
+        """The rules for how much history is kept."""
+        return Retention(self._session, self._scope)
+
+    @cached_property
+    def activity(self) -> ActivityLog:
+        """Which agents and runs have committed, and when."""
+        return ActivityLog(self._session, self._scope)
+
+    @cached_property
+    def integrity(self) -> Integrity:
+        """Checks of the history against its hash chain."""
+        return Integrity(self._session, self._scope)
+
+    @cached_property
+    def auth(self) -> Auth:
+        """Users, roles, tokens and certificate revocation."""
+        return Auth(self._session, self._scope, self._config)
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """Node status, membership, leadership and backups."""
+        return Cluster(self._session, self._scope)
 
     # -- Reads ------------------------------------------------------------------------------------
 
@@ -249,9 +392,7 @@ class Statehouse:
         *,
         type: type[Value],
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Value | None: ...
     @overload
     def get(
@@ -262,9 +403,7 @@ class Statehouse:
         *,
         type: type[Value],
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Value | Default: ...
     @overload
     def get(
@@ -275,9 +414,7 @@ class Statehouse:
         *,
         type: Any = None,
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Any: ...
     def get(
         self,
@@ -287,9 +424,7 @@ class Statehouse:
         *,
         type: Any = None,
         at: At | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Any:
         """Read the value of a key.
 
@@ -298,11 +433,8 @@ class Statehouse:
             key: The key.
             default: Returned if the key has no value.
             type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            at: The point to read. Defaults to now.
+            **options: `stale` and `verified`; see `ReadOptions`.
 
         Returns:
             The value, or `default`. Use `get_state` to get the version as well.
@@ -323,7 +455,7 @@ class Statehouse:
             assert client.get("scout", "steps", default=0) == 0
             ```
         """
-        result = self.get_state(agent_id, key, namespace, at=at, stale=stale, verified=verified)
+        result = self._read_key(self._scope, agent_id, key, at, None, options)
         if type is not None and result.exists:
             return from_json(result.value, type, f"key {key!r} of agent {agent_id!r}")
         return result.value if result.exists else default
@@ -336,22 +468,17 @@ class Statehouse:
         *,
         at: At | None = None,
         version: int | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> StateResult:
         """Read a key with its version and commit.
 
         Args:
             agent_id: The agent.
             key: The key.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            namespace: The v1 form of `with_options(namespace=...)`.
+            at: The point to read. Defaults to now.
             version: Read this version of the key; versions start at 1. Not allowed with `at`.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             The record. If the key is missing or deleted, `exists` is False.
@@ -369,14 +496,24 @@ class Statehouse:
             assert (record.value, record.version, record.commit_ts) == ("calm", 1, commit_ts)
             ```
         """
-        if at is None and version is None and not (stale or verified) and preview_bytes is None:
+        return self._read_key(self._scope_in(namespace), agent_id, key, at, version, options)
+
+    def _read_key(
+        self,
+        scope: Scope,
+        agent_id: str,
+        key: str,
+        at: At | None,
+        version: int | None,
+        options: ReadOptions,
+    ) -> StateResult:
+        is_latest = at is None and version is None and scope.point is None
+        if is_latest and not (options or scope.stale):
             # Fast path: the most common read builds no protobuf message.
-            namespace = self.namespace if namespace is None else namespace
-            address = commits.key_address(namespace, agent_id, key)
-            return self._session.run(reads.get_by_address, address, key, None)
-        fields: dict[str, Any] = {"agent_id": agent_id, "key": key, "at": at, "version": version}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified}
-        request = self._request(state.GetRequest, namespace, stale=stale, **fields)
+            address = commits.key_address(scope.namespace, agent_id, key)
+            return self._session.run(reads.get_by_address, address, key, None, scope.verified)
+        fields = {"agent_id": agent_id, "key": key, "at": at, "version": version}
+        request = scope.request(state.GetRequest, options, **fields)
         if version == 0:
             return StateResult(None, 0, 0, False, key)
         return self._session.run(reads.get, request)
@@ -390,7 +527,7 @@ class Statehouse:
             agent_id: The agent.
             key: The key.
             version: The version; versions start at 1.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
 
         Returns:
             The record. If there is no such version, or it is a tombstone, `exists` is False.
@@ -400,16 +537,13 @@ class Statehouse:
         """
         return self.get_state(agent_id, key, namespace, version=version)
 
-    def read_state_at(
-        self, agent_id: str, key: str, at: At, *, namespace: str | None = None
-    ) -> StateResult:
+    def read_state_at(self, agent_id: str, key: str, at: At) -> StateResult:
         """Read a key at a point in history. An alias of `get_state(at=...)`.
 
         Args:
             agent_id: The agent.
             key: The key.
             at: A commit_ts, timezone-aware datetime or label.
-            namespace: Overrides the client's namespace.
 
         Returns:
             The record. If the key had no value then, `exists` is False.
@@ -419,30 +553,23 @@ class Statehouse:
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
         """
-        return self.get_state(agent_id, key, namespace, at=at)
+        return self.get_state(agent_id, key, at=at)
 
     def get_many(
         self,
         agent_id: str,
         keys: Iterable[str],
         *,
-        namespace: str | None = None,
         at: At | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> dict[str, StateResult]:
         """Read several keys of an agent from one snapshot.
 
         Args:
             agent_id: The agent.
             keys: At most 1,024 keys.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            at: The point to read. Defaults to now.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             A record for each key, including missing ones, in the given order.
@@ -454,9 +581,8 @@ class Statehouse:
             TrimmedError: Retention has removed the data.
             HistoryRewrittenError: Verification failed.
         """
-        fields: dict[str, Any] = {"agent_id": agent_id, "keys": keys, "at": at}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified}
-        request = self._request(state.GetManyRequest, namespace, stale=stale, **fields)
+        fields = {"agent_id": agent_id, "keys": keys, "at": at}
+        request = self._scope.request(state.GetManyRequest, options, **fields)
         results = self._session.run(reads.get_many, request) if request.keys else []
         return dict(zip(request.keys, results, strict=True))
 
@@ -467,25 +593,22 @@ class Statehouse:
         namespace: str | None = None,
         prefix: str = "",
         at: At | None = None,
-        stale: bool = False,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> list[str]:
         """List the keys of an agent that have a value, from one snapshot.
 
         Args:
             agent_id: The agent.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             prefix: Only keys with this prefix.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            at: The point to read. Defaults to now.
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this key: the last one of the previous page.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale` and `verified`; see `ReadOptions`.
 
         Returns:
             The keys in bytewise order.
@@ -497,9 +620,8 @@ class Statehouse:
             HistoryRewrittenError: Verification failed.
         """
         page = requests.page(prefix, limit, after, reverse)
-        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at}
-        fields |= {"page": page, "verified": verified}
-        request = self._request(state.ListKeysRequest, namespace, stale=stale, **fields)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
+        request = self._scope_in(namespace).request(state.ListKeysRequest, options, **fields)
         return self._session.run(reads.items, request, "keys")
 
     def scan_prefix(
@@ -509,12 +631,10 @@ class Statehouse:
         namespace: str | None = None,
         *,
         at: At | None = None,
-        stale: bool = False,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> list[StateResult]:
         """Read all keys with a prefix and their values, from one snapshot.
 
@@ -524,15 +644,12 @@ class Statehouse:
         Args:
             agent_id: The agent.
             prefix: The key prefix; "" means all keys.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            namespace: The v1 form of `with_options(namespace=...)`.
+            at: The point to read. Defaults to now.
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this key: the last one of the previous page.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             The records in bytewise order of their keys.
@@ -554,18 +671,47 @@ class Statehouse:
             ```
         """
         page = requests.page(prefix, limit, after, reverse)
-        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified}
-        request = self._request(state.ScanRequest, namespace, stale=stale, **fields)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
+        request = self._scope_in(namespace).request(state.ScanRequest, options, **fields)
+        return (self._session.run(reads.scan, request))[0]
+
+    def recent_keys(
+        self,
+        agent_id: str,
+        prefix: str = "",
+        *,
+        limit: int = 50,
+        at: At | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> list[StateResult]:
+        """Read the keys that were written last, and their values, from one snapshot.
+
+        The node examines the agent's events back to the oldest result, or the keys with the prefix
+        if those are fewer.
+
+        Args:
+            agent_id: The agent.
+            prefix: Only keys with this prefix.
+            limit: Return at most this many, up to 1,024.
+            at: The point to read. Defaults to now.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
+
+        Returns:
+            The live records in descending order of `committed_at`, and then in order of their keys.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+            HistoryRewrittenError: Verification failed.
+        """
+        page = requests.page(prefix, limit, "", reverse=False)
+        fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page, "recent": True}
+        request = self._scope.request(state.ScanRequest, options, **fields)
         return (self._session.run(reads.scan, request))[0]
 
     def read(
-        self,
-        *queries: Get | Scan,
-        at: int | datetime | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        self, *queries: Get | Scan, at: int | datetime | None = None, **options: Unpack[ReadOptions]
     ) -> list[Any]:
         """Run several reads, across agents, in one request and from one snapshot.
 
@@ -573,10 +719,7 @@ class Statehouse:
             *queries: At most 1,024 `Get` and `Scan` queries.
             at: Read at this commit_ts or timezone-aware datetime. Defaults to now. A query's own
                 `at` takes precedence.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             One item per query: a `StateResult` for a `Get`, and a list of them for a `Scan`.
@@ -587,29 +730,19 @@ class Statehouse:
             TrimmedError: Retention has removed the data.
             HistoryRewrittenError: Verification failed.
         """
-        messages = [requests.query(self._namespace(query.namespace), query) for query in queries]
-        options = {"at": at, "preview_bytes": preview_bytes, "verified": verified}
-        request = requests.build(state.ReadManyRequest, queries=messages, stale=stale, **options)
+        messages = [self._scope.query(query) for query in queries]
+        request = self._scope.request(state.ReadManyRequest, options, queries=messages, at=at)
         return (self._session.run(reads.read_many, request))[0] if queries else []
 
     def snapshot(
-        self,
-        agent_id: str,
-        at: At | None = None,
-        *,
-        namespace: str | None = None,
-        stale: bool = False,
-        verified: bool | Head = False,
+        self, agent_id: str, at: At | None = None, **options: Unpack[ReadOptions]
     ) -> Snapshot:
         """Read the entire state of an agent.
 
         Args:
             agent_id: The agent.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            at: The point to read. Defaults to now.
+            **options: `stale` and `verified`; see `ReadOptions`.
 
         Returns:
             All keys that have a value, and the commit_ts at which they were read.
@@ -620,9 +753,7 @@ class Statehouse:
             TrimmedError: Retention has removed the data.
             HistoryRewrittenError: Verification failed.
         """
-        request = self._request(
-            state.ScanRequest, namespace, stale=stale, agent_id=agent_id, at=at, verified=verified
-        )
+        request = self._scope.request(state.ScanRequest, options, agent_id=agent_id, at=at)
         results, commit_ts = self._session.run(reads.scan, request)
         records = {result.key: result for result in results}
         return Snapshot(request.namespace, agent_id, commit_ts, records)
@@ -630,27 +761,25 @@ class Statehouse:
     def list_agents(
         self,
         *,
-        namespace: str | None = None,
         prefix: str = "",
-        stale: bool = False,
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
         live: bool = False,
         removed: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> list[str]:
         """List the agents that have been written to in a namespace.
 
         Args:
-            namespace: Overrides the client's namespace.
             prefix: Only agent ids with this prefix.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this agent id: the last one of the previous page.
             live: Only agents that currently have at least one value.
             removed: List the removed agents whose ids have not been reused instead. Their history
                 can still be read and erased.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The agent ids in bytewise order.
@@ -662,14 +791,14 @@ class Statehouse:
             raise InvalidRequestError("live and removed are mutually exclusive")
         page = requests.page(prefix, limit, after, reverse)
         fields = {"prefix": prefix, "page": page, "live": live, "removed": removed}
-        request = self._request(state.ListAgentsRequest, namespace, stale=stale, **fields)
+        request = self._scope.request(state.ListAgentsRequest, options, **fields)
         return self._session.run(reads.items, request, "agents")
 
-    def list_namespaces(self, *, stale: bool = False) -> list[str]:
+    def list_namespaces(self, **options: Unpack[ReadOptions]) -> list[str]:
         """List the namespaces that have been written to.
 
         Args:
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The names in bytewise order.
@@ -677,45 +806,8 @@ class Statehouse:
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        request = requests.build(state.ListNamespacesRequest, stale=stale)
+        request = self._scope.request(state.ListNamespacesRequest, options)
         return self._session.run(reads.items, request, "namespaces")
-
-    def as_of(
-        self,
-        at: At | None,
-        agent_id: str | None = None,
-        *,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> AsOf:
-        """Return a read-only view that is pinned to a point in history.
-
-        Args:
-            at: A commit_ts, timezone-aware datetime or label; None means now.
-            agent_id: The agent that owns the label, if `at` is one.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to serve this call and the view's reads. Needs no quorum.
-
-        Returns:
-            The view.
-
-        Raises:
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            LabelNotFoundError: The agent has no such label.
-            TrimmedError: Retention has removed the data.
-
-        Example:
-            ```python
-            client.put("scout", "mood", "calm")
-            view = client.as_of(None)
-            client.put("scout", "mood", "curious")
-            assert view.get("scout", "mood") == "calm"
-            ```
-        """
-        namespace = self._namespace(namespace)
-        request = requests.resolve(namespace, agent_id, at, stale=stale)
-        head = self._session.run(history.resolve, request)
-        return AsOf(self, head, namespace, stale=stale)
 
     # -- Search -----------------------------------------------------------------------------------
 
@@ -732,8 +824,7 @@ class Statehouse:
         where: Callable[[StateResult], object] | None = None,
         text: Callable[[StateResult], str | None] | None = None,
         distinct: Callable[[StateResult], Hashable] | None = None,
-        namespace: str | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> list[SearchHit]:
         """Find the records of an agent that best match a query, now or at any point in history.
 
@@ -755,8 +846,7 @@ class Statehouse:
                 function, so pass the same pure function each time.
             distinct: Maps a record to a deduplication key. Of the records with the same key, only
                 the last written can be a hit. As with `text`, pass the same pure function.
-            namespace: Overrides the client's namespace.
-            verified: Have the node verify the hits, as in `get_state`.
+            **options: `verified`; see `ReadOptions`.
 
         Returns:
             The hits, best first, and those with equal scores in key order.
@@ -765,11 +855,12 @@ class Statehouse:
             EmbeddingError: The embedder failed on the query.
             TrimmedError: Retention has removed the state at that point.
         """
-        scope = self._namespace(namespace), agent_id
+        verified = self._scope.read_fields(["verified"], options)["verified"]
+        agent = self.namespace, agent_id
         request = search.Search(
-            *scope, query, prefix, limit, embedder, mode, text, where, distinct, verified
+            *agent, query, prefix, limit, embedder, mode, text, where, distinct, verified
         )
-        return (self._session.run(search.search, request, at))[0]
+        return (self._session.run(search.search, request, self._scope.at(at)))[0]
 
     def backfill_embeddings(
         self,
@@ -778,7 +869,6 @@ class Statehouse:
         *,
         prefix: str = "",
         on_progress: Callable[[Backfill], object] | None = None,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> Backfill:
         """Embed the records that have no embedding from this model, replacing any other model's.
@@ -791,7 +881,6 @@ class Statehouse:
             embedder: The model.
             prefix: Only keys with this prefix.
             on_progress: Called after each batch of records.
-            namespace: Overrides the client's namespace.
             **metadata: The metadata of its commits, as in `begin_transaction`.
 
         Returns:
@@ -801,11 +890,12 @@ class Statehouse:
             EmbeddingError: The embedder failed. Earlier batches stay committed.
             ManagedKeyError: The keys belong to an integration. Nothing was written.
         """
+        claims = self._scope.write_claims()
         search.check_embedder(embedder)
         metadata.setdefault("reason", "embedding backfill")
         encoded = requests.metadata(**metadata)
-        scope = self._namespace(namespace), agent_id, prefix
-        job = BackfillJob(*scope, embedder, encoded, partial(datetime.now, UTC))
+        keys = self.namespace, agent_id, prefix
+        job = BackfillJob(*keys, embedder, encoded, partial(datetime.now, UTC), claims)
         callbacks.check_function(on_progress, "on_progress")
         return self._session.run(job.run, on_progress)
 
@@ -817,7 +907,6 @@ class Statehouse:
         key: str,
         value: Any,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> int:
@@ -827,7 +916,6 @@ class Statehouse:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
             value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -847,24 +935,16 @@ class Statehouse:
             client.put("scout", "seen/fox", True, ttl=3600, caused_by=commit_ts)
             ```
         """
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        with self._begin(metadata) as tx:
             tx.put(agent_id, key, value, ttl=ttl)
         return tx.commit_ts
 
-    def delete(
-        self,
-        agent_id: str,
-        key: str,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[WriteFields],
-    ) -> int:
+    def delete(self, agent_id: str, key: str, **metadata: Unpack[WriteFields]) -> int:
         """Delete one key and commit. Its earlier versions stay in history; see `erase`.
 
         Args:
             agent_id: The agent.
             key: The key.
-            namespace: Overrides the client's namespace.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -875,7 +955,7 @@ class Statehouse:
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
             TransactionError: The commit failed for another reason. Nothing was written.
         """
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        with self._begin(metadata) as tx:
             tx.delete(agent_id, key)
         return tx.commit_ts
 
@@ -885,7 +965,6 @@ class Statehouse:
         prefix: str,
         value: Any,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> str:
@@ -895,7 +974,6 @@ class Statehouse:
             agent_id: The agent.
             prefix: The start of the new key; not empty. The commit adds a sequence number to it.
             value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -916,7 +994,7 @@ class Statehouse:
             assert client.list_keys("scout", prefix="log/") == [first, second]
             ```
         """
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        with self._begin(metadata) as tx:
             tx.append(agent_id, prefix, value, ttl=ttl)
         return str(tx.results[0])
 
@@ -926,7 +1004,6 @@ class Statehouse:
         key: str,
         amount: int = 1,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> int:
@@ -936,7 +1013,6 @@ class Statehouse:
             agent_id: The agent.
             key: The key.
             amount: A signed 64-bit integer.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -958,7 +1034,7 @@ class Statehouse:
             assert client.increment("scout", "steps", 10) == 11
             ```
         """
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        with self._begin(metadata) as tx:
             tx.increment(agent_id, key, amount, ttl=ttl)
         if tx.results[0] is None:
             raise NotFoundError(
@@ -973,7 +1049,6 @@ class Statehouse:
         key: str,
         value: Any,
         *,
-        namespace: str | None = None,
         ttl: float | timedelta | None = None,
         **metadata: Unpack[WriteFields],
     ) -> bool:
@@ -983,7 +1058,6 @@ class Statehouse:
             agent_id: The agent.
             key: The key.
             value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            namespace: Overrides the client's namespace.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -1003,7 +1077,7 @@ class Statehouse:
             assert not client.create("scout", "name", "Bob")
             ```
         """
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
+        with self._begin(metadata) as tx:
             tx.create(agent_id, key, value, ttl=ttl)
         return bool(tx.results[0])
 
@@ -1019,7 +1093,7 @@ class Statehouse:
         tool_call_id: str = "",
         caused_by: int | Sequence[int] = (),
         extra: Mapping[str, str] | None = None,
-        verified: bool = False,
+        verified: bool | Head | None = None,
         idempotency_key: str | None = None,
     ) -> Transaction:
         """Start a transaction. Nothing is sent until it reads or commits.
@@ -1029,7 +1103,7 @@ class Statehouse:
 
         Args:
             timeout_ms: The v1 form of `timeout`, in milliseconds.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             timeout: The transaction expires after this long, in seconds or as a timedelta. By
                 default it does not expire.
             actor: Who makes the change. Free text that is not authenticated.
@@ -1038,7 +1112,8 @@ class Statehouse:
             tool_call_id: The tool call that makes the change.
             caused_by: The commit_ts of one, or up to 64, earlier commits that led to this one.
             extra: Arbitrary string pairs. All metadata together is limited to 16 KiB.
-            verified: Check everything that the transaction reads against the hash chain.
+            verified: Check everything that the transaction reads against the hash chain, as in
+                `ReadOptions`. Defaults to the client's option.
             idempotency_key: Commit at most once with this key in the namespace, from any process.
                 A retry sees the original transaction's snapshot, writes nothing, and gets its
                 commit_ts and results. With different writes, `commit` raises an
@@ -1063,14 +1138,14 @@ class Statehouse:
                 raise InvalidRequestError("pass timeout or timeout_ms, not both")
             timeout_ms = math.ceil(1000 * checked_wait_s(timeout))
         metadata = requests.metadata(actor, reason, run_id, tool_call_id, caused_by, extra)
-        return Transaction(
-            self._session,
-            self._namespace(namespace),
-            timeout_ms,
-            metadata,
-            verified,
-            idempotency_key,
-        )
+        scope = self._scope_in(namespace)
+        return Transaction(self._session, scope, timeout_ms, metadata, verified, idempotency_key)
+
+    def _begin(self, fields: Mapping[str, Any]) -> Transaction:
+        """Begin the transaction of another method, which has no `namespace` parameter."""
+        if "namespace" in fields:
+            raise unknown_option_error("namespace")
+        return self.begin_transaction(**fields)
 
     def transact(
         self,
@@ -1078,7 +1153,6 @@ class Statehouse:
         *,
         attempts: int = TRANSACT_ATTEMPTS,
         timeout: float | timedelta | None = None,
-        namespace: str | None = None,
         **metadata: Unpack[TransactionFields],
     ) -> Result:
         """Run a function in a transaction and commit, retrying on conflicts.
@@ -1092,7 +1166,6 @@ class Statehouse:
             attempts: The maximum number of times to run `fn`.
             timeout: Stop retrying after this long, in seconds or as a timedelta. Defaults to the
                 client's timeout.
-            namespace: Overrides the client's namespace.
             **metadata: Passed to `begin_transaction`.
 
         Returns:
@@ -1118,7 +1191,7 @@ class Statehouse:
         retry = ConflictRetry(attempts, time.monotonic() + timeout_s)
         while True:
             try:
-                with self.begin_transaction(namespace=namespace, **metadata) as tx:
+                with self._begin(metadata) as tx:
                     result = self._session.result_of(fn(tx))
                     callbacks.checked_result(result, "fn")
                 return result
@@ -1132,14 +1205,7 @@ class Statehouse:
 
     # -- Undo -------------------------------------------------------------------------------------
 
-    def revert(
-        self,
-        agent_id: str,
-        commit_ts: int,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
+    def revert(self, agent_id: str, commit_ts: int, **metadata: Unpack[MetadataFields]) -> int:
         """Undo one commit's changes to an agent's keys, in a new commit.
 
         A restored value that had a TTL gets the full TTL again.
@@ -1147,7 +1213,6 @@ class Statehouse:
         Args:
             agent_id: The agent.
             commit_ts: The commit to undo.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -1170,16 +1235,40 @@ class Statehouse:
             assert client.get("scout", "limit") == 100
             ```
         """
-        return self._revert(agent_id, commit_ts, namespace, metadata)
+        self._scope.write_claims()
+        versions: dict[str, int] = {}
+        causes = {commit_ts}
+        for event in self.replay(
+            agent_id, commit_ts, commit_ts, with_before=True, preview_bytes=0, stale=False
+        ):
+            versions = {op.key: op.version for op in event.operations if op.system_change is None}
+            causes |= {op.before.commit_ts for op in event.operations if op.before is not None}
+        if not versions:
+            raise InvalidRequestError(
+                f"commit {commit_ts} wrote no key of agent {agent_id!r}; check with `replay`"
+            )
+        check_unmanaged("revert", agent_id, versions)
+        reason = metadata.get("reason") or f"revert of commit {commit_ts}"
+        fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
+        with self._begin(fields) as tx:
+            # Erasing a deleted key creates no new version. This range read detects such an erasure.
+            tx.list_keys(agent_id, prefix=min(versions), limit=1)
+            before = self.get_many(agent_id, versions, at=commit_ts - 1, verified=True, stale=False)
+            current = self.get_many(agent_id, versions, preview_bytes=0, stale=False)
+            for key, version in versions.items():
+                if current[key].version == version and current[key].commit_ts != commit_ts:
+                    # The agent was removed, and a fork with its id inherited the same version
+                    # number. This condition fails because of the removal.
+                    tx.require(agent_id, key, unchanged_since=commit_ts)
+                else:
+                    tx.require(agent_id, key, version=version)
+            check_no_references("revert", agent_id, {k: row.value for k, row in before.items()})
+            advice = "write the correct values directly"
+            self._write_back(tx, agent_id, before, commit_ts - 1, advice)
+        return tx.commit_ts
 
     def rollback(
-        self,
-        agent_id: str,
-        at: At,
-        *,
-        prefix: str = "",
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
+        self, agent_id: str, at: At, *, prefix: str = "", **metadata: Unpack[MetadataFields]
     ) -> int | None:
         """Reset an agent's keys to their values at an earlier point, in a new commit.
 
@@ -1189,7 +1278,6 @@ class Statehouse:
             agent_id: The agent.
             at: The commit_ts, timezone-aware datetime or label to return to.
             prefix: Only keys with this prefix.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -1213,61 +1301,8 @@ class Statehouse:
             assert client.list_keys("scout") == ["goal"]
             ```
         """
-        return self._rollback(agent_id, at, prefix, namespace, metadata)
-
-    def _revert(
-        self,
-        agent_id: str,
-        commit_ts: int,
-        namespace: str | None,
-        metadata: Mapping[str, Any],
-        claim: HeldLease | None = None,
-    ) -> int:
-        versions: dict[str, int] = {}
-        causes = {commit_ts}
-        for event in self.replay(
-            agent_id, commit_ts, commit_ts, namespace, with_before=True, preview_bytes=0
-        ):
-            versions = {op.key: op.version for op in event.operations if op.system_change is None}
-            causes |= {op.before.commit_ts for op in event.operations if op.before is not None}
-        if not versions:
-            raise InvalidRequestError(
-                f"commit {commit_ts} wrote no key of agent {agent_id!r}; check with `replay`"
-            )
-        check_unmanaged("revert", agent_id, versions)
-        reason = metadata.get("reason") or f"revert of commit {commit_ts}"
-        metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            if claim is not None:
-                tx.require(claim)
-            # Erasing a deleted key creates no new version. This range read detects such an erasure.
-            tx.list_keys(agent_id, prefix=min(versions), limit=1)
-            before = self.get_many(
-                agent_id, versions, namespace=namespace, at=commit_ts - 1, verified=True
-            )
-            current = self.get_many(agent_id, versions, namespace=namespace, preview_bytes=0)
-            for key, version in versions.items():
-                if current[key].version == version and current[key].commit_ts != commit_ts:
-                    # The agent was removed, and a fork with its id inherited the same version
-                    # number. This condition fails because of the removal.
-                    tx.require(agent_id, key, unchanged_since=commit_ts)
-                else:
-                    tx.require(agent_id, key, version=version)
-            check_no_references("revert", agent_id, {k: row.value for k, row in before.items()})
-            advice = "write the correct values directly"
-            self._write_back(tx, agent_id, before, commit_ts - 1, advice)
-        return tx.commit_ts
-
-    def _rollback(
-        self,
-        agent_id: str,
-        at: At,
-        prefix: str,
-        namespace: str | None,
-        metadata: Mapping[str, Any],
-        claim: HeldLease | None = None,
-    ) -> int | None:
-        diff = self.diff(agent_id, at, prefix=prefix, namespace=namespace)
+        self._scope.write_claims()
+        diff = self.diff(agent_id, at, prefix=prefix, stale=False)
         if not diff:
             return None
         keys = [change.key for change in diff.keys]
@@ -1275,13 +1310,11 @@ class Statehouse:
         check_unmanaged(operation, agent_id, keys)
         causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
         reason = metadata.get("reason") or f"rollback to commit {diff.a}"
-        metadata = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
-        with self.begin_transaction(namespace=namespace, **metadata) as tx:
-            if claim is not None:
-                tx.require(claim)
+        fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
+        with self._begin(fields) as tx:
             # This also guards against concurrent writes to keys that did not differ or exist.
             tx._require_unwritten(agent_id, prefix, diff.b)
-            before = self.get_many(agent_id, keys, namespace=namespace, at=diff.a, verified=True)
+            before = self.get_many(agent_id, keys, at=diff.a, verified=True, stale=False)
             check_no_references(operation, agent_id, {k: row.value for k, row in before.items()})
             advice = "exclude the key with prefix=, or delete it first"
             self._write_back(tx, agent_id, before, diff.a, advice)
@@ -1309,7 +1342,9 @@ class Statehouse:
         ttls: dict[str, timedelta] = {}
         if live_keys:
             fields = {"agent_id": agent_id, "keys": live_keys, "at": at, "preview_bytes": 0}
-            request = self._request(state.GetManyRequest, tx.namespace, with_ttl=True, **fields)
+            request = self._scope.request(
+                state.GetManyRequest, {"stale": False}, with_ttl=True, **fields
+            )
             ttls = self._session.run(reads.get_ttls, request)
         for key, record in before.items():
             if record.exists:
@@ -1329,15 +1364,14 @@ class Statehouse:
         limit: int | None = None,
         last: int | None = None,
         follow: bool = False,
-        stale: bool = False,
         prefix: str = "",
         run_id: str = "",
         caused_by: int | None = None,
         with_proof: bool = False,
         with_reads: bool = False,
         with_before: bool = False,
-        preview_bytes: int | None = None,
         everything: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Iterator[ReplayEvent]:
         """Iterate over committed events in commit order.
 
@@ -1347,21 +1381,20 @@ class Statehouse:
             agent_id: The agent; "" means the whole namespace.
             start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
             end_ts: The last point to include.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             limit: Yield at most this many events.
             last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
             follow: Keep yielding new events indefinitely. Not allowed with `end_ts`, `limit`,
                 `run_id` or `caused_by`.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
             prefix: Only operations on keys with this prefix.
             run_id: Only events of this run.
             caused_by: Only events that name this commit_ts as a cause. Not allowed with `run_id`.
             with_proof: Include the input of each event's hash, for `check_events`.
             with_reads: Include what each transaction read.
             with_before: Include the previous record of each key.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
             everything: Replay the whole cluster, including changes to users and roles. For admins
                 only. Not allowed with `agent_id`, `namespace` or `run_id`.
+            **options: `stale` and `preview_bytes`; see `ReadOptions`.
 
         Yields:
             One event per transaction, with the operations that match.
@@ -1379,22 +1412,24 @@ class Statehouse:
                 assert [operation.key for operation in event.operations] == ["goal"]
             ```
         """
+        scope = self._scope_in(namespace)
+        if follow:
+            scope.check_unpinned()
         request = requests.replay(
-            self._namespace(namespace),
+            scope.namespace,
             agent_id,
             start_ts,
-            end_ts,
+            scope.end(end_ts),
             limit=limit,
             last=last,
             follow=follow,
-            stale=stale,
             prefix=prefix,
             run_id=run_id,
             caused_by=caused_by,
             with_proof=with_proof,
             with_reads=with_reads,
             with_before=with_before,
-            preview_bytes=preview_bytes,
+            **scope.read_fields(state.ReplayRequest.DESCRIPTOR.fields_by_name, options),
         )
         if everything:
             requests.widen(request, agent_id, namespace)
@@ -1421,7 +1456,7 @@ class Statehouse:
             agent_id: The agent; "" means the whole namespace.
             start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
             end_ts: The last point to include.
-            namespace: Overrides the client's namespace.
+            namespace: The v1 form of `with_options(namespace=...)`.
             verbose: Show complete values and transaction ids.
             limit: Yield at most this many events.
             last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
@@ -1451,10 +1486,7 @@ class Statehouse:
         after_version: int | None = None,
         reverse: bool = False,
         limit: int | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
+        **options: Unpack[ReadOptions],
     ) -> Iterator[KeyVersion]:
         """Iterate over the versions of a key, including tombstones.
 
@@ -1469,11 +1501,7 @@ class Statehouse:
             after_version: Start after this version: the last one of the previous page.
             reverse: Yield the newest version first.
             limit: Yield at most this many versions.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
+            **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Yields:
             Each version with the commit that created it, oldest first by default.
@@ -1490,18 +1518,15 @@ class Statehouse:
             assert values == ["calm", "curious"]
             ```
         """
-        request = self._request(
+        request = self._scope.request(
             history_pb2.VersionsRequest,
-            namespace,
+            options,
             agent_id=agent_id,
             key=key,
             after_version=after_version,
             newest_first=reverse,
             limit=limit,
-            stale=stale,
-            preview_bytes=preview_bytes,
-            verified=verified,
-            **requests.span(start_ts, end_ts, limit),
+            **requests.span(start_ts, self._scope.end(end_ts), limit),
         )
         return self._session.iterate(history.versions, request)
 
@@ -1512,18 +1537,16 @@ class Statehouse:
         *,
         prefix: str = "",
         fields: bool = True,
-        namespace: str | None = None,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> list[KeyBlame]:
         """Find the commit that last set each key of an agent.
 
         Args:
             agent_id: The agent.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            at: The point to read. Defaults to now.
             prefix: Only keys with this prefix.
             fields: Also report the commit that set each top-level field of a JSON object.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             One entry for each key that has a value.
@@ -1533,14 +1556,13 @@ class Statehouse:
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
         """
-        request = self._request(
+        request = self._scope.request(
             history_pb2.BlameRequest,
-            namespace,
+            options,
             agent_id=agent_id,
             at=at,
             prefix=prefix,
             fields=fields,
-            stale=stale,
         )
         return self._session.run(reads.items, request, "keys")
 
@@ -1552,8 +1574,7 @@ class Statehouse:
         *,
         version: int | None = None,
         limit: int = 1000,
-        namespace: str | None = None,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Explanation:
         """Trace the provenance of a key's value.
 
@@ -1563,11 +1584,10 @@ class Statehouse:
         Args:
             agent_id: The agent.
             key: The key.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
+            at: The point to read. Defaults to now.
             version: Explain this version of the key. Not allowed with `at`.
             limit: Include at most this many commits, nearest first.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The graph of commits. Its `root` is None if the key was never written.
@@ -1580,7 +1600,7 @@ class Statehouse:
         """
         _check_positive(version=version, limit=limit)
         fields = {"agent_id": agent_id, "key": key, "at": at, "version": version, "limit": limit}
-        request = self._request(history_pb2.ExplainRequest, namespace, stale=stale, **fields)
+        request = self._scope.request(history_pb2.ExplainRequest, options, **fields)
         return self._session.run(history.explain, request)
 
     def impact(
@@ -1593,8 +1613,7 @@ class Statehouse:
         limit: int | None = 100,
         after: int = 0,
         progress: Callable[[int, int], object] | None = None,
-        namespace: str | None = None,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Impact[ReplayEvent]:
         """Find the commits that read a version of a key: the reverse of `explain`.
 
@@ -1610,8 +1629,7 @@ class Statehouse:
             limit: The page size. None returns all readers.
             after: The `next` of the previous page.
             progress: Called during the scan with the number of commits scanned and the total.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             One page of commits, oldest first. The `reads` of each hold only the matching read.
@@ -1631,9 +1649,9 @@ class Statehouse:
             ```
         """
         _check_positive(version=version, last_version=last_version, limit=limit)
-        fields = {"agent_id": agent_id, "key": key, "after": after, "stale": stale}
+        fields = {"agent_id": agent_id, "key": key, "after": after}
         fields |= {"version": version, "last_version": last_version}
-        request = self._request(history_pb2.ImpactRequest, namespace, **fields)
+        request = self._scope.request(history_pb2.ImpactRequest, options, **fields)
         callbacks.check_function(progress, "progress")
         return self._session.run(impact.page, request, limit, progress)
 
@@ -1645,9 +1663,7 @@ class Statehouse:
         *,
         other: str | None = None,
         prefix: str = "",
-        namespace: str | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
+        **options: Unpack[ReadOptions],
     ) -> Diff:
         """Compare an agent's state at two points, or the states of two agents.
 
@@ -1658,10 +1674,7 @@ class Statehouse:
             b: The point of the second state. None means now.
             other: Take the second state from this agent.
             prefix: Only keys with this prefix.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`,
-                without comparing its fields.
+            **options: `stale` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             The keys that were added, removed or changed from `a` to `b`.
@@ -1681,227 +1694,8 @@ class Statehouse:
         """
         other = None if other is None else requests.checked_name(other, "other")
         fields = {"agent_id": agent_id, "a": a, "b": b, "other_agent_id": other, "prefix": prefix}
-        fields["preview_bytes"] = preview_bytes
-        request = self._request(history_pb2.DiffRequest, namespace, stale=stale, **fields)
+        request = self._scope.request(history_pb2.DiffRequest, options, **fields)
         return self._session.run(history.diff, request)
-
-    def label(
-        self,
-        agent_id: str,
-        name: str,
-        at: At | None = None,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Name a point in an agent's history, or move an existing label.
-
-        Args:
-            agent_id: The agent.
-            name: The label. It must not parse as a number or a time, or start with "merged/" or
-                "merged-keys/".
-            at: The commit_ts, timezone-aware datetime or label to point to. Defaults to now.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts that the label points to.
-
-        Raises:
-            AgentNotFoundError: The agent has never been written to.
-            InvalidRequestError: The name is not allowed, or `at` is not a valid point.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return self._session.run(labels.set_label, tx, agent_id, name, at)
-
-    def list_labels(
-        self, agent_id: str, *, namespace: str | None = None, stale: bool = False
-    ) -> list[Label]:
-        """List the labels of an agent. A fork inherits those of its parent.
-
-        Args:
-            agent_id: The agent.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The labels in bytewise order of their names.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = self._request(
-            history_pb2.ListLabelsRequest, namespace, agent_id=agent_id, stale=stale
-        )
-        return self._session.run(reads.items, request, "labels")
-
-    def delete_label(
-        self,
-        agent_id: str,
-        name: str,
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Delete a label.
-
-        Args:
-            agent_id: The agent.
-            name: The label.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the deletion.
-
-        Raises:
-            LabelNotFoundError: The agent has no such label.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return self._session.run(labels.delete_label, tx, agent_id, name)
-
-    # -- Activity ---------------------------------------------------------------------------------
-
-    def recent_keys(
-        self,
-        agent_id: str,
-        prefix: str = "",
-        *,
-        limit: int = 50,
-        namespace: str | None = None,
-        at: At | None = None,
-        stale: bool = False,
-        preview_bytes: int | None = None,
-        verified: bool | Head = False,
-    ) -> list[StateResult]:
-        """Read the keys that were written last, and their values, from one snapshot.
-
-        The node examines the agent's events back to the oldest result, or the keys with the prefix
-        if those are fewer.
-
-        Args:
-            agent_id: The agent.
-            prefix: Only keys with this prefix.
-            limit: Return at most this many, up to 1,024.
-            namespace: Overrides the client's namespace.
-            at: Read the state at this commit_ts, timezone-aware datetime or label. Defaults to now.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-            verified: Check the data against the hash chain. With a `Head`, also check that history
-                contains that commit.
-
-        Returns:
-            The live records in descending order of `committed_at`, and then in order of their keys.
-
-        Raises:
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            LabelNotFoundError: The agent has no such label.
-            TrimmedError: Retention has removed the data.
-            HistoryRewrittenError: Verification failed.
-        """
-        page = requests.page(prefix, limit, "", reverse=False)
-        fields: dict[str, Any] = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
-        fields |= {"preview_bytes": preview_bytes, "verified": verified, "recent": True}
-        request = self._request(state.ScanRequest, namespace, stale=stale, **fields)
-        return (self._session.run(reads.scan, request))[0]
-
-    def recent_agents(
-        self,
-        prefix: str = "",
-        *,
-        delimiter: str = "",
-        before: int | None = None,
-        limit: int = 50,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> RecentAgents:
-        """List agents by their last commit, most recent first.
-
-        Args:
-            prefix: Only agent ids with this prefix.
-            delimiter: Group agents whose id contains this text, such as "/", after the prefix into
-                one entry, as a directory listing does.
-            before: Only agents whose last commit is before this commit_ts: `next` of the previous
-                page.
-            limit: The approximate page size.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            One page of agents.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {"prefix": prefix, "delimiter": delimiter, "before": before, "limit": limit}
-        request = self._request(history_pb2.RecentAgentsRequest, namespace, stale=stale, **fields)
-        return self._session.run(history.recent, request, RecentAgents, "agents")
-
-    def recent_runs(
-        self,
-        agent_id: str = "",
-        *,
-        prefix: str = "",
-        before: int | None = None,
-        limit: int = 50,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> RecentRuns:
-        """List runs by their last commit, most recent first.
-
-        Args:
-            agent_id: Only runs that wrote to this agent; "" means the whole namespace.
-            prefix: Only run ids with this prefix.
-            before: Only runs whose last commit is before this commit_ts: `next` of the previous
-                page.
-            limit: The approximate page size.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            One page of runs.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {"prefix": prefix, "before": before, "limit": limit}
-        request = self._request(history_pb2.RecentRunsRequest, namespace, stale=stale, **fields)
-        request.agent_id = requests.checked_name(agent_id, "agent_id", empty=True)
-        return self._session.run(history.recent, request, RecentRuns, "runs")
-
-    def activity(
-        self,
-        agent_id: str,
-        start_ts: At | None = None,
-        end_ts: At | None = None,
-        *,
-        columns: int = 60,
-        namespace: str | None = None,
-        stale: bool = False,
-    ) -> Activity:
-        """Count an agent's events in time buckets of equal length.
-
-        Args:
-            agent_id: The agent.
-            start_ts: The first point to include. Defaults to the agent's first event.
-            end_ts: The last point to include. Defaults to the agent's last event.
-            columns: The number of buckets, at most 1,000.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The histogram.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {"agent_id": agent_id, "columns": columns, **requests.span(start_ts, end_ts, None)}
-        request = self._request(history_pb2.ActivityRequest, namespace, stale=stale, **fields)
-        return self._session.run(reads.model, request, Activity)
 
     # -- Forks ------------------------------------------------------------------------------------
 
@@ -1910,8 +1704,6 @@ class Statehouse:
         agent_id: str,
         new_agent_id: str,
         at: At | None = None,
-        *,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> ForkPoint:
         """Create an agent that starts with another agent's state and history.
@@ -1922,7 +1714,6 @@ class Statehouse:
             agent_id: The parent.
             new_agent_id: The id of the fork.
             at: Fork from this commit_ts, timezone-aware datetime or label. Defaults to now.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -1945,18 +1736,15 @@ class Statehouse:
             assert client.get("scout", "route") == "north"
             ```
         """
-        tx = self._transaction(namespace, metadata)
+        tx = self._scope.transaction(metadata)
         return self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
 
-    def lineage(
-        self, agent_id: str, *, namespace: str | None = None, stale: bool = False
-    ) -> Lineage:
+    def lineage(self, agent_id: str, **options: Unpack[ReadOptions]) -> Lineage:
         """Look up the ancestors and the forks of an agent.
 
         Args:
             agent_id: The agent.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Returns:
             The chain of forks that led to the agent, nearest first, and the forks made from it.
@@ -1964,9 +1752,8 @@ class Statehouse:
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        request = self._request(
-            history_pb2.LineageRequest, namespace, agent_id=agent_id, stale=stale
-        )
+        self._scope.check_unpinned()  # A point selects the ancestors, but not the forks.
+        request = self._scope.request(history_pb2.LineageRequest, options, agent_id=agent_id)
         return self._session.run(reads.model, request, Lineage)
 
     def merge(
@@ -1980,7 +1767,6 @@ class Statehouse:
         source_at: At | None = None,
         atomic: bool = True,
         dry_run: bool = False,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> Merge:
         """Three-way merge `source` into `target`, in one transaction by default.
@@ -2002,7 +1788,6 @@ class Statehouse:
             atomic: If False, use several transactions when one is not enough. Call `merge` again to
                 finish an interrupted merge.
             dry_run: Only report what would be written, and the conflicts.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -2027,7 +1812,7 @@ class Statehouse:
             ```
         """
         request = merging.MergeRequest(
-            self._namespace(namespace),
+            self.namespace,
             source,
             target,
             Choices(strategy, resolve),
@@ -2036,6 +1821,7 @@ class Statehouse:
             prefix,
             source_at,
             atomic,
+            self._scope.write_claims(),
         )
         return self._session.run(merging.merge_agents, request)
 
@@ -2047,10 +1833,9 @@ class Statehouse:
         agent_id: str = "",
         *,
         prefix: str = "",
-        namespace: str | None = None,
         after: int | None = None,
         progress: Literal[False] = False,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Iterator[ReplayEvent]: ...
 
     @overload
@@ -2059,10 +1844,9 @@ class Statehouse:
         agent_id: str = "",
         *,
         prefix: str = "",
-        namespace: str | None = None,
         after: int | None = None,
         progress: bool,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Iterator[ReplayEvent | Progress]: ...
 
     def watch(
@@ -2070,10 +1854,9 @@ class Statehouse:
         agent_id: str = "",
         *,
         prefix: str = "",
-        namespace: str | None = None,
         after: int | None = None,
         progress: bool = False,
-        stale: bool = False,
+        **options: Unpack[ReadOptions],
     ) -> Iterator[ReplayEvent] | Iterator[ReplayEvent | Progress]:
         """Iterate over events as they are committed, indefinitely.
 
@@ -2083,13 +1866,12 @@ class Statehouse:
         Args:
             agent_id: The agent; "" means the whole namespace.
             prefix: Only operations on keys with this prefix.
-            namespace: Overrides the client's namespace.
             after: Start after this commit_ts; 0 means the beginning. By default it starts when
                 iteration begins.
             progress: Also yield `Progress` items between events, with the commit_ts up to which
                 everything has been delivered. While the cluster is committing, they arrive several
                 times a second, which increases the load on the node.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
+            **options: `stale`; see `ReadOptions`.
 
         Yields:
             Each event, and `Progress` items if requested.
@@ -2108,18 +1890,14 @@ class Statehouse:
                 break
             ```
         """
-        request = requests.watch(self._namespace(namespace), agent_id, prefix, after, stale=stale)
+        self._scope.check_unpinned()
+        stale = self._scope.read_fields(["consistency"], options)["stale"]
+        request = requests.watch(self.namespace, agent_id, prefix, after, stale=stale)
         request.progress_notify = progress
         return self._session.iterate(replay.events, request, progress, after is None)
 
     def subscribe(
-        self,
-        name: str,
-        agent_id: str = "",
-        *,
-        prefix: str = "",
-        namespace: str | None = None,
-        start: int | None = None,
+        self, name: str, agent_id: str = "", *, prefix: str = "", start: int | None = None
     ) -> Subscription:
         """Open a durable subscription, which resumes after the last acknowledged event.
 
@@ -2129,7 +1907,6 @@ class Statehouse:
             name: The name of the cursor that stores the position in the cluster.
             agent_id: The agent; "" means the whole namespace.
             prefix: Only operations on keys with this prefix.
-            namespace: Overrides the client's namespace.
             start: A new cursor starts after this commit_ts; 0 means the beginning. Defaults to now.
 
         Returns:
@@ -2149,46 +1926,8 @@ class Statehouse:
             assert subscription.position == event.commit_ts
             ```
         """
-        stream = Subscription(self._session, self._namespace(namespace), name, agent_id, prefix)
+        stream = Subscription(self._session, self._scope, name, agent_id, prefix)
         return self._session.run(stream._start, start)
-
-    def list_cursors(self, *, namespace: str | None = None, stale: bool = False) -> list[Cursor]:
-        """List the cursors of all subscriptions in a namespace.
-
-        Args:
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The cursors in bytewise order of their names.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = self._request(history_pb2.ListCursorsRequest, namespace, stale=stale)
-        return self._session.run(reads.items, request, "cursors")
-
-    def delete_cursor(
-        self, name: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
-    ) -> int:
-        """Delete the cursor of a subscription.
-
-        Args:
-            name: The name of the subscription.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the deletion.
-
-        Raises:
-            NotFoundError: There is no such cursor.
-            ConflictError: The cursor moved concurrently.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return self._session.run(subscription.delete_cursor, tx, name)
 
     # -- Leases -----------------------------------------------------------------------------------
 
@@ -2200,7 +1939,6 @@ class Statehouse:
         *,
         timeout: float | timedelta | None = None,
         holder: str | None = None,
-        namespace: str | None = None,
     ) -> Lease:
         """Return a distributed lock, scoped to an agent, that expires unless it is renewed.
 
@@ -2216,7 +1954,6 @@ class Statehouse:
             timeout: How long to wait for another holder, in seconds or as a timedelta. Defaults to
                 the client's timeout.
             holder: The name that other clients see. Defaults to the host name and process id.
-            namespace: Overrides the client's namespace.
 
         Returns:
             The lease, not yet acquired.
@@ -2233,8 +1970,7 @@ class Statehouse:
             ```
         """
         name = checked_name(name, "name")
-        namespace = self._namespace(namespace)
-        return Lease(self._session, namespace, agent_id, name, ttl, timeout, holder)
+        return Lease(self._session, self._scope, agent_id, name, ttl, timeout, holder)
 
     def claim(
         self,
@@ -2243,7 +1979,6 @@ class Statehouse:
         *,
         timeout: float | timedelta | None = None,
         holder: str | None = None,
-        namespace: str | None = None,
     ) -> Claim:
         """Return a lease on a whole agent: while it is held, only its holder can write the agent.
 
@@ -2256,10 +1991,10 @@ class Statehouse:
             timeout: How long to wait for another holder, in seconds or as a timedelta. Defaults to
                 the client's timeout.
             holder: The name that other clients see. Defaults to the host name and process id.
-            namespace: Overrides the client's namespace.
 
         Returns:
-            The claim, not yet acquired. Use it as a context manager, and write through it.
+            The claim, not yet acquired. Use it as a context manager, and write through its
+            `client`.
 
         Raises:
             InvalidRequestError: A name or a duration is invalid.
@@ -2267,60 +2002,10 @@ class Statehouse:
         Example:
             ```python
             with client.claim("scout", holder="worker-1") as claim:
-                claim.put("mood", "calm")
+                claim.client.put("scout", "mood", "calm")
             ```
         """
-        return Claim(self, self._namespace(namespace), agent_id, ttl, timeout, holder)
-
-    def list_leases(
-        self, agent_id: str | None = None, *, namespace: str | None = None, stale: bool = False
-    ) -> list[LeaseHolder]:
-        """List the leases and claims that are currently held.
-
-        Args:
-            agent_id: Only those of this agent. Defaults to the whole namespace.
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            One entry per lease; a claim has an empty name.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        fields = {} if agent_id is None else {"agent_id": agent_id}
-        request = self._request(state.ListLeasesRequest, namespace, stale=stale, **fields)
-        return self._session.run(reads.items, request, "leases")
-
-    def revoke_lease(
-        self,
-        agent_id: str,
-        name: str = "",
-        *,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """End a lease or a claim, regardless of who holds it.
-
-        The holder's transactions that require it fail from then on.
-
-        Args:
-            agent_id: The agent.
-            name: The name of the lease; "" means the claim on the agent.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the revocation.
-
-        Raises:
-            LeaseLostError: The lease is not held.
-            StaleOwnerError: The agent is not claimed.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        tx = self._transaction(namespace, metadata)
-        return self._session.run(leases.revoke, tx, agent_id, name)
+        return Claim(self, agent_id, ttl, timeout, holder)
 
     # -- Effects ----------------------------------------------------------------------------------
 
@@ -2338,7 +2023,6 @@ class Statehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
-        namespace: str | None = None,
     ) -> Value: ...
     @overload
     def effect(
@@ -2354,7 +2038,6 @@ class Statehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
-        namespace: str | None = None,
     ) -> Any: ...
     def effect(
         self,
@@ -2369,7 +2052,6 @@ class Statehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
-        namespace: str | None = None,
     ) -> Any:
         """Run an external action once per agent, run, name and key, and record its result.
 
@@ -2392,8 +2074,7 @@ class Statehouse:
             failures: Exceptions that mean the effect did not happen. They are recorded and
                 re-raised.
             ttl: How long after a worker's crash another one may continue, in seconds or as a
-                timedelta.
-            namespace: Overrides the client's namespace.
+                timedelta. Under a claim, it is at most the claim's TTL.
 
         Returns:
             The recorded result, which is the same at every call: as `type`, or else as plain JSON.
@@ -2401,7 +2082,7 @@ class Statehouse:
         Raises:
             EffectFailedError: An earlier attempt raised one of `failures`.
             EffectResultError: It happened, but its result cannot be stored or is not a `type`.
-            EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
+            EffectUnknownError: No outcome is recorded; record one with `effects.resolve`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
             LeaseHeldError: Another attempt was still running after the client's timeout.
             LeaseLostError: The lease expired before the action was called.
@@ -2419,204 +2100,13 @@ class Statehouse:
             assert len(charges) == 1
             ```
         """
-        store = self._effects(agent_id, namespace)
+        store = EffectStore(self._session, self._scope, agent_id)
         effect = Effect(run_id, name, key, arguments)
         return store.run(effect, action, on_unknown, failures, ttl, type)
 
-    def unknown_effects(
-        self, agent_id: str, run_id: str | None = None, *, namespace: str | None = None
-    ) -> list[Effect]:
-        """List the effects that began, have no outcome, and are not being attempted now.
+    # -- Removal and erasure ----------------------------------------------------------------------
 
-        This replays the commits of those effects. If there are hundreds, or retention has trimmed
-        the agent, the node scans its whole history for them. Erased effects are not listed.
-
-        Args:
-            agent_id: The agent that stores the records.
-            run_id: Only effects of this run.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            The effects, to be passed to `resolve_effect`.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        prefix = "effects/" if run_id is None else Effect(run_id, "", "", None).record_key
-        states: dict[str, str] = {}
-        for event in self.replay(agent_id, namespace=namespace, prefix=prefix, preview_bytes=0):
-            keys = [
-                operation.key for operation in event.operations if operation.system_change is None
-            ]
-            effect_state = event.metadata.extra.get(STATE_METADATA, BEGUN)
-            states |= dict.fromkeys(filter(Effect.is_record_key, keys), effect_state)
-        leased_keys = {lease.name for lease in self.list_leases(agent_id, namespace=namespace)}
-        store = self._effects(agent_id, namespace)
-        candidates = [key for key in sorted(states.keys() - leased_keys) if states[key] == BEGUN]
-        effects = [(store.find(Effect.from_record_key(key)))[0] for key in candidates]
-        return [effect for effect in effects if effect is not None and effect.state == BEGUN]
-
-    def resolve_effect(
-        self,
-        agent_id: str,
-        effect: Effect,
-        *,
-        result: Any = None,
-        error: str = "",
-        namespace: str | None = None,
-    ) -> Effect:
-        """Record the outcome of an effect that has none, or a result that could not be stored.
-
-        Args:
-            agent_id: The agent that stores the record.
-            effect: From `unknown_effects`, or from an EffectError.
-            result: What later calls of `effect` return.
-            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            The effect as it is now recorded.
-
-        Raises:
-            EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-        store = self._effects(agent_id, namespace)
-        return store.resolve(effect, result, error)
-
-    # -- Retention and erasure --------------------------------------------------------------------
-
-    def set_retention(
-        self,
-        *,
-        agents: str = "",
-        keys: str = "",
-        versions: int = 0,
-        max_age: float | timedelta = 0,
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Create or replace the retention rule for these agent and key prefixes.
-
-        Versions that the rule does not keep are trimmed permanently, and an event is trimmed with
-        its last version; call `preview_retention` first. Current values are always kept, as is
-        anything that a label, a fork or a cursor needs. If `versions` and `max_age` are both 0, or
-        no rule matches, everything is kept.
-
-        If several rules match, the longest agent prefix wins, and then the longest key prefix.
-
-        Args:
-            agents: The rule applies to agents whose id has this prefix; "" means all.
-            keys: The rule applies to keys with this prefix; "" means all.
-            versions: Keep this many of the latest versions of each key.
-            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
-                The last hour is always kept.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the change.
-
-        Raises:
-            OutcomeUnknownError: The change may or may not have been committed.
-
-        Example:
-            ```python
-            client.set_retention(keys="heartbeat", versions=1)
-            client.set_retention(agents="scratch/", max_age=timedelta(days=30))
-            ```
-        """
-        rule = _checked_rule(agents, keys, versions, max_age)
-        return self._set_rule(rule, namespace, metadata)
-
-    def delete_retention(
-        self,
-        *,
-        agents: str = "",
-        keys: str = "",
-        namespace: str | None = None,
-        **metadata: Unpack[MetadataFields],
-    ) -> int:
-        """Delete the retention rule for exactly these prefixes.
-
-        Args:
-            agents: The agent prefix of the rule.
-            keys: The key prefix of the rule.
-            namespace: Overrides the client's namespace.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the deletion.
-
-        Raises:
-            NotFoundError: There is no such rule.
-            OutcomeUnknownError: The change may or may not have been committed.
-        """
-        rules = self.list_retention_rules(namespace=namespace)
-        if all((rule.agents, rule.keys) != (agents, keys) for rule in rules):
-            raise NotFoundError(f"no retention rule for agents {agents!r} and keys {keys!r}")
-        return self._set_rule(RuleChange(agents, keys, deleted=True), namespace, metadata)
-
-    def list_retention_rules(
-        self, *, namespace: str | None = None, stale: bool = False
-    ) -> list[RetentionRule]:
-        """List the retention rules of a namespace.
-
-        Args:
-            namespace: Overrides the client's namespace.
-            stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
-
-        Returns:
-            The rules.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = self._request(history_pb2.ListRulesRequest, namespace, stale=stale)
-        return self._session.run(retention.rules, request)
-
-    def preview_retention(
-        self,
-        *,
-        agents: str = "",
-        keys: str = "",
-        versions: int = 0,
-        max_age: float | timedelta = 0,
-        namespace: str | None = None,
-    ) -> RetentionPreview:
-        """Dry-run a retention rule.
-
-        Args:
-            agents: The rule applies to agents whose id has this prefix; "" means all.
-            keys: The rule applies to keys with this prefix; "" means all.
-            versions: Keep this many of the latest versions of each key.
-            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
-                The last hour is always kept.
-            namespace: Overrides the client's namespace.
-
-        Returns:
-            What the rule would trim, and what labels, forks and cursors would pin.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        rule = state.RuleChange(**_checked_rule(agents, keys, versions, max_age).to_dict())
-        request = self._request(history_pb2.PreviewRuleRequest, namespace, rule=rule)
-        return self._session.run(retention.preview_rule, request)
-
-    def _set_rule(
-        self, rule: RuleChange, namespace: str | None, metadata: Mapping[str, Any]
-    ) -> int:
-        tx = self._transaction(namespace, metadata)
-        tx._buffer_system_change("", rule)
-        return self._session.run(committed, tx, "the retention rule", "it is safe to retry")
-
-    def remove_agent(
-        self, agent_id: str, *, namespace: str | None = None, **metadata: Unpack[MetadataFields]
-    ) -> int:
+    def remove_agent(self, agent_id: str, **metadata: Unpack[MetadataFields]) -> int:
         """Remove an agent with all its keys, labels and leases.
 
         Its history stays readable at earlier points; see `erase`. The id can be reused, and
@@ -2624,7 +2114,6 @@ class Statehouse:
 
         Args:
             agent_id: The agent.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit: `actor`, `reason` and so on; see
                 `Statehouse.begin_transaction`.
 
@@ -2635,7 +2124,7 @@ class Statehouse:
             AgentNotFoundError: There is no such agent.
             OutcomeUnknownError: The change may or may not have been committed.
         """
-        tx = self._transaction(namespace, metadata)
+        tx = self._scope.transaction(metadata)
         return self._session.run(retention.remove_agent, tx, agent_id)
 
     def erase(
@@ -2651,7 +2140,6 @@ class Statehouse:
         dry_run: bool = False,
         timeout: float | timedelta = 600.0,
         on_progress: Callable[[ErasureStatus], None] | None = None,
-        namespace: str | None = None,
         **metadata: Unpack[MetadataFields],
     ) -> ErasureStatus:
         """Erase values permanently: from all history and all disks, even if the id was reused.
@@ -2677,7 +2165,6 @@ class Statehouse:
                 timedelta. Members that have not done so by then are listed in `waiting`.
             on_progress: Called once the erasure has committed, then whenever the pending members
                 change. Without it, a wait of more than 5 seconds is logged as a warning.
-            namespace: Overrides the client's namespace.
             **metadata: Stored with the commit and never erased. Include a `reason`.
 
         Returns:
@@ -2696,6 +2183,7 @@ class Statehouse:
             assert client.get("customer-7", "phone", at=commit_ts) is None
             ```
         """
+        claims = self._scope.write_claims()
         if sum(map(bool, (key, prefix, everything))) != 1:
             raise InvalidRequestError("pass exactly one of key, prefix and everything=True")
         if remove and (before or not everything):
@@ -2709,24 +2197,25 @@ class Statehouse:
         )
         check_erasable(checked_name(agent_id, "agent_id"), target.key or target.prefix)
         if before and not key and PENDING_WRITES.startswith(prefix):
-            self._check_pending_writes(agent_id, before, namespace)
+            self._check_pending_writes(agent_id, before)
         request = erasure.ErasureRequest(
-            self._namespace(namespace),
+            self.namespace,
             agent_id,
             target,
             metadata.get("reason", ""),
             requests.metadata(**metadata),
             forks,
             remove,
+            claims,
         )
         if dry_run:
             return self._session.run(erasure.dry_run, request)
         callbacks.check_function(on_progress, "on_progress")
         return self._session.run(erasure.erase, request, checked_wait_s(timeout), on_progress)
 
-    def _check_pending_writes(self, agent_id: str, before: int, namespace: str | None) -> None:
+    def _check_pending_writes(self, agent_id: str, before: int) -> None:
         def scan(prefix: str) -> list[StateResult]:
-            return self.scan_prefix(agent_id, prefix, namespace, preview_bytes=0)
+            return self.scan_prefix(agent_id, prefix, stale=False, preview_bytes=0)
 
         # Skip the check for a caller who has the erase permission but not the read permission.
         with suppress(PermissionDeniedError):
@@ -2736,23 +2225,17 @@ class Statehouse:
     # -- Verification -----------------------------------------------------------------------------
 
     def head(
-        self,
-        at: At | None = None,
-        *,
-        agent_id: str | None = None,
-        namespace: str | None = None,
-        address: str | None = None,
+        self, at: At | None = None, *, agent_id: str | None = None, address: str | None = None
     ) -> Head:
         """Return the latest commit, with the hash of all history up to it.
 
-        Store it outside the cluster, and pass it to `verify_consistency` or as `verified=` later to
-        detect rewritten history.
+        Store it outside the cluster, and pass it to `integrity.verify_consistency` or as
+        `verified=` later to detect rewritten history.
 
         Args:
             at: Return the last commit at this point instead. If that was trimmed, the result is the
                 next commit whose hash is still stored.
             agent_id: The agent that owns the label, if `at` is one.
-            namespace: Overrides the client's namespace.
             address: Query the node at this `host:port`, which may lag behind the leader.
 
         Returns:
@@ -2762,711 +2245,35 @@ class Statehouse:
             PointOutOfRangeError: The point is after the latest commit, or a time before the first.
             LabelNotFoundError: The agent has no such label.
         """
-        namespace = self._namespace(namespace)
-        request = requests.resolve(namespace, agent_id, at, stale=address is not None)
+        scope = self._scope
+        stale = scope.stale or address is not None
+        request = requests.resolve(scope.namespace, agent_id, scope.at(at), stale=stale)
         return self._session.run(history.head, request, address)
-
-    def verify(
-        self,
-        agent_id: str = "",
-        *,
-        namespace: str | None = None,
-        address: str | None = None,
-        after: int = 0,
-    ) -> Iterator[Verification]:
-        """Have one node check its stored history against the hash chain.
-
-        Args:
-            agent_id: Check only this agent's events; "" means all events of the cluster.
-            namespace: Overrides the client's namespace.
-            address: The `host:port` of the node. Defaults to any live node.
-            after: Start after this commit_ts. Not allowed with `agent_id`.
-
-        Yields:
-            Progress reports. The last one has `finished` set, and `ok` is the result: corruption
-            is reported there, not raised.
-
-        Raises:
-            InvalidRequestError: Both `agent_id` and `after` are given.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        request = requests.verify(self._namespace(namespace), agent_id, after)
-        return self._session.iterate(history.verify, request, address)
-
-    def verify_consistency(self, old: Head) -> Head:
-        """Check that the current history extends an earlier head.
-
-        Fetches all events since that head and recomputes the hash chain in this process, so no node
-        has to be trusted.
-
-        Args:
-            old: A head from `head`, or from an earlier call of this method.
-
-        Returns:
-            The current head.
-
-        Raises:
-            HistoryRewrittenError: History has changed; the error names the first commit that does
-                not match.
-            HistoryReplacedError: The cluster has been restored or recovered to a point before
-                `old`.
-
-        Example:
-            ```python
-            old = client.head()
-            commit_ts = client.put("scout", "goal", "water")
-            new = client.verify_consistency(old)
-            assert new.commit_ts >= commit_ts
-            ```
-        """
-        if not isinstance(old, Head) or len(old.chain_hash) != 32:
-            raise InvalidRequestError(f"expected a Head from head(), got {old!r:.80}")
-        return self._session.run(history.verify_consistency, old, self.namespace)
-
-    # -- Helpers ----------------------------------------------------------------------------------
-
-    def _namespace(self, namespace: str | None) -> str:
-        if namespace is None:
-            return self.namespace
-        return requests.checked_name(namespace, "namespace")
-
-    def _transaction(self, namespace: str | None, metadata: Mapping[str, Any]) -> BaseTransaction:
-        return BaseTransaction(self._namespace(namespace), None, requests.metadata(**metadata))
-
-    def _request(
-        self, kind: Callable[..., Request], namespace: str | None, **fields: Any
-    ) -> Request:
-        return requests.build(kind, namespace=self._namespace(namespace), **fields)
-
-    def _effects(
-        self, agent_id: str, namespace: str | None, claim: HeldLease | None = None
-    ) -> EffectStore:
-        return EffectStore(self._session, self._namespace(namespace), agent_id, claim)
 
 
 class Claim(Lease):
-    """A lease on a whole agent, created by `Statehouse.claim`.
-
-    Write to the agent through these methods. They require the claim in each transaction, so they
-    cannot commit once it is lost.
-    """
+    """A lease on a whole agent, created by `Statehouse.claim`. Write through its `client`."""
 
     def __init__(
         self,
         client: Statehouse,
-        namespace: str,
         agent_id: str,
         ttl: float | timedelta,
         timeout: float | timedelta | None,
         holder: str | None,
     ) -> None:
-        super().__init__(client._session, namespace, agent_id, "", ttl, timeout, holder)
-        self._client = client
-
-    def begin_transaction(self, **metadata: Unpack[TransactionFields]) -> Transaction:
-        """Start a transaction that commits only while the claim is held.
-
-        Args:
-            **metadata: Passed to `Statehouse.begin_transaction`.
-
-        Returns:
-            The open transaction.
-
-        Raises:
-            StaleOwnerError: The claim is not held, or is known to be lost.
-        """
-        tx = self._client.begin_transaction(namespace=self.namespace, **metadata)
-        tx.require(self)
-        return tx
-
-    def transact(self, fn: Callable[[Transaction], Result], **options: Any) -> Result:
-        """Run `Statehouse.transact` under the claim.
-
-        Args:
-            fn: A function that takes the transaction. It may run several times.
-            **options: Passed to `Statehouse.transact`.
-
-        Returns:
-            What `fn` returned in the attempt that committed.
-
-        Raises:
-            StaleOwnerError: The claim is not held. Nothing was written.
-            ConflictError: The attempts or the time ran out.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-
-        def fenced(tx: Transaction) -> Result:
-            tx.require(self)
-            return fn(tx)
-
-        return self._client.transact(fenced, namespace=self.namespace, **options)
-
-    @overload
-    def effect(
-        self,
-        run_id: str,
-        name: str,
-        action: Action,
-        *,
-        type: type[Value],
-        key: str = "",
-        arguments: Any = None,
-        on_unknown: OnUnknown = None,
-        failures: tuple[type[Exception], ...] = (),
-    ) -> Value: ...
-    @overload
-    def effect(
-        self,
-        run_id: str,
-        name: str,
-        action: Action,
-        *,
-        type: Any = None,
-        key: str = "",
-        arguments: Any = None,
-        on_unknown: OnUnknown = None,
-        failures: tuple[type[Exception], ...] = (),
-    ) -> Any: ...
-    def effect(
-        self,
-        run_id: str,
-        name: str,
-        action: Action,
-        *,
-        type: Any = None,
-        key: str = "",
-        arguments: Any = None,
-        on_unknown: OnUnknown = None,
-        failures: tuple[type[Exception], ...] = (),
-    ) -> Any:
-        """Run `Statehouse.effect` under the claim.
-
-        Args:
-            run_id: The run that the effect belongs to.
-            name: What the effect does, such as "charge".
-            action: Performs the effect. If it has a required parameter, it receives an
-                `EffectContext`.
-            type: Return the result as this type, such as `Receipt`.
-            key: Distinguishes effects with the same name.
-            arguments: Any value that `put` accepts as JSON. It is recorded, and must be equal at
-                every attempt.
-            on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
-                EffectUnknownError. "retry" runs the action again. A function, called like `action`,
-                returns the result, or None if the effect did not happen.
-            failures: Exceptions that mean the effect did not happen. They are recorded and
-                re-raised.
-
-        Returns:
-            The recorded result, which is the same at every call: as `type`, or else as plain JSON.
-
-        Raises:
-            EffectFailedError: An earlier attempt raised one of `failures`.
-            EffectResultError: It happened, but its result cannot be stored or is not a `type`.
-            EffectUnknownError: No outcome is recorded; record one with `resolve_effect`.
-            InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
-            LeaseHeldError: Another attempt was still running after the client's timeout.
-            LeaseLostError: The lease expired before the action was called.
-            StaleOwnerError: The claim is not held.
-        """
-        effect, ttl = Effect(run_id, name, key, arguments), min(self.ttl, _EFFECT_TTL_S_MAX)
-        store = self._client._effects(self.agent_id, self.namespace, self)
-        return store.run(effect, action, on_unknown, failures, ttl, type)
-
-    def resolve_effect(self, effect: Effect, *, result: Any = None, error: str = "") -> Effect:
-        """Record the outcome of an effect that has none, under the claim.
-
-        Args:
-            effect: From `unknown_effects`, or from an EffectError.
-            result: What later calls of `effect` return.
-            error: If not empty, the effect did not happen, and later calls raise EffectFailedError.
-
-        Returns:
-            The effect as it is now recorded.
-
-        Raises:
-            EffectUnknownError: Another attempt has begun or finished since. Nothing was written.
-            StaleOwnerError: The claim is not held. Nothing was written.
-        """
-        store = self._client._effects(self.agent_id, self.namespace, self)
-        return store.resolve(effect, result, error)
-
-    def put(
-        self,
-        key: str,
-        value: Any,
-        *,
-        ttl: float | timedelta | None = None,
-        **metadata: Unpack[WriteFields],
-    ) -> int:
-        """Write one key of the claimed agent and commit.
-
-        Args:
-            key: The key.
-            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
-            ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
-                timedelta.
-            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts.
-
-        Raises:
-            InvalidRequestError: A name, the value or `ttl` is invalid or too large.
-            StaleOwnerError: The claim is not held. Nothing was written.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-        with self.begin_transaction(**metadata) as tx:
-            tx.put(self.agent_id, key, value, ttl=ttl)
-        return tx.commit_ts
-
-    def delete(self, key: str, **metadata: Unpack[WriteFields]) -> int:
-        """Delete one key of the claimed agent and commit.
-
-        Args:
-            key: The key.
-            **metadata: `actor`, `reason`, `idempotency_key` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts.
-
-        Raises:
-            StaleOwnerError: The claim is not held. Nothing was written.
-            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
-            TransactionError: The commit failed for another reason. Nothing was written.
-        """
-        with self.begin_transaction(**metadata) as tx:
-            tx.delete(self.agent_id, key)
-        return tx.commit_ts
-
-    def revert(self, commit_ts: int, **metadata: Unpack[MetadataFields]) -> int:
-        """Run `Statehouse.revert` under the claim.
-
-        Args:
-            commit_ts: The commit to undo.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the reverting commit.
-
-        Raises:
-            ConflictError: One of the keys has changed since that commit; the error lists them.
-            InvalidRequestError: The commit wrote no key of this agent, or an old value was erased.
-            ManagedKeyError: It would corrupt an integration's data.
-            StaleOwnerError: The claim is not held. Nothing was written.
-        """
-        return self._client._revert(self.agent_id, commit_ts, self.namespace, metadata, self)
-
-    def rollback(
-        self, at: At, *, prefix: str = "", **metadata: Unpack[MetadataFields]
-    ) -> int | None:
-        """Run `Statehouse.rollback` under the claim.
-
-        Args:
-            at: The commit_ts, timezone-aware datetime or label to return to.
-            prefix: Only keys with this prefix.
-            **metadata: Stored with the commit: `actor`, `reason` and so on; see
-                `Statehouse.begin_transaction`.
-
-        Returns:
-            The commit_ts of the new commit, or None if nothing differed.
-
-        Raises:
-            ConflictError: A key with the prefix was written concurrently.
-            InvalidRequestError: `at` is invalid, an old value was erased or trimmed, or the changes
-                do not fit in one transaction.
-            ManagedKeyError: It would corrupt an integration's data.
-            StaleOwnerError: The claim is not held. Nothing was written.
-        """
-        return self._client._rollback(self.agent_id, at, prefix, self.namespace, metadata, self)
-
-
-class AsOf:
-    """A read-only view that is pinned to one commit, created by `Statehouse.as_of`.
-
-    Its methods are those of the client, and read the state at that commit. Later writes do not
-    affect the results, but erasure and retention do.
-    """
-
-    def __init__(
-        self, client: Statehouse, head: Head, namespace: str, *, stale: bool = False
-    ) -> None:
-        self._client = client
-        self._head = head
-        self._namespace = namespace
-        self._stale = stale
+        super().__init__(client._session, client._scope, agent_id, "", ttl, timeout, holder)
+        self._parent = client
 
     @property
-    def commit_ts(self) -> int:
-        """The commit that the view is pinned to."""
-        return self._head.commit_ts
+    def client(self) -> Statehouse:
+        """A client whose every commit requires this claim, whichever agent it writes.
 
-    @property
-    def committed_at(self) -> datetime | None:
-        """The time of that commit; None for commit_ts 0, the empty state."""
-        return self._head.committed_at
-
-    @property
-    def head(self) -> Head:
-        """That commit with the hash of all history up to it."""
-        return self._head
-
-    @overload
-    def get(
-        self, agent_id: str, key: str, *, type: type[Value], namespace: str | None = None
-    ) -> Value | None: ...
-    @overload
-    def get(
-        self,
-        agent_id: str,
-        key: str,
-        default: Default,
-        *,
-        type: type[Value],
-        namespace: str | None = None,
-    ) -> Value | Default: ...
-    @overload
-    def get(
-        self,
-        agent_id: str,
-        key: str,
-        default: Any = None,
-        *,
-        type: Any = None,
-        namespace: str | None = None,
-    ) -> Any: ...
-    def get(
-        self,
-        agent_id: str,
-        key: str,
-        default: Any = None,
-        *,
-        type: Any = None,
-        namespace: str | None = None,
-    ) -> Any:
-        """Read the value of a key.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            default: Returned if the key has no value.
-            type: Validate the value and return it as this type, such as `Order` or `list[Order]`.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The value, or `default`.
-
-        Raises:
-            TypeMismatchError: The value is not valid for `type`.
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
+        Its writes raise StaleOwnerError, and write nothing, unless the claim is held. It cannot
+        make changes to the `cluster`, because those are not transactions.
         """
-        return self._client.get(agent_id, key, default, type=type, **self._pinned(namespace))
-
-    def get_state(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
-        """Read a key with its version and commit.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The record. If the key had no value, `exists` is False.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return self._client.get_state(agent_id, key, **self._pinned(namespace))
-
-    def get_many(
-        self, agent_id: str, keys: Iterable[str], *, namespace: str | None = None
-    ) -> dict[str, StateResult]:
-        """Read several keys of an agent.
-
-        Args:
-            agent_id: The agent.
-            keys: At most 1,024 keys.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            A record for each key, including missing ones, in the given order.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return self._client.get_many(agent_id, keys, **self._pinned(namespace))
-
-    def list_keys(
-        self,
-        agent_id: str,
-        *,
-        namespace: str | None = None,
-        prefix: str = "",
-        limit: int | None = None,
-        reverse: bool = False,
-        after: str = "",
-    ) -> list[str]:
-        """List the keys of an agent that had a value.
-
-        Args:
-            agent_id: The agent.
-            namespace: Overrides the view's namespace.
-            prefix: Only keys with this prefix.
-            limit: Return at most this many.
-            reverse: Use descending order.
-            after: Start after this key: the last one of the previous page.
-
-        Returns:
-            The keys in bytewise order.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        page: dict[str, Any] = {"limit": limit, "reverse": reverse, "after": after}
-        pinned = self._pinned(namespace)
-        return self._client.list_keys(agent_id, prefix=prefix, **page, **pinned)
-
-    def scan_prefix(
-        self,
-        agent_id: str,
-        prefix: str,
-        *,
-        namespace: str | None = None,
-        limit: int | None = None,
-        reverse: bool = False,
-        after: str = "",
-    ) -> list[StateResult]:
-        """Read all keys with a prefix and their values.
-
-        Args:
-            agent_id: The agent.
-            prefix: The key prefix; "" means all keys.
-            namespace: Overrides the view's namespace.
-            limit: Return at most this many.
-            reverse: Use descending order.
-            after: Start after this key: the last one of the previous page.
-
-        Returns:
-            The records in bytewise order of their keys.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return self._client.scan_prefix(
-            agent_id, prefix, limit=limit, reverse=reverse, after=after, **self._pinned(namespace)
-        )
-
-    def read(self, *queries: Get | Scan, preview_bytes: int | None = None) -> list[Any]:
-        """Run several reads, across agents, in one request.
-
-        Args:
-            *queries: At most 1,024 `Get` and `Scan` queries.
-            preview_bytes: Return each value longer than this many bytes as a truncated `Preview`.
-
-        Returns:
-            One item per query: a `StateResult` for a `Get`, and a list of them for a `Scan`.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        pinned = [replace(query, namespace=query.namespace or self._namespace) for query in queries]
-        return self._client.read(
-            *pinned, at=self.commit_ts, stale=self._stale, preview_bytes=preview_bytes
-        )
-
-    def snapshot(self, agent_id: str, *, namespace: str | None = None) -> Snapshot:
-        """Read the entire state of an agent.
-
-        Args:
-            agent_id: The agent.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            All keys that had a value.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return self._client.snapshot(agent_id, **self._pinned(namespace))
-
-    def history(
-        self,
-        agent_id: str,
-        key: str,
-        *,
-        start_ts: At | None = None,
-        after_version: int | None = None,
-        reverse: bool = False,
-        limit: int | None = None,
-        namespace: str | None = None,
-    ) -> Iterator[KeyVersion]:
-        """Iterate over the versions of a key up to the view's commit.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
-            after_version: Start after this version: the last one of the previous page.
-            reverse: Yield the newest version first.
-            limit: Yield at most this many versions.
-            namespace: Overrides the view's namespace.
-
-        Yields:
-            Each version with the commit that created it, oldest first by default.
-
-        Raises:
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return self._client.history(
-            agent_id,
-            key,
-            start_ts=start_ts,
-            after_version=after_version,
-            reverse=reverse,
-            limit=limit,
-            **self._pinned(namespace, "end_ts"),
-        )
-
-    def blame(
-        self, agent_id: str, *, prefix: str = "", fields: bool = True, namespace: str | None = None
-    ) -> list[KeyBlame]:
-        """Find the commit that had last set each key of an agent.
-
-        Args:
-            agent_id: The agent.
-            prefix: Only keys with this prefix.
-            fields: Also report the commit that set each top-level field of a JSON object.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            One entry for each key that had a value.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        pinned = self._pinned(namespace)
-        return self._client.blame(agent_id, prefix=prefix, fields=fields, **pinned)
-
-    def explain(
-        self, agent_id: str, key: str, *, limit: int = 1000, namespace: str | None = None
-    ) -> Explanation:
-        """Trace the provenance of a key's value; see `Statehouse.explain`.
-
-        Args:
-            agent_id: The agent.
-            key: The key.
-            limit: Include at most this many commits, nearest first.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The graph of commits.
-
-        Raises:
-            TrimmedError: Retention has removed the data since the view was created.
-            UnavailableError: The cluster did not respond within the client's timeout.
-        """
-        return self._client.explain(agent_id, key, limit=limit, **self._pinned(namespace))
-
-    def diff(
-        self,
-        agent_id: str,
-        to: At | None = None,
-        *,
-        other: str | None = None,
-        prefix: str = "",
-        namespace: str | None = None,
-    ) -> Diff:
-        """Compare an agent's state in this view with another state.
-
-        Args:
-            agent_id: The agent.
-            to: The point of the other state: a commit_ts, timezone-aware datetime or label. None
-                means now.
-            other: Take the other state from this agent.
-            prefix: Only keys with this prefix.
-            namespace: Overrides the view's namespace.
-
-        Returns:
-            The keys that were added, removed or changed.
-
-        Raises:
-            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
-            LabelNotFoundError: The agent has no such label.
-            TrimmedError: Retention has removed the data.
-        """
-        pinned = self._pinned(namespace, "a")
-        return self._client.diff(agent_id, b=to, other=other, prefix=prefix, **pinned)
-
-    def replay(
-        self,
-        agent_id: str = "",
-        start_ts: At | None = None,
-        *,
-        namespace: str | None = None,
-        limit: int | None = None,
-        last: int | None = None,
-        prefix: str = "",
-        run_id: str = "",
-        caused_by: int | None = None,
-    ) -> Iterator[ReplayEvent]:
-        """Iterate over the events up to the view's commit, in commit order.
-
-        Args:
-            agent_id: The agent; "" means the whole namespace.
-            start_ts: The first point to include: a commit_ts, timezone-aware datetime or label.
-            namespace: Overrides the view's namespace.
-            limit: Yield at most this many events.
-            last: Start this many events before the end, like `tail -n`. Not allowed with `limit`.
-            prefix: Only operations on keys with this prefix.
-            run_id: Only events of this run.
-            caused_by: Only events that name this commit_ts as a cause. Not allowed with `run_id`.
-
-        Yields:
-            One event per transaction, with the operations that match.
-
-        Raises:
-            TrimmedError: Retention has removed events from `start_ts` on.
-        """
-        return self._client.replay(
-            agent_id,
-            start_ts,
-            limit=limit,
-            last=last,
-            prefix=prefix,
-            run_id=run_id,
-            caused_by=caused_by,
-            **self._pinned(namespace, "end_ts"),
-        )
-
-    def __repr__(self) -> str:
-        committed_at = f" of {self.committed_at.isoformat()}" if self.committed_at else ""
-        return f"<{type(self).__name__} commit_ts {self.commit_ts}{committed_at}>"
-
-    def _pinned(self, namespace: str | None, point: str = "at") -> dict[str, Any]:
-        """Return the client arguments that pin a call; `point` names the one for the commit_ts."""
-        namespace = self._namespace if namespace is None else namespace
-        return {"namespace": namespace, point: self.commit_ts, "stale": self._stale}
-
-
-def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
-    return RuleChange(
-        checked_name(agents, "agents", empty=True),
-        checked_name(keys, "keys", empty=True),
-        checked_number(versions, "versions"),
-        checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX),
-    )
+        scope = self._parent._scope
+        return self._parent._with_scope(replace(scope, claims=(*scope.claims, self)))
 
 
 def _latest_causes(causes: set[int]) -> list[int]:

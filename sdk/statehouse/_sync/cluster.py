@@ -6,12 +6,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from statehouse._calls import cluster
-from statehouse._session.drivers import BlockingSession
 from statehouse._shared.erasure_export import ErasureExport
+from statehouse._sync.group import Group
 from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus, StateCopy
 
 
-class Cluster:
+class Cluster(Group):
     """Cluster administration, available as `Statehouse.cluster`.
 
     Example:
@@ -20,9 +20,6 @@ class Cluster:
         assert status.leader_name in [member.name for member in status.members]
         ```
     """
-
-    def __init__(self, session: BlockingSession) -> None:
-        self._session = session
 
     def status(self, address: str | None = None) -> NodeStatus:
         """Return one node's status and its view of the cluster. Needs no quorum.
@@ -49,6 +46,7 @@ class Cluster:
                 interrupted. It is safe to repeat.
             PermissionDeniedError: The nodes use TLS, and the caller is not the user `admin`.
         """
+        self._scope.check_unfenced()
         self._session.run(cluster.initialize)
 
     def add_member(self, peer_address: str) -> Iterator[AddProgress]:
@@ -66,6 +64,7 @@ class Cluster:
                 still be in progress; check `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return self._session.iterate(cluster.add_member, peer_address)
 
     def update_member(self, peer_address: str) -> Member:
@@ -84,6 +83,7 @@ class Cluster:
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return self._session.run(cluster.update_member, peer_address)
 
     def commit_no_op(self) -> int:
@@ -97,6 +97,7 @@ class Cluster:
             ProtocolError: The node runs a release that lacks this call.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return self._session.run(cluster.commit_no_op)
 
     def remove_member(self, name: str) -> list[Member]:
@@ -114,6 +115,7 @@ class Cluster:
                 `status`.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return self._session.run(cluster.remove_member, name)
 
     def stream_backup(
@@ -134,6 +136,7 @@ class Cluster:
             UnavailableError: The connection failed. The stream is not resumed.
             PermissionDeniedError: The caller may not take backups.
         """
+        self._scope.check_unpinned()
         return self._session.iterate(cluster.copy_state, address, known)
 
     def record_backup(self) -> None:
@@ -145,6 +148,7 @@ class Cluster:
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller may not take backups.
         """
+        self._scope.check_unfenced()
         self._session.run(cluster.record_backup)
 
     def export_erasures(self, *, after: int = 0) -> ErasureExport:
@@ -163,6 +167,7 @@ class Cluster:
             PointOutOfRangeError: `after` is later than the last commit.
             PermissionDeniedError: The caller may not read all namespaces.
         """
+        self._scope.check_unpinned()
         return self._session.run(cluster.export_erasures, after)
 
     def transfer_leadership(self, name: str | None = None) -> Leader:
@@ -179,4 +184,5 @@ class Cluster:
             UnavailableError: The cluster did not respond within the client's timeout.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
+        self._scope.check_unfenced()
         return self._session.run(cluster.transfer_leadership, name)

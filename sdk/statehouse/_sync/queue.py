@@ -106,7 +106,7 @@ class Queue(Generic[Value]):
         """Open the queue, without contacting the cluster.
 
         Args:
-            client: The client. The queue is in its default namespace.
+            client: The client. The queue is in its namespace.
             agent_id: The agent that stores the tasks.
             type: Return tasks as this type. An attempt at one that does not match it fails.
             ttl: The TTL of a task's lease, in seconds or as a timedelta.
@@ -310,7 +310,7 @@ class Queue(Generic[Value]):
 
     def _next(self) -> Task[Value] | None:
         self._promote_due_tasks()
-        leased_keys = {lease.name for lease in self.client.list_leases(self.agent_id)}
+        leased_keys = {lease.name for lease in self.client.leases.list(self.agent_id)}
         after = ""
         while page := self.client.list_keys(
             self.agent_id, prefix=_READY_PREFIX, limit=_PAGE_SIZE, after=after

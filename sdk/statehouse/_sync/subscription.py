@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Self
 
+from statehouse._calls.scope import Scope
 from statehouse._calls.subscription import SubscriptionReader
 from statehouse._session.drivers import BlockingSession
 from statehouse.models.events import ReplayEvent
@@ -21,9 +22,9 @@ class Subscription(SubscriptionReader):
     """
 
     def __init__(
-        self, session: BlockingSession, namespace: str, name: str, agent_id: str, prefix: str
+        self, session: BlockingSession, scope: Scope, name: str, agent_id: str, prefix: str
     ) -> None:
-        super().__init__(namespace, name, agent_id, prefix)
+        super().__init__(scope.namespace, name, agent_id, prefix, scope.write_claims())
         self._session = session
 
     def __iter__(self) -> Iterator[ReplayEvent]:

@@ -215,11 +215,16 @@ def _keys(keys: Iterable[str], argument: str) -> list[str]:
     return unique
 
 
-def _verified(head: bool | Head, argument: str) -> common.Verified | None:
-    if isinstance(head, Head):
+def checked_verified(head: Any) -> bool | Head:
+    """Return `head` if it is a valid value of the `verified` option."""
+    if not isinstance(head, bool | Head):
+        raise InvalidRequestError(f"verified is {head!r:.60}; pass True, or a Head")
+    return head
+
+
+def _verified(head: bool | Head, _argument: str) -> common.Verified | None:
+    if isinstance(head := checked_verified(head), Head):
         return common.Verified(commit_ts=head.commit_ts, chain_hash=head.chain_hash)
-    if not isinstance(head, bool):
-        raise InvalidRequestError(f"{argument} is {head!r:.60}; pass True, or a Head")
     return common.Verified() if head else None
 
 

@@ -32,7 +32,7 @@ _limit_option = click.option(
 @_before_option
 def recent_agents(settings: Settings, **options: Any) -> None:
     """List agents, most recently written first."""
-    page = settings.client.recent_agents(**options)
+    page = settings.client.activity.recent_agents(**options)
     if settings.json:
         output.json_document(page)
         return
@@ -55,7 +55,7 @@ def _agent_row(agent: RecentAgent) -> tuple[object, ...]:
 @_before_option
 def recent_runs(settings: Settings, **options: Any) -> None:
     """List runs, most recently written first."""
-    page = settings.client.recent_runs(**options)
+    page = settings.client.activity.recent_runs(**options)
     if settings.json:
         output.json_document(page)
         return
@@ -86,7 +86,7 @@ def _show_next_page(before: int | None) -> None:
 )
 def activity(settings: Settings, agent: str, columns: int, **span: Any) -> None:
     """Show a histogram of the events of AGENT over time."""
-    histogram = settings.client.activity(agent, columns=columns, **span)
+    histogram = settings.client.activity.histogram(agent, columns=columns, **span)
     if settings.json:
         output.json_document(histogram)
         return

@@ -281,7 +281,9 @@ def check(settings: Settings, user: str, verb: str, scope: str) -> None:
     namespace, _, agent = scope.partition("/")
     if not agent and namespace != "*":
         scope = f"all of the namespace {namespace}"
-    result = settings.client.auth.check_access(verb, agent, user=user, namespace=namespace)
+    result = settings.client.with_options(namespace=namespace).auth.check_access(
+        verb, agent, user=user
+    )
     if settings.json:
         output.json_document(result)
     elif result.allowed:

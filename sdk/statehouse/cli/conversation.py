@@ -172,7 +172,7 @@ def explanation_lines(settings: Settings, explanation: Explanation) -> list[str]
     for (namespace, agent), commits in by_agent.items():
         try:
             decoded = conversations.decode_commits(
-                settings.client, agent, commits, namespace=namespace
+                settings.client.with_options(namespace=namespace), agent, commits
             )
         except (NotFoundError, PermissionDeniedError, TrimmedError):
             continue  # The keys are shown instead.

@@ -156,7 +156,7 @@ def label() -> None:
 @reason_option
 def set_label(settings: Settings, agent: str, name: str, at: Point | None) -> None:
     """Create or move the label NAME of AGENT."""
-    commit_ts = settings.client.label(agent, name, at, **settings.metadata)
+    commit_ts = settings.client.labels.set(agent, name, at, **settings.metadata)
     document = {"agent_id": agent, "name": name, "commit_ts": commit_ts}
     settings.show(document, f"{name} is commit_ts {commit_ts}")
 
@@ -166,7 +166,7 @@ def list_labels(settings: Settings, agent: str) -> None:
     """List the labels of AGENT, and when each was set."""
     settings.show_table(
         ("NAME", "COMMIT_TS", "SET"),
-        settings.client.list_labels(agent),
+        settings.client.labels.list(agent),
         lambda label: (label.name, label.commit_ts, format_ts(label.set_at_time)),
         empty=f"Agent {agent!r} has no labels.",
     )
@@ -176,6 +176,6 @@ def list_labels(settings: Settings, agent: str) -> None:
 @reason_option
 def delete(settings: Settings, agent: str, name: str) -> None:
     """Delete the label NAME of AGENT."""
-    settings.client.delete_label(agent, name, **settings.metadata)
+    settings.client.labels.delete(agent, name, **settings.metadata)
     document = {"agent_id": agent, "name": name, "deleted": True}
     settings.show(document, f"deleted label {name}")

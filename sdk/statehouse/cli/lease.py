@@ -17,7 +17,7 @@ def list_leases(settings: Settings, agent: str | None) -> None:
     """List the active leases of AGENT, or of the whole namespace."""
     settings.show_table(
         ("AGENT", "LEASE", "HOLDER", "TTL", "SINCE", "COMMIT_TS"),
-        settings.client.list_leases(agent),
+        settings.client.leases.list(agent),
         lambda holder: (
             holder.agent_id,
             holder.name or "(claim)",
@@ -38,6 +38,6 @@ def revoke(settings: Settings, agent: str, name: str) -> None:
 
     The holder is not notified. Its later writes that require the lease are rejected.
     """
-    commit_ts = settings.client.revoke_lease(agent, name, **settings.metadata)
+    commit_ts = settings.client.leases.revoke(agent, name, **settings.metadata)
     document = {"agent_id": agent, "name": name, "commit_ts": commit_ts}
     settings.show(document, f"revoked {name or 'the claim'}")

@@ -44,10 +44,10 @@ def set_rule(settings: Settings, keep_all: bool, dry_run: bool, **rule: Any) -> 
     if keep_all == bool(rule["versions"] or rule["max_age"]):
         raise click.UsageError("specify what to keep: --versions, --max-age or both, or --all")
     if not dry_run:
-        commit_ts = settings.client.set_retention(**rule, **settings.metadata)
+        commit_ts = settings.client.retention.set(**rule, **settings.metadata)
         settings.show(rule | {"commit_ts": commit_ts}, f"set: commit_ts {commit_ts}")
         return
-    preview = settings.client.preview_retention(**rule)
+    preview = settings.client.retention.preview(**rule)
     text = (
         f"{preview.versions} versions and {preview.events} whole commits would be trimmed, "
         f"{preview.size_bytes:,} bytes before compression"
@@ -64,7 +64,7 @@ def list_rules(settings: Settings) -> None:
     """List the rules of the namespace."""
     settings.show_table(
         ("AGENTS", "KEYS", "KEPT"),
-        settings.client.list_retention_rules(),
+        settings.client.retention.list(),
         lambda rule: (f"{rule.agents}*", f"{rule.keys}*", str(rule)),
         empty="There are no rules: everything is kept.",
     )
@@ -76,7 +76,7 @@ def list_rules(settings: Settings) -> None:
 @reason_option
 def delete_rule(settings: Settings, agents: str, keys: str) -> None:
     """Delete the rule with exactly these agent and key prefixes."""
-    commit_ts = settings.client.delete_retention(agents=agents, keys=keys, **settings.metadata)
+    commit_ts = settings.client.retention.delete(agents=agents, keys=keys, **settings.metadata)
     settings.show_commit("deleted", commit_ts)
 
 

@@ -142,7 +142,7 @@ def check_node(client: Statehouse, agent: str, name: str, address: str) -> NodeR
     last: Verification | None = None
     try:
         with output.live_line() as show:
-            for last in client.verify(agent, address=address):
+            for last in client.integrity.verify(agent, address=address):
                 show(f"{name}: {_progress(last)}")
     except StatehouseError as error:
         return NodeResult(name, address, last, f"not verified: {error}")

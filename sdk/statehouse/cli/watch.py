@@ -67,7 +67,7 @@ def list_cursors(settings: Settings) -> None:
     """List the cursors of the namespace, with their positions."""
     settings.show_table(
         ("NAME", "POSITION", "AGENT", "PREFIX"),
-        settings.client.list_cursors(),
+        settings.client.cursors.list(),
         lambda cursor: (cursor.name, cursor.position, cursor.agent_id or "(all)", cursor.prefix),
         empty=f"Namespace {settings.namespace!r} has no cursors.",
     )
@@ -77,5 +77,5 @@ def list_cursors(settings: Settings) -> None:
 @reason_option
 def delete(settings: Settings, name: str) -> None:
     """Delete the cursor NAME, so that its subscriber starts over."""
-    settings.client.delete_cursor(name, **settings.metadata)
+    settings.client.cursors.delete(name, **settings.metadata)
     settings.show({"name": name, "deleted": True}, f"deleted cursor {name}")

@@ -30,7 +30,7 @@ async def read_form(context: RequestContext) -> dict[str, str]:
 
 
 def metadata(context: RequestContext, form: dict[str, str]) -> dict[str, Any]:
-    """Return the actor, reason and namespace for a write. Fails early without a quorum."""
+    """Return the actor and reason for a write. Fails early without a quorum."""
     if not context.console.nodes.has_quorum:
         raise InvalidRequestError(
             "the cluster has no quorum, so nothing can be written now; your input is preserved"
@@ -38,7 +38,7 @@ def metadata(context: RequestContext, form: dict[str, str]) -> dict[str, Any]:
     if not form.get("reason", "").strip():
         raise InvalidRequestError("a reason is required; it is recorded with the commit")
     actor = form.get("actor", "").strip() or context.console.actor
-    return {"actor": actor, "reason": form["reason"].strip(), "namespace": context.namespace}
+    return {"actor": actor, "reason": form["reason"].strip()}
 
 
 async def wait_until_visible(context: RequestContext, commit_ts: int | None) -> None:
@@ -48,7 +48,7 @@ async def wait_until_visible(context: RequestContext, commit_ts: int | None) -> 
     deadline_s = asyncio.get_running_loop().time() + VISIBILITY_TIMEOUT_S
     while asyncio.get_running_loop().time() < deadline_s:
         try:
-            await context.console.client.as_of(commit_ts, namespace=context.namespace, stale=True)
+            await context.client.with_options(stale=True).as_of(commit_ts)
         except PointOutOfRangeError:
             await asyncio.sleep(0.02)
         else:

@@ -9,7 +9,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Final
+from typing import Final
 
 from statehouse import AsyncStatehouse, PermissionDeniedError, ReplayEvent, StatehouseError
 
@@ -70,7 +70,7 @@ class ChangeFeed:
     """The change feed of one namespace. It watches only while a browser is listening."""
 
     def __init__(self, client: AsyncStatehouse, namespace: str) -> None:
-        self._client, self._namespace = client, namespace
+        self._client = client.with_options(namespace=namespace, stale=True)
         self._listeners: set[Listener] = set()
         self._reading: asyncio.Task[None] | None = None
         self._is_watching = False
@@ -114,14 +114,12 @@ class ChangeFeed:
         while True:
             try:
                 if start is None:
-                    now = await self._client.as_of(None, namespace=self._namespace, stale=True)
+                    now = await self._client.as_of(None)
                     start = now.commit_ts + 1
                     self._is_watching = True
                     for listener in self._listeners:
                         listener.wake()
-                events = self._client.replay(
-                    "", start, follow=True, preview_bytes=0, namespace=self._namespace, stale=True
-                )
+                events = self._client.replay("", start, follow=True, preview_bytes=0)
                 async for event in events:
                     start = event.commit_ts + 1
                     for listener in self._listeners:
@@ -139,10 +137,10 @@ class ChangeFeed:
 async def changes_since(client: AsyncStatehouse, namespace: str, commit_ts: int) -> dict[str, int]:
     """Return commit counts per agent since `commit_ts`, or `{"*": 1}` if there are too many."""
     listener = Listener()
-    options: dict[str, Any] = {"namespace": namespace, "stale": True, "limit": COUNTED_MAX}
+    client = client.with_options(namespace=namespace, stale=True)
     count = 0
     try:
-        async for event in client.replay("", commit_ts + 1, preview_bytes=0, **options):
+        async for event in client.replay("", commit_ts + 1, limit=COUNTED_MAX, preview_bytes=0):
             listener.note(event)
             count += 1
     except PermissionDeniedError:

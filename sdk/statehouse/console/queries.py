@@ -107,10 +107,9 @@ class NamespaceView:
     """One namespace as of the commit `head`."""
 
     def __init__(self, client: AsyncStatehouse, namespace: str, head: int) -> None:
-        self.client = client
+        self.client = client.with_options(namespace=namespace, stale=True)
         self.namespace = namespace
         self.head = head
-        self._scope: dict[str, Any] = {"namespace": namespace, "stale": True}
 
     def of(self, namespace: str) -> "NamespaceView":
         """Return the view of another namespace at the same commit."""
@@ -126,7 +125,7 @@ class NamespaceView:
 
     async def events(self, agent_id: str, **options: Any) -> list[ReplayEvent]:
         """Return an agent's events, with long values truncated."""
-        options = {"preview_bytes": PREVIEW_BYTES, "end_ts": self.head} | options | self._scope
+        options = {"preview_bytes": PREVIEW_BYTES, "end_ts": self.head} | options
         return [event async for event in self.client.replay(agent_id, **options)]
 
     async def log(self, agent_id: str, at: int) -> list[ReplayEvent]:
@@ -189,7 +188,7 @@ class NamespaceView:
 
         This is the fallback for users without permission to read the whole namespace.
         """
-        names = await self.client.list_agents(prefix=prefix, limit=AGENTS_PER_PAGE, **self._scope)
+        names = await self.client.list_agents(prefix=prefix, limit=AGENTS_PER_PAGE)
         options = {"last": 1, "preview_bytes": 0}
         per_agent = await asyncio.gather(*(self.events(name, **options) for name in names))
         events = [event for events in per_agent for event in events]
@@ -200,8 +199,8 @@ class NamespaceView:
     ) -> RecentAgents:
         """Return a page of the agents with this prefix, by their last commit, newest first."""
         try:
-            return await self.client.recent_agents(
-                prefix, delimiter=delimiter, before=before, limit=limit, **self._scope
+            return await self.client.activity.recent_agents(
+                prefix, delimiter=delimiter, before=before, limit=limit
             )
         except PermissionDeniedError:
             events = await self.latest(prefix)
@@ -211,8 +210,8 @@ class NamespaceView:
 
     async def recent_runs(self, prefix: str, before: int | None = None) -> RecentRuns:
         """Return a page of the runs with this prefix, newest first."""
-        return await self.client.recent_runs(
-            prefix=prefix, before=before, limit=RUNS_PER_PAGE, **self._scope
+        return await self.client.activity.recent_runs(
+            prefix=prefix, before=before, limit=RUNS_PER_PAGE
         )
 
     async def first(self, agent_prefix: str = "", **options: Any) -> ReplayEvent | None:
@@ -229,7 +228,7 @@ class NamespaceView:
         after = ""
         for _ in range(AGENTS_SEARCHED_MAX // AGENTS_PER_PAGE):
             names = await self.client.list_agents(
-                prefix=agent_prefix, after=after, limit=AGENTS_PER_PAGE, **self._scope
+                prefix=agent_prefix, after=after, limit=AGENTS_PER_PAGE
             )
             per_agent = await asyncio.gather(*(self.events(name, **options) for name in names))
             events = [event for events in per_agent for event in events]
@@ -243,7 +242,7 @@ class NamespaceView:
     async def list_conversations(self, agent_id: str) -> list[str]:
         """Return the paths of an agent's conversations, if the user may read them."""
         with suppress(PermissionDeniedError, PointOutOfRangeError):
-            return await conversations.list_paths(self.client, agent_id, self.head, **self._scope)
+            return await conversations.list_paths(self.client, agent_id, self.head)
         return []
 
     async def conversation(
@@ -251,25 +250,23 @@ class NamespaceView:
     ) -> Conversation:
         """Return one page of a conversation."""
         options: dict[str, Any] = {"path": path or None, "limit": limit, "before": before or None}
-        return await conversations.read(
-            self.client, agent_id, at or self.head, **options, **self._scope
-        )
+        return await conversations.read(self.client, agent_id, at or self.head, **options)
 
     async def decode_commits(
         self, agent_id: str, events: list[ReplayEvent]
     ) -> dict[int, DecodedCommit]:
         """Return the steps that these events recorded."""
-        return await conversations.decode_commits(self.client, agent_id, events, **self._scope)
+        return await conversations.decode_commits(self.client, agent_id, events)
 
     # -- Relations ------------------------------------------------------------------------------
 
     async def lineage(self, agent_id: str) -> Lineage:
         """Return the agent's ancestors and forks."""
-        return await self.client.lineage(agent_id, **self._scope)
+        return await self.client.lineage(agent_id)
 
     async def labels(self, agent_id: str) -> list[Label]:
         """Return the agent's labels, except the internal ones that track merges."""
-        labels = await self.client.list_labels(agent_id, **self._scope)
+        labels = await self.client.labels.list(agent_id)
         return [label for label in labels if not label.name.startswith(("merged/", "merged-keys/"))]
 
     # -- One key --------------------------------------------------------------------------------
@@ -278,16 +275,14 @@ class NamespaceView:
         self, agent_id: str, key: str, at: int, preview_bytes: int | None = PREVIEW_BYTES
     ) -> Any:
         """Return the value of a key at a commit, or None."""
-        record = await self.client.get_state(
-            agent_id, key, at=at, preview_bytes=preview_bytes, **self._scope
-        )
+        record = await self.client.get_state(agent_id, key, at=at, preview_bytes=preview_bytes)
         return record.value
 
     async def versions(
         self, agent_id: str, key: str, at: int, before: int | None, limit: int, preview_bytes: int
     ) -> list[KeyVersion]:
         """Return a page of a key's versions up to a commit, newest first."""
-        options: dict[str, Any] = self._scope | {"end_ts": at, "after_version": before}
+        options: dict[str, Any] = {"end_ts": at, "after_version": before}
         versions = self.client.history(
             agent_id, key, reverse=True, limit=limit, preview_bytes=preview_bytes, **options
         )
@@ -295,24 +290,24 @@ class NamespaceView:
 
     async def explain(self, agent_id: str, key: str, at: int, limit: int) -> Explanation:
         """Return the provenance of a key's value at a commit."""
-        return await self.client.explain(agent_id, key, at, limit=limit, **self._scope)
+        return await self.client.explain(agent_id, key, at, limit=limit)
 
     async def written_by(self, agent_id: str, key: str, version: int) -> AgentCommit | None:
         """Return the step or the commit that wrote a version."""
-        return await conversations.written_by(self.client, agent_id, key, version, **self._scope)
+        return await conversations.written_by(self.client, agent_id, key, version)
 
     async def impact(
         self, agent_id: str, key: str, version: int | None, after: int, limit: int
     ) -> Impact[AgentCommit]:
         """Return a page of the commits that read a version."""
-        options: dict[str, Any] = self._scope | {"after": after, "limit": limit}
+        options: dict[str, Any] = {"after": after, "limit": limit}
         return await conversations.impact(self.client, agent_id, key, version, **options)
 
     # -- Time -----------------------------------------------------------------------------------
 
     async def activity(self, agent_id: str, **options: Any) -> Activity:
         """Return a histogram of the agent's events."""
-        return await self.client.activity(agent_id, **options, **self._scope)
+        return await self.client.activity.histogram(agent_id, **options)
 
     async def timeline(self, agent_id: str, start: int | None, end: int | None) -> Timeline:
         """Build the agent's timeline, optionally between two commits."""
@@ -359,7 +354,7 @@ class NamespaceView:
         self, agent_id: str, at: int, prefix: str = "", after: str = "", limit: int = KEYS_PER_PAGE
     ) -> list[StateResult]:
         """Return a page of keys, with long values truncated."""
-        options: dict[str, Any] = self._scope | {"at": at, "after": after, "limit": limit}
+        options: dict[str, Any] = {"at": at, "after": after, "limit": limit}
         return await self.client.scan_prefix(
             agent_id, prefix, preview_bytes=PREVIEW_BYTES, **options
         )
@@ -373,5 +368,5 @@ def key_group_of(key: str) -> str:
 
 async def open_view(client: AsyncStatehouse, namespace: str) -> NamespaceView:
     """Open a view of the namespace as of its latest commit."""
-    now = await client.as_of(None, namespace=namespace, stale=True)
+    now = await client.with_options(namespace=namespace, stale=True).as_of(None)
     return NamespaceView(client, namespace, now.commit_ts)

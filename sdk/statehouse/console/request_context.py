@@ -98,6 +98,11 @@ class RequestContext:
         """Return an integer query parameter, or None if it is missing or invalid."""
         return formatting.number_in(self.text(name))
 
+    @property
+    def client(self) -> AsyncStatehouse:
+        """The client for the request's namespace."""
+        return self.console.client.with_options(namespace=self.namespace)
+
     async def view(self) -> NamespaceView:
         """Open the view from which the whole page is read."""
         view = await open_view(self.console.client, self.namespace)

@@ -40,8 +40,6 @@ async def impact(
     limit: int | None = 100,
     after: int = 0,
     progress: Progress | None = None,
-    namespace: str | None = None,
-    stale: bool = False,
 ) -> Impact[AgentCommit]:
     """Find the threads and steps that read a version of a key, such as a store item.
 
@@ -56,8 +54,6 @@ async def impact(
         limit: The page size. None returns all readers.
         after: The `next` of the previous page.
         progress: Called during the scan with the number of commits scanned and the total.
-        namespace: Overrides the client's namespace.
-        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
     Returns:
         One page of readers, oldest first.
@@ -68,14 +64,13 @@ async def impact(
         PointOutOfRangeError: `after` is after the latest commit.
     """
     check_positive(version=version, limit=limit)
-    address = Key(namespace or client.namespace, agent_id, key)
-    origin = await _origin(client, address, version, stale)
+    address = Key(client.namespace, agent_id, key)
+    origin = await _origin(client, address, version)
     if origin is None:
         subject = "was never written" if version is None else f"has no version {version}"
         raise NotFoundError(f"key {key!r} of agent {agent_id!r} {subject}")
-    last_version = await _last_refresh(client, address, origin.requested, stale)
+    last_version = await _last_refresh(client, address, origin.requested)
     options: dict[str, Any] = {"last_version": last_version, "progress": progress}
-    options |= {"namespace": address.namespace, "stale": stale}
     trimmed, end = origin.is_trimmed, 0
     readers: list[AgentCommit] = []
     while True:
@@ -93,7 +88,7 @@ async def impact(
         *address,
         version=origin.requested,
         commit_ts=origin.commit_ts,
-        readers=_with_steps(readers, await _decode(client, readers, stale)),
+        readers=_with_steps(readers, await _decode(client, readers)),
         next=page.next,
         trimmed=trimmed,
         served_at=page.served_at,
@@ -106,9 +101,6 @@ async def written_by(
     agent_id: str,
     key: str,
     version: int | None = None,
-    *,
-    namespace: str | None = None,
-    stale: bool = False,
 ) -> AgentCommit | None:
     """Find the conversation and step that wrote a version of a key, such as a store item.
 
@@ -117,8 +109,6 @@ async def written_by(
         agent_id: The agent.
         key: The key.
         version: Defaults to the latest.
-        namespace: Overrides the client's namespace.
-        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
     Returns:
         The step's commit. If there is no such step or the caller may not read it, the commit that
@@ -129,8 +119,8 @@ async def written_by(
         TrimmedError: Retention has removed the version.
     """
     check_positive(version=version)
-    address = Key(namespace or client.namespace, agent_id, key)
-    origin = await _origin(client, address, version, stale)
+    address = Key(client.namespace, agent_id, key)
+    origin = await _origin(client, address, version)
     if origin is None:
         return None
     if origin.is_trimmed:
@@ -138,9 +128,8 @@ async def written_by(
             f"retention has removed the write of version {origin.requested} of key {key!r}",
             origin.commit_ts,
         )
-    options: dict[str, Any] = {"namespace": address.namespace, "stale": stale}
     explanation = await resolved(
-        client.explain(agent_id, key, version=origin.first, limit=_LINKED_COMMITS_MAX, **options)
+        client.explain(agent_id, key, version=origin.first, limit=_LINKED_COMMITS_MAX)
     )
     write = explanation.root
     if write is None:
@@ -148,7 +137,7 @@ async def written_by(
     linked = [explanation.commits.get(ts) for ts in write.linked]
     visible = [write, *(commit for commit in linked if commit is not None and commit.txn_id)]
     commits = [_agent_commit(commit, address) for commit in visible]
-    decoded = await _decode(client, commits, stale)
+    decoded = await _decode(client, commits)
     own, *causes = _with_steps(commits, decoded)
     return own if own.steps else _calling_step(own, causes, decoded) or own
 
@@ -193,9 +182,9 @@ def _is_refresh(metadata: Metadata) -> bool:
     return any(decoder.is_refresh(metadata) for decoder in installed())
 
 
-async def _origin(client: Client, key: Key, version: int | None, stale: bool) -> _Origin | None:
+async def _origin(client: Client, key: Key, version: int | None) -> _Origin | None:
     after = 0 if version is None else version + 1
-    rows = await _refreshes(client, key, after, newest_first=True, stale=stale)
+    rows = await _refreshes(client, key, after, newest_first=True)
     if not rows:
         return None
     requested = version or rows[0].version
@@ -207,22 +196,21 @@ async def _origin(client: Client, key: Key, version: int | None, stale: bool) ->
     return _Origin(requested, first.version, first.commit_ts, rows[-1].trimmed)
 
 
-async def _last_refresh(client: Client, key: Key, version: int, stale: bool) -> int:
-    rows = await _refreshes(client, key, version, newest_first=False, stale=stale)
+async def _last_refresh(client: Client, key: Key, version: int) -> int:
+    rows = await _refreshes(client, key, version, newest_first=False)
     if rows and rows[0].version != version + 1:
         return version  # After a gap, refreshes may belong to a newer, trimmed write.
     return max([row.version for row in rows if _is_refresh(row.metadata)], default=version)
 
 
 async def _refreshes(
-    client: Client, key: Key, after: int, *, newest_first: bool, stale: bool
+    client: Client, key: Key, after: int, *, newest_first: bool
 ) -> list[KeyVersion]:
     """Return the versions after `after`, up to and including the first that is not a refresh.
 
     Only the first and the last of consecutive refreshes are kept.
     """
     options: dict[str, Any] = {"reverse": newest_first, "preview_bytes": 0}
-    options |= {"namespace": key.namespace, "stale": stale}
     rows: list[KeyVersion] = []
     # Most keys are never refreshed, so read one version before streaming them all.
     for limit in (1, None):
@@ -266,17 +254,15 @@ def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommi
     return AgentCommit(*agent, commit.commit_ts, committed_at, commit.metadata, keys)
 
 
-async def _decode(
-    client: Client, commits: Sequence[AgentCommit], stale: bool
-) -> dict[int, DecodedCommit]:
+async def _decode(client: Client, commits: Sequence[AgentCommit]) -> dict[int, DecodedCommit]:
     by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
     for commit in commits:
         by_agent.setdefault((commit.namespace, commit.agent_id), {})[commit.commit_ts] = commit.keys
     decoded: dict[int, DecodedCommit] = {}
-    for agent, keys in by_agent.items():
+    for (namespace, agent_id), keys in by_agent.items():
         # The commit is still listed if its steps can no longer be read.
         with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            decoded |= await decode_keys(client, *agent, keys, stale)
+            decoded |= await decode_keys(client.with_options(namespace=namespace), agent_id, keys)
     return decoded
 
 

@@ -24,8 +24,6 @@ async def read(
     path: str | None = None,
     limit: int | None = None,
     before: str | None = None,
-    namespace: str | None = None,
-    stale: bool = False,
 ) -> Conversation:
     """Read a thread or session that a framework integration stored.
 
@@ -39,8 +37,6 @@ async def read(
         path: One of `list_paths`. Defaults to the agent's main or only conversation.
         limit: Read only about this many of the latest steps.
         before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
-        namespace: Overrides the client's namespace.
-        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
     Returns:
         The messages, steps, runs and other state.
@@ -51,7 +47,7 @@ async def read(
         TrimmedError: Retention has removed the point.
     """
     check_positive(limit=limit)
-    source = await _source(client, namespace, agent_id, at, stale)
+    source = await _source(client, agent_id, at)
     decoder, paths = await _detect(source)
     if decoder is None:
         raise NotFoundError(
@@ -73,9 +69,6 @@ async def list_paths(
     client: Client,
     agent_id: str,
     at: At | None = None,
-    *,
-    namespace: str | None = None,
-    stale: bool = False,
 ) -> list[str]:
     """List the conversations in an agent.
 
@@ -83,8 +76,6 @@ async def list_paths(
         client: The client.
         agent_id: The agent.
         at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
-        namespace: Overrides the client's namespace.
-        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
     Returns:
         The values for `read(path=...)`: "" for the main conversation, and the names of subgraphs
@@ -95,7 +86,7 @@ async def list_paths(
         PointOutOfRangeError: The point is after the latest commit, or a time before the first.
         TrimmedError: Retention has removed the point.
     """
-    return (await _detect(await _source(client, namespace, agent_id, at, stale)))[1]
+    return (await _detect(await _source(client, agent_id, at)))[1]
 
 
 @for_both_clients
@@ -103,9 +94,6 @@ async def decode_commits(
     client: Client,
     agent_id: str,
     commits: Iterable[ReplayEvent | ExplainedCommit],
-    *,
-    namespace: str | None = None,
-    stale: bool = False,
 ) -> dict[int, DecodedCommit]:
     """Decode commits of a framework integration into steps, on any branch or subgraph.
 
@@ -113,8 +101,6 @@ async def decode_commits(
         client: The client.
         agent_id: The agent.
         commits: Events of its replay, or commits of an explanation. Their values are not used.
-        namespace: Overrides the client's namespace.
-        stale: Allow any node to respond. Needs no quorum, but may miss recent commits.
 
     Returns:
         The commits that an integration made, by commit_ts.
@@ -125,15 +111,13 @@ async def decode_commits(
     keys = {
         commit.commit_ts: [operation.key for operation in commit.operations] for commit in commits
     }
-    return await decode_keys(client, namespace, agent_id, keys, stale)
+    return await decode_keys(client, agent_id, keys)
 
 
 async def decode_keys(
     client: Client,
-    namespace: str | None,
     agent_id: str,
     commits: Mapping[int, Sequence[str]],
-    stale: bool,
 ) -> dict[int, DecodedCommit]:
     """Decode the commits that an integration made, given the keys that each wrote."""
     decoded: dict[int, DecodedCommit] = {}
@@ -146,7 +130,7 @@ async def decode_keys(
         }
         if not keys_by_commit:
             continue
-        source = await _source(client, namespace, agent_id, None, stale)
+        source = await _source(client, agent_id, None)
         steps = await decoder.steps(source, keys_by_commit)
         decoded |= {
             commit_ts: DecodedCommit(
@@ -165,12 +149,9 @@ def check_positive(**numbers: int | None) -> None:
             raise InvalidRequestError(f"{name} must be at least 1, got {number!r}")
 
 
-async def _source(
-    client: Client, namespace: str | None, agent_id: str, at: At | None, stale: bool
-) -> Source:
-    namespace = namespace or client.namespace
-    pinned: Any = client.as_of(at, agent_id, namespace=namespace, stale=stale)
-    return Source(client, namespace, agent_id, (await resolved(pinned)).commit_ts, stale)
+async def _source(client: Client, agent_id: str, at: At | None) -> Source:
+    pinned: Any = client.as_of(at, agent_id)
+    return Source(client, agent_id, (await resolved(pinned)).commit_ts)
 
 
 async def _detect(source: Source) -> tuple[Decoder | None, list[str]]:

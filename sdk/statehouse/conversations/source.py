@@ -23,17 +23,13 @@ class Source:
 
     Attributes:
         client: The blocking or asyncio client. The methods hide the difference.
-        namespace: The agent's namespace.
         agent_id: The agent.
         commit_ts: The commit that queries read at, unless they name another.
-        stale: Whether any node may respond.
     """
 
     client: Client
-    namespace: str
     agent_id: str
     commit_ts: int
-    stale: bool = False
 
     def key(self, key: str, at: int | None = None) -> Get:
         """Build a query for a key."""
@@ -48,8 +44,7 @@ class Source:
         return await self._read(queries)
 
     async def _read(self, queries: Sequence[Get | Scan], **options: Any) -> list[Any]:
-        scoped = [replace(query, namespace=query.namespace or self.namespace) for query in queries]
-        return await resolved(self.client.read(*scoped, stale=self.stale, **options))
+        return await resolved(self.client.read(*queries, **options))
 
     async def get(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
         """Read keys. A key that was erased or trimmed yields a placeholder."""
@@ -124,8 +119,6 @@ class Source:
             end_ts=row.commit_ts - 1,
             reverse=True,
             limit=_VERSIONS_MAX,
-            namespace=self.namespace,
-            stale=self.stale,
         )
         return [version async for version in each(versions)][::-1]
 
@@ -136,10 +129,8 @@ class Source:
                 self.agent_id,
                 since,
                 self.commit_ts,
-                self.namespace,
                 prefix=prefix,
                 preview_bytes=0,
-                stale=self.stale,
             )
             return [event async for event in each(events)]
         except TrimmedError:

@@ -73,7 +73,7 @@ class TransactionFields(WriteFields, total=False):
     """`WriteFields` and the other options of `begin_transaction`."""
 
     timeout_ms: int | None
-    verified: bool
+    verified: bool | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, TypedDict
 
 from statehouse.models.events import Metadata
 from statehouse.models.state import Model
@@ -83,7 +83,8 @@ class KeyBlame(Model):
 class Head(Model):
     """A checkpoint of the hash chain.
 
-    Save one, and `verify_consistency` can later prove that the history before it is unchanged.
+    Save one, and `integrity.verify_consistency` can later prove that the history before it is
+    unchanged.
 
     Attributes:
         commit_ts: The latest commit when the head was taken.
@@ -96,6 +97,22 @@ class Head(Model):
     chain_hash: bytes
     committed_at: datetime | None = None
     cluster_id: str = field(default="", compare=False)
+
+
+class ReadOptions(TypedDict, total=False):
+    """The keyword arguments that the client's reads share.
+
+    Each method lists those that it supports. `Statehouse.with_options` sets the defaults of `stale`
+    and `verified`. An unknown option raises TypeError, and an unsupported one InvalidRequestError.
+    """
+
+    stale: bool
+    """Allow any node to respond. Needs no quorum, but may miss recent commits."""
+    verified: bool | Head
+    """Check the data against the hash chain, and raise HistoryRewrittenError if it differs. With a
+    `Head`, also check that history contains that commit."""
+    preview_bytes: int | None
+    """Return each value longer than this many bytes as a truncated `Preview`."""
 
 
 @dataclass(frozen=True, slots=True)

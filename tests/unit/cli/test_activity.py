@@ -35,7 +35,7 @@ def test_activity_draws_a_histogram(ctl, client):
     assert ctl("activity", "a").out == "Agent 'a' has no events in that range.\n"
     for number in range(5):
         client.put("a", "k", number)
-    histogram = client.activity("a", columns=2)
+    histogram = client.activity.histogram("a", columns=2)
     *bars, total = ctl("activity", "a", "--columns", 2).lines
     assert total == "Total: 5 of 5 events"
     assert bars[0].startswith(format_ts(histogram.start))

@@ -27,6 +27,6 @@ def test_list_distinguishes_claims_from_leases(ctl, ts):
 def test_revoke(ctl, client):
     assert ctl("lease", "revoke", "b", "map").out == "revoked map\n"
     assert ctl("lease", "revoke", "a").out == "revoked the claim\n"
-    assert client.list_leases() == []
+    assert client.leases.list() == []
     assert ctl("lease", "revoke", "a").code == 1
     assert ctl("lease", "list").out == "No active leases.\n"

@@ -34,7 +34,7 @@ def test_labels_and_ages_cannot_be_confused(client, ctl):
     assert point("1h") == "1h"
     assert "before" in ctl("get", "a", "k", "--at", "9 weeks ago").err
     with pytest.raises(InvalidRequestError, match="looks like a time"):
-        client.label("a", "1h ago")
+        client.labels.set("a", "1h ago")
 
 
 def test_connection_option_after_the_subcommand_takes_precedence(server, ctl):

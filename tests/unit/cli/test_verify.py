@@ -10,7 +10,7 @@ from statehouse.cli.verify import NodeResult, check_node, report
 from statehouse.errors import UnavailableError
 from statehouse.models.history import Verification
 
-from statehouse import Statehouse
+from statehouse import Integrity
 
 
 def passing_result(name, through=20, trimmed=0):
@@ -35,7 +35,7 @@ def test_real_node_passes(ctl, ts):
 
 def test_progress_advances_while_values_are_scanned(client, monkeypatch, capsys):
     steps = [Verification("n1", 6, 6, b"hash", records=records) for records in (0, 1000, 2000)]
-    monkeypatch.setattr(Statehouse, "verify", lambda *_, **__: steps)
+    monkeypatch.setattr(Integrity, "verify", lambda *_, **__: steps)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     check_node(client, "", "n1", "host:1")
     assert [line.strip() for line in capsys.readouterr().err.split("\r")[1:]] == [
@@ -57,7 +57,7 @@ def test_nodes_that_agree_pass(render):
 
 def test_reports_the_first_corrupt_event_and_its_node(render, client, monkeypatch):
     corrupt = Verification("n2", 6, 6, b"hash", 7, "hash mismatch", finished=True)
-    monkeypatch.setattr(Statehouse, "verify", lambda *_, **__: [corrupt])
+    monkeypatch.setattr(Integrity, "verify", lambda *_, **__: [corrupt])
     node_results = [NODES[0], check_node(client, "", "n2", "host:2"), NODES[2]]
     result = render(report, Settings(), node_results, chain_hashes())
     assert (result.code, result.err) == (1, "n2 at host:2: commit_ts 7: hash mismatch\n")
@@ -81,7 +81,7 @@ def test_lagging_node_does_not_hide_divergence_of_the_others(render):
 
 
 def test_unreachable_node_fails(ctl, fail):
-    fail(Statehouse, "verify", UnavailableError("timed out"))
+    fail(Integrity, "verify", UnavailableError("timed out"))
     result = ctl("verify")
     assert (result.code, result.err.endswith(": not verified: timed out\n")) == (1, True)
 

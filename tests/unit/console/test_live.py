@@ -15,7 +15,10 @@ class Cluster:
     def __init__(self, commits=1000):
         self.commits, self.starts = commits, []
 
-    async def as_of(self, at, **_):
+    def with_options(self, **_):
+        return self
+
+    async def as_of(self, at):
         return SimpleNamespace(commit_ts=0)
 
     async def replay(self, agent_id, start, limit=None, **_):

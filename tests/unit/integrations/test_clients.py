@@ -1,7 +1,6 @@
 """Integrations accept a client or a URL, verify every read, and close only their own clients."""
 
 import asyncio
-import inspect
 import os
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +10,7 @@ from statehouse.integrations._base.clients import Clients, HeadFile, verifying
 from statehouse import (
     AsyncStatehouse,
     Head,
+    HistoryRewrittenError,
     InvalidRequestError,
     Statehouse,
     StatehouseError,
@@ -18,37 +18,38 @@ from statehouse import (
 )
 
 
-class Recorder:
-    """A client that returns how it was called."""
+def test_each_call_uses_the_latest_saved_head(statehouse, tmp_path):
+    statehouse.put("a", "k", 1)
+    head_file = HeadFile(tmp_path / "head.json")
+    clients = Clients(statehouse, head_file=head_file)
+    assert clients.run(AsyncStatehouse.get, "a", "k") == 1
+    head_file.advance(Head(statehouse.head().commit_ts, bytes(32)))
+    with pytest.raises(HistoryRewrittenError):
+        clients.run(AsyncStatehouse.get, "a", "k")
 
-    def __getattr__(self, name):
-        return lambda *arguments, **options: (name, arguments, options)
 
+def test_client_of_the_other_kind_keeps_the_scope(statehouse):
+    scoped = statehouse.with_options(namespace=f"{statehouse.namespace}-2")
+    pinned = scoped.as_of(scoped.put("a", "k", 1))
+    scoped.put("a", "k", 2)
 
-@pytest.mark.parametrize("kind", [Statehouse, AsyncStatehouse])
-def test_every_method_that_can_verify_does(kind):
-    client = verifying(Recorder())
-    method_names = {"transact"}  # It begins transactions.
-    for name, method in inspect.getmembers(kind, callable):
-        if not name.startswith("_") and "verified" in inspect.signature(method).parameters:
-            method_names.add(name)
-    assert {"get_state", "read", "scan_prefix", "begin_transaction"} < method_names
-    for name in method_names:
-        assert getattr(client, name)("a") == (name, ("a",), {"verified": True})
-    assert client.list_agents(namespace="a") == ("list_agents", (), {"namespace": "a"})
+    async def scenario():
+        clients = Clients(pinned)
+        try:
+            return await clients.aio.get("a", "k")
+        finally:
+            await clients.aclose()
+
+    assert asyncio.run(scenario()) == 1
 
 
 def test_head_file_persists_and_never_regresses(tmp_path):
     first = HeadFile(tmp_path / "head.json")
     assert first.head is None
-    client = verifying(Recorder(), first)
-    assert client.get_state("a")[2] == {"verified": True}
     latest_head = Head(7, b"7" * 32)
     for head in (Head(5, b"5" * 32), latest_head, Head(6, b"6" * 32)):
         first.advance(head)
-    assert client.get_state("a")[2] == {"verified": latest_head}
-    assert client.begin_transaction()[2] == {"verified": True}
-    assert HeadFile(tmp_path / "head.json").head == latest_head
+    assert first.head == HeadFile(tmp_path / "head.json").head == latest_head
 
 
 def test_verifying_client_returns_real_transactions(statehouse):

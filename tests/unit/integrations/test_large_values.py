@@ -188,7 +188,7 @@ def test_a_restore_repeats_the_erasure_of_the_parts(tmp_path):
     with Statehouse(restored) as client:
         assert "first" not in history(client)
         assert get(client, "old") == SECOND
-        assert list(client.verify())[-1].ok
+        assert list(client.integrity.verify())[-1].ok
 
 
 def test_a_missing_part_is_a_typed_error(statehouse):
@@ -241,8 +241,8 @@ def test_a_retention_rule_for_the_parts_trims_those_of_replaced_values(tmp_path)
         with Statehouse(node.url) as client:
             commits = {}
             for agent_id, rule in rules.items():
-                client.set_retention(agents=agent_id, **rule)
-                client.set_retention(agents=agent_id, keys=PARTS, max_age=timedelta(days=1))
+                client.retention.set(agents=agent_id, **rule)
+                client.retention.set(agents=agent_id, keys=PARTS, max_age=timedelta(days=1))
                 commits[agent_id] = [put(client, value, agent_id=agent_id) for value in values]
                 assert stored(agent_id) == [0, 1, 2, 3, 4]
         node.kill()

@@ -165,7 +165,7 @@ def test_index_follows_retention_and_a_restore(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()
         with Statehouse(node.url) as client:
-            client.set_retention(versions=1)
+            client.retention.set(versions=1)
             for agent in "ab":
                 client.put(agent, "item/deleted", 1)
             node.ctl("backup", "backup")

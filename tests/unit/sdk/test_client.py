@@ -184,7 +184,7 @@ class TestReads:
             return Head(1, bytes(32))
 
         monkeypatch.setattr(history, "resolve", resolve)
-        view = client.as_of(1, stale=True)
+        view = client.with_options(stale=True).as_of(1)
         assert consistencies == [common.CONSISTENCY_STALE]
         assert view.get_state("a", "k").value == 1
         assert view.list_keys("a") == ["k"]

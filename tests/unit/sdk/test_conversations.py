@@ -201,13 +201,13 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
         with Statehouse(node.url) as client:
             load_recording(client, *CHAT_AGENTS)
             expected = texts(conversations.read(client, "chat-list"))
-            client.set_retention(versions=1)
+            client.retention.set(versions=1)
         node.kill()
         node.clock_offset_s = 2 * 24 * 3600
         node.start()
         with Statehouse(node.url) as client:
             client.put("other", "key", 1)
-            eventually(lambda: not client.preview_retention(versions=1).versions)
+            eventually(lambda: not client.retention.preview(versions=1).versions)
             assert (
                 conversations.read(client, "chat-list").steps[0].messages[0].text.reason
                 == "trimmed"

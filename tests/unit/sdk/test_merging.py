@@ -137,7 +137,7 @@ def test_prefix_merge_followed_by_a_full_merge(merge_on):
         merge = await client.merge("s", "t")
         assert [write.key for write in merge.written] == ["b"]
         assert await state_of(client, "t") == {"a": 0, "b": 1, "c": 0}
-        assert [label.name for label in await client.list_labels("t")] == ["merged/s"]
+        assert [label.name for label in await client.labels.list("t")] == ["merged/s"]
 
     merge_on(scenario)
 
@@ -177,7 +177,7 @@ def test_non_atomic_merge_resumes_after_an_interruption(merge_on, monkeypatch):
         merge = await client.merge("s", "t", atomic=False)
         assert len(merge.written) < 1000
         assert len(await state_of(client, "t")) == 3002
-        assert [label.name for label in await client.list_labels("t")] == ["merged/s"]
+        assert [label.name for label in await client.labels.list("t")] == ["merged/s"]
 
     merge_on(scenario)
 
@@ -238,7 +238,7 @@ def test_concurrent_merges_keep_the_later_label(merge_on, monkeypatch):
 
         monkeypatch.setattr(merging, "committed", commit_after_a_race)
         assert (await client.merge("s", "t", prefix="a")).commit_ts is None
-        (label,) = await client.list_labels("t")
+        (label,) = await client.labels.list("t")
         assert (label.name, label.commit_ts) == ("merged/s", 4)
 
     merge_on(scenario)
@@ -262,7 +262,7 @@ def test_deleted_merge_label_is_set_again(merge_on):
             tx._buffer_system_change("t", LabelChange("merged/s", 0))
         await write(client, "s", b=1)
         await client.merge("s", "t")
-        assert [label.version for label in await client.list_labels("t")] == [3]
+        assert [label.version for label in await client.labels.list("t")] == [3]
 
     merge_on(scenario)
 

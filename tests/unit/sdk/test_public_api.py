@@ -21,6 +21,7 @@ V1_METHODS = {
     "begin_transaction",
     "get_state",
     "get_state_at_version",
+    "list_keys",
     "replay",
     "replay_events",
     "replay_pretty",
@@ -55,7 +56,8 @@ def test_importing_the_package_loads_no_submodule_or_server_dependency():
         " or name.startswith(('statehouse.', 'google.protobuf.struct_pb2.'))])"
     )
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True)
-    assert loaded.strip() == "['statehouse._shared.version']"  # a single constant
+    # That module is a single constant.
+    assert loaded.strip() == "['statehouse._shared', 'statehouse._shared.version']"
 
 
 @pytest.mark.parametrize("name", statehouse.__all__)
@@ -81,9 +83,11 @@ def test_docstrings_describe_parameters_and_results(name):
 
 
 @pytest.mark.parametrize("name", CLIENT_CLASSES)
-def test_namespace_is_keyword_only_outside_the_v1_methods(name):
-    exempt = V1_METHODS if name.endswith("Statehouse") else set()
+def test_only_the_v1_methods_and_transactions_take_a_namespace(name):
+    exempt = {*V1_METHODS, "with_options"} if name.endswith("Statehouse") else set()
     for method_name, method in public_methods(EXPORTS[name]).items():
         namespace = inspect.signature(method).parameters.get("namespace")
         if namespace and method_name not in exempt:
+            # One transaction can span namespaces.
+            assert name.endswith("Transaction"), method.__qualname__
             assert namespace.kind is namespace.KEYWORD_ONLY, method.__qualname__

@@ -15,7 +15,7 @@ def test_batch_read_across_agents_uses_one_commit(run_with_client):
         await client.put("a", "goal", "water")
         for number in range(4):
             await client.put("b", f"episode/{number}", number)
-        await client.put("c", "k", 1, namespace="other")
+        await client.with_options(namespace="other").put("c", "k", 1)
         queries = (
             Get("a", "goal"),
             Scan("b", "episode/", limit=2, reverse=True),
@@ -37,7 +37,7 @@ def test_batch_read_across_agents_uses_one_commit(run_with_client):
             early,
             await earlier.get_state("b", "episode/2"),
         ]
-        await client.label("b", "half", at=3)
+        await client.labels.set("b", "half", at=3)
         now, initial, at_label = await client.read(
             Get("b", "episode/3"), Get("a", "goal", at=1), Scan("b", at="half")
         )
@@ -135,7 +135,7 @@ def test_recent_activity_is_paginated_and_grouped(run_with_client):
             await client.put(name, "k", name, run_id=f"run of {name}", actor="me")
         async with client.begin_transaction() as tx:
             tx.delete("a", "k")
-        recent = await client.recent_agents(delimiter="/")
+        recent = await client.activity.recent_agents(delimiter="/")
         summaries = [
             (agent.agent_id, agent.agents, agent.is_live, agent.events) for agent in recent.agents
         ]
@@ -143,18 +143,18 @@ def test_recent_activity_is_paginated_and_grouped(run_with_client):
         assert recent.next is None
         assert recent.agents[1].last.metadata.actor == "me"
         assert recent.agents[1].to_dict()["last"]["commit_ts"] == 4
-        page = await client.recent_agents("chat/", limit=1)
+        page = await client.activity.recent_agents("chat/", limit=1)
         assert [agent.agent_id for agent in page.agents] == ["chat/2"]
-        page = await client.recent_agents("chat/", before=page.next)
+        page = await client.activity.recent_agents("chat/", before=page.next)
         assert [agent.agent_id for agent in page.agents] == ["chat/1"]
-        runs = await client.recent_runs(limit=2)
+        runs = await client.activity.recent_runs(limit=2)
         assert [(run.run_id, run.agents) for run in runs.runs] == [
             ("run of b", ("b",)),
             ("run of chat/2", ("chat/2",)),
         ]
-        assert [run.run_id for run in (await client.recent_runs("a")).runs] == ["run of a"]
+        assert [run.run_id for run in (await client.activity.recent_runs("a")).runs] == ["run of a"]
         assert await client.list_agents(live=True) == ["b", "chat/1", "chat/2"]
-        assert (await client.recent_agents(limit=0)).agents == ()
+        assert (await client.activity.recent_agents(limit=0)).agents == ()
 
     run_with_client(scenario)
 
@@ -164,7 +164,7 @@ def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
         for _ in range(30):
             await client.put("a", "k", 1)
             await client.put("b", "k", 1)
-        full_range = await client.activity("a", columns=7)
+        full_range = await client.activity.histogram("a", columns=7)
         assert (sum(full_range.counts), len(full_range.counts), len(full_range.points)) == (
             30,
             7,
@@ -172,13 +172,13 @@ def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
         )
         assert (full_range.events, full_range.points[0], full_range.points[-1]) == (30, 0, 59)
         assert full_range.start < full_range.end
-        partial_range = await client.activity("a", 11, 20, columns=1)
+        partial_range = await client.activity.histogram("a", 11, 20, columns=1)
         assert (partial_range.counts, partial_range.events) == ((5,), 10)
-        empty = await client.activity("nobody")
+        empty = await client.activity.histogram("nobody")
         assert (empty.counts, empty.start, empty.events) == ((), None, 0)
         for columns in (0, 1001):
             with pytest.raises(InvalidRequestError, match="between 1 and 1000"):
-                await client.activity("a", columns=columns)
+                await client.activity.histogram("a", columns=columns)
 
     run_with_client(scenario)
 

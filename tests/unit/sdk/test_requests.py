@@ -52,9 +52,9 @@ def test_a_label_needs_its_agent():
 @pytest.mark.parametrize(
     "call",
     [
-        lambda: CLIENT.list_labels(""),
+        lambda: CLIENT.labels.list(""),
         lambda: CLIENT.lineage(5),
-        lambda: CLIENT.delete_cursor(""),
+        lambda: CLIENT.cursors.delete(""),
         lambda: CLIENT.blame("a", prefix=5),
         lambda: CLIENT.diff("a", other=""),
         lambda: CLIENT.get_state("a", "k", at=3, version=2),
@@ -62,10 +62,10 @@ def test_a_label_needs_its_agent():
         lambda: CLIENT.explain("a", "k", version=0),
         lambda: CLIENT.explain("a", "k", limit=0),
         lambda: CLIENT.history("a", "k", limit=-1),
-        lambda: CLIENT.verify("a", after=4),
-        lambda: CLIENT.verify(after=-1),
-        lambda: CLIENT.verify_consistency("abc"),
-        lambda: CLIENT.verify_consistency(Head(3, b"short")),
+        lambda: CLIENT.integrity.verify("a", after=4),
+        lambda: CLIENT.integrity.verify(after=-1),
+        lambda: CLIENT.integrity.verify_consistency("abc"),
+        lambda: CLIENT.integrity.verify_consistency(Head(3, b"short")),
         lambda: requests.watch("n", "a", "", "then", stale=False),
         lambda: requests.watch("n", "a", "", -1, stale=False),
         lambda: requests.watch("n", "a", "", True, stale=False),
@@ -141,7 +141,7 @@ def test_watch_starts_after_a_commit_ts():
 
 def test_excessive_max_age_error_states_the_maximum():
     with pytest.raises(InvalidRequestError, match=r"between 0 and .* \(11,574,074 d\)"):
-        CLIENT.set_retention(max_age=1e13)
+        CLIENT.retention.set(max_age=1e13)
     for invalid in (-1, float("nan"), 10**400, "30d", True):
         with pytest.raises(InvalidRequestError, match="max_age is "):
-            CLIENT.set_retention(max_age=invalid)
+            CLIENT.retention.set(max_age=invalid)

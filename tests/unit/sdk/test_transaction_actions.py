@@ -39,8 +39,8 @@ def test_delete_keeps_history(run_with_client):
         (event,) = [event async for event in client.replay("a", delete_ts)]
         assert event.metadata.reason == "over"
         async with client.claim("a") as claim:
-            await claim.put("mine", 1)
-            await claim.delete("mine")
+            await claim.client.put(claim.agent_id, "mine", 1)
+            await claim.client.delete(claim.agent_id, "mine")
         assert await client.list_keys("a") == []
 
     run_with_client(scenario)

@@ -369,8 +369,8 @@ def test_every_system_record_type_verifies_in_a_full_replay():
         client.auth.revoke_certificate("ab12")
         client.auth.revoke_certificates_before("user/eve", datetime(2024, 1, 1, tzinfo=UTC))
         client.auth.unrevoke_certificates_before("user/eve")
-        client.set_retention(versions=3)
-        client.label("a", "then")
+        client.retention.set(versions=3)
+        client.labels.set("a", "then")
         client.fork("a", "b")
         with client.subscribe("reader", "a", start=0) as subscription:
             subscription.ack(next(iter(subscription)))

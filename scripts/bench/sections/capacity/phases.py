@@ -175,7 +175,7 @@ def verify(setup: Setup) -> Iterator[Row]:
     progress = Progress("verifying events and values")
     total = store.dataset.commits * (1 + WRITES_PER_TURN)
     with store.client() as client, monitored(store) as usage:
-        for result in client.verify():
+        for result in client.integrity.verify():
             progress.update(result.events + result.records, total)
     if not result.ok or result.events < store.dataset.commits:
         raise BenchmarkError(f"the store failed verification: {result}")

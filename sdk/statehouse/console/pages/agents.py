@@ -44,7 +44,7 @@ async def show(context: RequestContext) -> Response:
     prefix = context.text("prefix")
     page = await view.recent_agents(prefix, context.number("before"), ROWS_PER_PAGE, "/")
     rows = await asyncio.gather(*(_row(view, context, agent) for agent in page.agents))
-    namespaces = await context.console.client.list_namespaces(stale=True)
+    namespaces = await context.client.list_namespaces(stale=True)
     return context.page(
         "agents.html",
         hours=ACTIVITY_HOURS,

@@ -38,7 +38,7 @@ async def _fork(context: RequestContext, form: Form, options: dict[str, Any]) ->
     name, at = form.get("name", ""), context.number("at")
     if at and "without" in form:
         at -= 1
-    point = await context.console.client.fork(context.text("id"), name, at, **options)
+    point = await context.client.fork(context.text("id"), name, at, **options)
     return point.forked_at, context.link("agent", id=name)
 
 
@@ -54,7 +54,7 @@ async def _branch(context: RequestContext, form: Form, options: dict[str, Any]) 
     if not name:
         raise InvalidRequestError("the fork needs a name")
     fork_id = point.agent_id(name)
-    fork = await context.console.client.fork(agent_id, fork_id, point.commit_ts, **options)
+    fork = await context.client.fork(agent_id, fork_id, point.commit_ts, **options)
     return fork.forked_at, context.page(
         "forked.html",
         agent_id=agent_id,
@@ -67,7 +67,7 @@ async def _branch(context: RequestContext, form: Form, options: dict[str, Any]) 
 
 async def _label(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
     agent_id, at, name = context.text("id"), context.number("at"), form.get("name", "")
-    commit_ts = await context.console.client.label(agent_id, name, at, **options)
+    commit_ts = await context.client.labels.set(agent_id, name, at, **options)
     return commit_ts, context.link("agent", id=agent_id, at=at)
 
 
@@ -80,7 +80,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
         raise InvalidRequestError(
             f'the value is not valid JSON (strings need "quotes"): {error}'
         ) from None
-    async with context.console.client.begin_transaction(**options) as tx:
+    async with context.client.begin_transaction(**options) as tx:
         tx.write(agent_id, key, value, **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
 
@@ -88,7 +88,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
 async def _delete(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
     agent_id, key = context.text("id"), context.text("key")
     check_unmanaged("edit", agent_id, [key])
-    async with context.console.client.begin_transaction(**options) as tx:
+    async with context.client.begin_transaction(**options) as tx:
         tx.delete(agent_id, key, **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
 
@@ -113,17 +113,13 @@ def _required_commit_ts(context: RequestContext) -> int:
 
 async def _revert(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
     agent_id = context.text("id")
-    commit_ts = await context.console.client.revert(
-        agent_id, _required_commit_ts(context), **options
-    )
+    commit_ts = await context.client.revert(agent_id, _required_commit_ts(context), **options)
     return commit_ts, context.link("agent", id=agent_id)
 
 
 async def _rollback(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
     agent_id = context.text("id")
-    commit_ts = await context.console.client.rollback(
-        agent_id, _required_commit_ts(context), **options
-    )
+    commit_ts = await context.client.rollback(agent_id, _required_commit_ts(context), **options)
     return commit_ts, context.link("agent", id=agent_id)
 
 
@@ -132,7 +128,7 @@ async def _erasure(context: RequestContext, **options: Any) -> ErasureStatus:
     scope = (
         {"everything": True} if context.text("do") == "erase-all" else {"key": context.text("key")}
     )
-    return await context.console.client.erase(context.text("id"), **scope | options)
+    return await context.client.erase(context.text("id"), **scope | options)
 
 
 async def _erase(context: RequestContext, _: Form, options: dict[str, Any]) -> Outcome:
@@ -252,7 +248,7 @@ async def show(context: RequestContext) -> Response:
     if change.run is _erase and context.console.nodes.has_quorum:
         # Submitting the form reports the same error.
         with suppress(StatehouseError):
-            erasure_preview = await _erasure(context, dry_run=True, namespace=context.namespace)
+            erasure_preview = await _erasure(context, dry_run=True)
     value, current, hint = await _current_value(context)
     return context.page(
         "change.html",
@@ -277,15 +273,12 @@ async def _current_value(context: RequestContext) -> tuple[str, StateResult | No
     key = context.text("key")
     if context.text("do") not in ("write", "delete") or not key:
         return "", None, ""
-    options: dict[str, Any] = {"namespace": context.namespace, "stale": True}
-    current = await context.console.client.get_state(
-        context.text("id"), key, preview_bytes=formatting.TEXT_LENGTH_MAX, **options
+    current = await context.client.get_state(
+        context.text("id"), key, preview_bytes=formatting.TEXT_LENGTH_MAX, stale=True
     )
     value = current.value
     if version := context.number("from"):
-        older = await context.console.client.get_state(
-            context.text("id"), key, version=version, **options
-        )
+        older = await context.client.get_state(context.text("id"), key, version=version, stale=True)
         value = older.value
     if isinstance(value, bytes | Preview):
         size = formatting.size_text(formatting.size_bytes(value))

@@ -21,7 +21,7 @@ async def verify(context: RequestContext) -> Response:
     async def progress() -> AsyncIterator[str]:
         yield f"Verifying the history of {address} against the stored hashes.\n"
         try:
-            async for step in context.console.client.verify(address=address):
+            async for step in context.client.integrity.verify(address=address):
                 if step.finished and step.ok:
                     yield f"All {step.events:,} commits verified.\n"
                 elif step.finished:

@@ -39,11 +39,10 @@ async def show(context: RequestContext) -> Response:
             diff=branches[0].compare(branches[1]),
             **variables,
         )
-    diff = await context.console.client.diff(
+    diff = await context.client.diff(
         agent_id,
         *points,
         other=other or None,
-        namespace=context.namespace,
         stale=True,
         preview_bytes=PREVIEW_BYTES,
     )

@@ -62,8 +62,8 @@ def blame(versions: Sequence[KeyVersion]) -> dict[str, KeyVersion]:
 async def download(context: RequestContext) -> Response:
     """Return the complete value as an attachment, so that the browser never renders it."""
     agent_id, key = context.text("id"), context.text("key")
-    record = await context.console.client.get_state(
-        agent_id, key, context.namespace, version=context.number("version"), stale=True
+    record = await context.client.get_state(
+        agent_id, key, version=context.number("version"), stale=True
     )
     if not record.exists:
         raise NotFoundError(f"{agent_id}/{key} has no value at that version")

@@ -15,7 +15,7 @@ from statehouse.models.merge import Resolver
 async def show(context: RequestContext) -> Response:
     """Show or submit the merge form."""
     source, target = context.text("source"), context.text("target")
-    client = context.console.client
+    client = context.client
     if not context.console.nodes.has_quorum:
         raise UnavailableError(
             "the cluster has no quorum, which a merge requires; you can still compare the agents"
@@ -32,7 +32,7 @@ async def show(context: RequestContext) -> Response:
         else:
             await wait_until_visible(context, merged.commit_ts)
             return RedirectResponse(context.link("agent", id=target), 303)
-    plan = await client.merge(source, target, dry_run=True, namespace=context.namespace)
+    plan = await client.merge(source, target, dry_run=True)
     status = 409 if error else 200
     return context.page(
         "merge.html", status=status, choice=_encode_choice, error=error, form=form, plan=plan

@@ -12,8 +12,7 @@ ROWS_PER_PAGE: Final = 100
 async def show(context: RequestContext) -> Response:
     """Render one page of the removed agents that the user may read, ordered by name."""
     prefix = context.text("prefix")
-    names = await context.console.client.list_agents(
-        namespace=context.namespace,
+    names = await context.client.list_agents(
         prefix=prefix,
         after=context.text("after"),
         limit=ROWS_PER_PAGE + 1,

@@ -14,11 +14,10 @@ async def show(context: RequestContext) -> Response:
     """Search the agent `id` for `q`. `at` is a commit or a label, and defaults to now."""
     agent_id, query, at = context.text("id"), context.text("q"), context.text("at")
     view = await context.view()
-    client, hits, has_records = context.console.client, [], True
+    client, hits, has_records = context.client, [], True
     scope: dict[str, Any] = {
         "prefix": context.text("prefix"),
         "at": (at or None) if number_in(at) is None else number_in(at),
-        "namespace": context.namespace,
     }
     if query.strip():
         hits = await client.search(agent_id, query, limit=HITS_SHOWN, **scope)

@@ -1,7 +1,6 @@
 """Converts between the blocking and the asyncio client, for integrations that serve both kinds."""
 
 import asyncio
-import copy
 import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
@@ -16,11 +15,9 @@ from statehouse._session.drivers import (
 )
 from statehouse._shared.threads import in_thread
 from statehouse._sync.client import Statehouse
-from statehouse.config import ClientConfig
 
 __all__ = [
     "Location",
-    "config_of",
     "inline_view",
     "location_of",
     "new_async_client",
@@ -48,22 +45,20 @@ def location_of(client: AsyncStatehouse) -> Location:
 
 def inline_view(client: Statehouse) -> AsyncStatehouse:
     """Return the asyncio API over a blocking client's connections. Drive it with `run_inline`."""
-    return _on_session(AsyncStatehouse, client._config, InlineSession(client._session))
+    session = InlineSession(client._session)
+    return AsyncStatehouse._on_session(session, client._config, client._scope, owns_session=False)
 
 
-def config_of(client: Statehouse | AsyncStatehouse) -> ClientConfig:
-    """Return a client's resolved settings."""
-    return client._config
+def new_blocking_client(like: Statehouse | AsyncStatehouse) -> Statehouse:
+    """Create a blocking client with its own connections, and another's settings and scope."""
+    session = open_session(BlockingSession, like._config)
+    return Statehouse._on_session(session, like._config, like._scope, owns_session=True)
 
 
-def new_blocking_client(config: ClientConfig) -> Statehouse:
-    """Create a blocking client with its own connections."""
-    return _on_session(Statehouse, config, open_session(BlockingSession, config))
-
-
-def new_async_client(config: ClientConfig) -> AsyncStatehouse:
-    """Create an asyncio client with its own connections."""
-    return _on_session(AsyncStatehouse, config, open_session(AsyncSession, config))
+def new_async_client(like: Statehouse | AsyncStatehouse) -> AsyncStatehouse:
+    """Create an asyncio client with its own connections, and another's settings and scope."""
+    session = open_session(AsyncSession, like._config)
+    return AsyncStatehouse._on_session(session, like._config, like._scope, owns_session=True)
 
 
 async def run_blocking(client: AsyncStatehouse, function: Callable[[], object]) -> None:
@@ -90,13 +85,5 @@ def without_root_spans(client: Client) -> Client:
     """
     if not client._config.tracing:
         return client
-    view = copy.copy(client)
-    vars(view)["_session"] = client._session.without_root_spans()
-    return view
-
-
-def _on_session(kind: type[Client], config: ClientConfig, session: object) -> Client:
-    """Build a client from resolved settings. It lacks the unused `auth` and `cluster`."""
-    client = object.__new__(kind)
-    vars(client).update(_config=config, _session=session)
-    return client
+    session = client._session.without_root_spans()
+    return client._on_session(session, client._config, client._scope, owns_session=False)

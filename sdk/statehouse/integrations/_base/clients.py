@@ -10,17 +10,15 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable, Coroutine, Sequence
-from functools import partial
 from os import PathLike
 from pathlib import Path
 from secrets import token_hex
-from typing import Any, Final, Self, TypeAlias, TypeVar, TypeVarTuple, cast
+from typing import Any, Self, TypeAlias, TypeVar, TypeVarTuple, cast
 
 from statehouse import AsyncStatehouse, Head, InvalidRequestError, Statehouse
 from statehouse._shared.threads import in_thread, wait_for_thread
 from statehouse.integrations._base.awaitables import OptionalCoroutine
 from statehouse.integrations._base.bridge import (
-    config_of,
     inline_view,
     new_async_client,
     new_blocking_client,
@@ -29,7 +27,6 @@ from statehouse.integrations._base.bridge import (
 )
 
 Result = TypeVar("Result")
-Client = TypeVar("Client")
 AnyClient = TypeVar("AnyClient", Statehouse, AsyncStatehouse)
 Arguments = TypeVarTuple("Arguments")
 
@@ -41,7 +38,7 @@ class Clients:
     """One blocking client for all threads, and one asyncio client for all event loops.
 
     A client that the caller passed in is used for the matching calls (sync or async) and is never
-    closed. Any other is created on first use, with the settings that the constructor resolved.
+    closed. Any other is created on first use, with the same settings and scope.
     """
 
     def __init__(
@@ -58,9 +55,8 @@ class Clients:
                 f"cannot combine an existing client with {', '.join(options)};"
                 " configure the client instead, or pass a URL"
             )
-        self._config = config_of(self._caller_client or Statehouse(cast("Any", client), **options))
+        self._template = self._caller_client or Statehouse(cast("Any", client), **options)
         self._blocking: Statehouse | None = None
-        self._inline: AsyncStatehouse | None = None
         self._aio: AsyncStatehouse | None = None
         self._lock = threading.RLock()
 
@@ -71,8 +67,8 @@ class Clients:
             return self._wrapped(self._caller_client)
         with self._lock:
             if self._blocking is None:
-                self._blocking = self._wrapped(new_blocking_client(self._config))
-            return self._blocking
+                self._blocking = new_blocking_client(self._template)
+            return self._wrapped(self._blocking)
 
     @property
     def aio(self) -> AsyncStatehouse:
@@ -81,8 +77,8 @@ class Clients:
             return self._wrapped(self._caller_client)
         with self._lock:
             if self._aio is None:
-                self._aio = self._wrapped(new_async_client(self._config))
-            return self._aio
+                self._aio = new_async_client(self._template)
+            return self._wrapped(self._aio)
 
     def _wrapped(self, client: AnyClient) -> AnyClient:
         return verifying(without_root_spans(client), self._head_file)
@@ -93,16 +89,12 @@ class Clients:
         *arguments: *Arguments,
     ) -> Result:
         """Run `operation(client, *arguments)` in this thread. It may await only the client."""
-        with self._lock:
-            if self._inline is None:
-                self._inline = verifying(inline_view(self.blocking), self._head_file)
-            client = self._inline
-        return run_inline(operation(client, *arguments))
+        return run_inline(operation(inline_view(self.blocking), *arguments))
 
     def close(self) -> None:
         """Close the blocking client, unless the caller passed it in."""
         with self._lock:
-            client, self._blocking, self._inline = self._blocking, None, None
+            client, self._blocking = self._blocking, None
         if client is not None:
             wait_for_thread(client.close)
 
@@ -150,42 +142,12 @@ class ClientOwner:
         await self.aclose()
 
 
-_VERIFIED_METHODS: Final = {
-    "begin_transaction",
-    "get",
-    "get_many",
-    "get_state",
-    "history",
-    "list_keys",
-    "read",
-    "recent_keys",
-    "scan_prefix",
-    "search",
-    "snapshot",
-    "transact",
-}
+def verifying(client: AnyClient, head_file: HeadFile | None = None) -> AnyClient:
+    """Return a client whose reads are verified and linearizable, as the integrations need.
 
-
-def verifying(client: Client, head_file: HeadFile | None = None) -> Client:
-    """Wrap a client so that all its reads are verified, including those in transactions.
-
-    With `head_file`, reads outside transactions also check that history contains the saved commit.
+    With `head_file`, they also check that history contains the commit that it holds now.
     """
-    return cast("Client", _VerifyingClient(client, head_file))
-
-
-class _VerifyingClient:
-    def __init__(self, client: object, head_file: HeadFile | None) -> None:
-        self._client = client
-        self._head_file = head_file
-
-    def __getattr__(self, name: str) -> Any:
-        method = getattr(self._client, name)
-        if name not in _VERIFIED_METHODS:
-            return method
-        if self._head_file is None or name in ("begin_transaction", "transact"):
-            return partial(method, verified=True)
-        return partial(method, verified=self._head_file.head or True)
+    return client.with_options(verified=(head_file and head_file.head) or True, stale=False)
 
 
 class HeadFile:

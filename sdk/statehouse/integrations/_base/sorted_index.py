@@ -259,7 +259,8 @@ async def _read_changes(
     events_max = _EVENTS_MIN + max(index.scan_cost, len(index.ordered))
     if head.commit_ts - index.head.commit_ts > events_max and (
         not source.agent_id
-        or sum((await client.activity(source.agent_id, *span, columns=1)).counts) > events_max
+        or sum((await client.activity.histogram(source.agent_id, *span, columns=1)).counts)
+        > events_max
     ):
         return None
     changes, key_count = _Changes(), 0

@@ -26,7 +26,10 @@ def test_the_client_continues_a_long_scan_and_reports_progress(tmp_path, monkeyp
                 )
             reports = []
             impact = await conversations.impact(
-                client, "a", "k", namespace="ns", progress=lambda *report: reports.append(report)
+                client.with_options(namespace="ns"),
+                "a",
+                "k",
+                progress=lambda *report: reports.append(report),
             )
             assert [reader.commit_ts for reader in impact.readers] == [2, 8]
             assert reports == [(3, 7), (6, 7), (7, 7)]
@@ -63,7 +66,7 @@ def test_a_refresh_is_not_mistaken_for_a_trimmed_write(tmp_path):
             serving(tmp_path, lambda: clock.now_us) as node,
             AsyncStatehouse(node.address, namespace="ns") as client,
         ):
-            await client.set_retention(agents="a", versions=1)
+            await client.retention.set(agents="a", versions=1)
             for metadata in ({}, {}, refresh):
                 await client.put("a", "k", 1, **metadata)
                 async with client.begin_transaction() as tx:

@@ -1,0 +1,155 @@
+"""The rules for how much history is kept."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    Mapping,
+)
+from datetime import timedelta
+from typing import Any, Final, Unpack
+
+from statehouse_proto.v2 import history_pb2
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse._async.group import AsyncGroup
+from statehouse._calls import (
+    retention,
+)
+from statehouse._calls.transaction import committed
+from statehouse._wire.requests import (
+    checked_name,
+    checked_number,
+    checked_us,
+)
+from statehouse.errors import (
+    NotFoundError,
+)
+from statehouse.models.events import (
+    MetadataFields,
+    RuleChange,
+)
+from statehouse.models.history import (
+    ReadOptions,
+)
+from statehouse.models.retention import RetentionPreview, RetentionRule
+
+_MAX_AGE_US_MAX: Final = 10**18
+
+
+class AsyncRetention(AsyncGroup):
+    """The rules for how much history is kept, available as `AsyncStatehouse.retention`."""
+
+    async def set(
+        self,
+        *,
+        agents: str = "",
+        keys: str = "",
+        versions: int = 0,
+        max_age: float | timedelta = 0,
+        **metadata: Unpack[MetadataFields],
+    ) -> int:
+        """Create or replace the retention rule for these agent and key prefixes.
+
+        Versions that the rule does not keep are trimmed permanently, and an event is trimmed with
+        its last version; call `retention.preview` first. Current values are always kept, as is
+        anything that a label, a fork or a cursor needs. If `versions` and `max_age` are both 0, or
+        no rule matches, everything is kept.
+
+        If several rules match, the longest agent prefix wins, and then the longest key prefix.
+
+        Args:
+            agents: The rule applies to agents whose id has this prefix; "" means all.
+            keys: The rule applies to keys with this prefix; "" means all.
+            versions: Keep this many of the latest versions of each key.
+            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
+                The last hour is always kept.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the change.
+
+        Raises:
+            OutcomeUnknownError: The change may or may not have been committed.
+
+        Example:
+            ```python
+            await client.retention.set(keys="heartbeat", versions=1)
+            await client.retention.set(agents="scratch/", max_age=timedelta(days=30))
+            ```
+        """
+        return await self._commit(_checked_rule(agents, keys, versions, max_age), metadata)
+
+    async def delete(
+        self, *, agents: str = "", keys: str = "", **metadata: Unpack[MetadataFields]
+    ) -> int:
+        """Delete the retention rule for exactly these prefixes.
+
+        Args:
+            agents: The agent prefix of the rule.
+            keys: The key prefix of the rule.
+            **metadata: Stored with the commit: `actor`, `reason` and so on; see
+                `AsyncStatehouse.begin_transaction`.
+
+        Returns:
+            The commit_ts of the deletion.
+
+        Raises:
+            NotFoundError: There is no such rule.
+            OutcomeUnknownError: The change may or may not have been committed.
+        """
+        self._scope.write_claims()
+        if all((rule.agents, rule.keys) != (agents, keys) for rule in await self.list(stale=False)):
+            raise NotFoundError(f"no retention rule for agents {agents!r} and keys {keys!r}")
+        return await self._commit(RuleChange(agents, keys, deleted=True), metadata)
+
+    async def preview(
+        self, *, agents: str = "", keys: str = "", versions: int = 0, max_age: float | timedelta = 0
+    ) -> RetentionPreview:
+        """Dry-run a retention rule.
+
+        Args:
+            agents: The rule applies to agents whose id has this prefix; "" means all.
+            keys: The rule applies to keys with this prefix; "" means all.
+            versions: Keep this many of the latest versions of each key.
+            max_age: Keep a version this long after it is replaced, in seconds or as a timedelta.
+                The last hour is always kept.
+
+        Returns:
+            What the rule would trim, and what labels, forks and cursors would pin.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        rule = state.RuleChange(**_checked_rule(agents, keys, versions, max_age).to_dict())
+        request = self._scope.request(history_pb2.PreviewRuleRequest, rule=rule)
+        return await self._session.run(retention.preview_rule, request)
+
+    async def list(self, **options: Unpack[ReadOptions]) -> list[RetentionRule]:
+        """List the retention rules of a namespace.
+
+        Args:
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The rules.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+        """
+        request = self._scope.request(history_pb2.ListRulesRequest, options)
+        return await self._session.run(retention.rules, request)
+
+    async def _commit(self, rule: RuleChange, metadata: Mapping[str, Any]) -> int:
+        tx = self._scope.transaction(metadata)
+        tx._buffer_system_change("", rule)
+        return await self._session.run(committed, tx, "the retention rule", "it is safe to retry")
+
+
+def _checked_rule(agents: str, keys: str, versions: int, max_age: float | timedelta) -> RuleChange:
+    return RuleChange(
+        checked_name(agents, "agents", empty=True),
+        checked_name(keys, "keys", empty=True),
+        checked_number(versions, "versions"),
+        checked_us(max_age, "max_age", 0, _MAX_AGE_US_MAX),
+    )

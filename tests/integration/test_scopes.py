@@ -1,0 +1,372 @@
+"""Every public method respects the scope of its client: the namespace, the point and the claims."""
+
+import inspect
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from types import SimpleNamespace
+
+import pytest
+from statehouse._calls.commit import PendingCommit
+from statehouse._wire import commits
+
+from statehouse import (
+    AsyncQueue,
+    AsyncStatehouse,
+    Embedder,
+    Get,
+    Head,
+    HistoryRewrittenError,
+    InvalidRequestError,
+    PointOutOfRangeError,
+    Queue,
+    Scan,
+    StaleOwnerError,
+    Statehouse,
+    StatehouseError,
+)
+
+
+def public_methods(client, queue_type):
+    """Return the names of all methods of a client, its groups and the queue."""
+    owners = {"": type(client), "Queue.": queue_type}
+    for name, _ in inspect.getmembers(type(client), lambda m: isinstance(m, cached_property)):
+        owners[f"{name}."] = type(getattr(client, name))
+    return {
+        prefix + name
+        for prefix, owner in owners.items()
+        for name, _ in inspect.getmembers(owner, inspect.isfunction)
+        if not name.startswith("_")
+    }
+
+
+def values(records):
+    return [record.value for record in records]
+
+
+def commit(tx):
+    tx.put("a", "k", 0)
+    return tx.commit()
+
+
+def subscribe_and_ack(client, _):
+    client.subscribe("new", "a", start=0).ack(1)
+
+
+def write_under(claim):
+    with claim:
+        claim.client.put(claim.agent_id, "k", 0)
+
+
+def hold(lease):
+    with lease:
+        pass
+
+
+def fail_a_task(client):
+    queue = Queue(client, "q", attempts=1)
+    key = queue.put("task")
+    with suppress(ZeroDivisionError), queue.claim():
+        raise ZeroDivisionError
+    return key
+
+
+def work(client, _):
+    with Queue(client, "q").claim() as task, client.begin_transaction() as tx:
+        task.done(tx)
+
+
+def unknown_effect(client):
+    with suppress(ZeroDivisionError):
+        client.effect("a", "run", "open", lambda: 1 / 0)
+    return client.effects.list_unknown("a")[0]
+
+
+EMBEDDER = Embedder(lambda texts: [[1.0, 2.0] for _ in texts], model="constant", dims=2)
+
+READS_AT_A_POINT = {
+    "activity.histogram": lambda c: c.activity.histogram("a").events,
+    "as_of": lambda c: c.as_of(None).get("a", "k"),
+    "blame": lambda c: c.blame("a"),
+    "diff": lambda c: [change.key for change in c.diff("a", 0).keys],
+    "explain": lambda c: c.explain("a", "k").root.commit_ts,
+    "get": lambda c: c.get("a", "k"),
+    "get_many": lambda c: values(c.get_many("a", ["k"]).values()),
+    "get_state": lambda c: c.get_state("a", "k").value,
+    "head": lambda c: c.head(),
+    "history": lambda c: values(c.history("a", "k", end_ts=c.head().commit_ts + 100)),
+    "list_keys": lambda c: c.list_keys("a"),
+    "read": lambda c: (values(c.read(Get("a", "k"))), values(c.read(Scan("a"))[0])),
+    "read_state_at": lambda c: c.read_state_at("a", "k", None).value,
+    "recent_keys": lambda c: values(c.recent_keys("a")),
+    "replay": lambda c: list(c.replay("a")),
+    "replay_events": lambda c: list(c.replay_events("a", last=1)),
+    "replay_pretty": lambda c: list(c.replay_pretty("a")),
+    "scan_prefix": lambda c: values(c.scan_prefix("a", "")),
+    "search": lambda c: values(hit.record for hit in c.search("a", "water")),
+    "snapshot": lambda c: values(c.snapshot("a").records.values()),
+    "with_options": lambda c: c.with_options(namespace=c.namespace, stale=False).get("a", "k"),
+    "Queue.list_dead_letters": lambda c: Queue(c, "q").list_dead_letters(),
+}
+
+READS_OF_THE_PRESENT = {
+    "activity.recent_agents": lambda c: c.activity.recent_agents(),
+    "activity.recent_runs": lambda c: c.activity.recent_runs(),
+    "auth.audit_log": lambda c: c.auth.audit_log(),
+    "auth.check_access": lambda c: c.auth.check_access("read"),
+    "auth.describe": lambda c: c.auth.describe(),
+    "cluster.export_erasures": lambda c: c.cluster.export_erasures(),
+    "cluster.stream_backup": lambda c: c.cluster.stream_backup("127.0.0.1:1"),
+    "cursors.list": lambda c: c.cursors.list(),
+    "effects.list_unknown": lambda c: c.effects.list_unknown("a"),
+    "get_state_at_version": lambda c: c.get_state_at_version("a", "k", 1),
+    "impact": lambda c: c.impact("a", "k"),
+    "integrity.verify": lambda c: c.integrity.verify(),
+    "integrity.verify_consistency": lambda c: c.integrity.verify_consistency(c.head()),
+    "labels.list": lambda c: c.labels.list("a"),
+    "leases.list": lambda c: c.leases.list(),
+    "lineage": lambda c: c.lineage("a"),
+    "list_agents": lambda c: c.list_agents(),
+    "list_namespaces": lambda c: c.list_namespaces(),
+    "retention.list": lambda c: c.retention.list(),
+    "retention.preview": lambda c: c.retention.preview(versions=1),
+    "watch": lambda c: c.watch("a"),
+}
+
+# In an order in which each succeeds.
+WRITES = {
+    "revert": lambda c, given: c.revert("a", given.second),
+    "merge": lambda c, _: c.merge("branch", "a"),
+    "put": lambda c, _: c.put("a", "k", 0),
+    "delete": lambda c, _: c.delete("a", "k"),
+    "append": lambda c, _: c.append("a", "log/", 0),
+    "create": lambda c, _: c.create("a", "created", 0),
+    "increment": lambda c, _: c.increment("a", "count"),
+    "begin_transaction": lambda c, _: commit(c.begin_transaction(namespace=c.namespace)),
+    "transact": lambda c, _: c.transact(lambda tx: tx.put("a", "k", 0)),
+    "rollback": lambda c, given: c.rollback("a", given.second - 1, prefix="k"),
+    "backfill_embeddings": lambda c, _: c.backfill_embeddings("branch", EMBEDDER),
+    "fork": lambda c, _: c.fork("a", "new"),
+    "labels.set": lambda c, _: c.labels.set("a", "new"),
+    "labels.delete": lambda c, _: c.labels.delete("a", "old"),
+    "subscribe": subscribe_and_ack,
+    "cursors.delete": lambda c, _: c.cursors.delete("old"),
+    "lease": lambda c, _: hold(c.lease("a", "new")),
+    "claim": lambda c, _: write_under(c.claim("b")),
+    "leases.revoke": lambda c, _: c.leases.revoke("a", "old"),
+    "effect": lambda c, _: c.effect("a", "run", "new", lambda: 0),
+    "effects.resolve": lambda c, given: c.effects.resolve("a", given.effect, result=0),
+    "retention.set": lambda c, _: c.retention.set(agents="new"),
+    "retention.delete": lambda c, _: c.retention.delete(agents="old"),
+    "erase": lambda c, _: c.erase("a", key="k", forks=True, timeout=0),
+    "remove_agent": lambda c, _: c.remove_agent("branch"),
+    "Queue.put": lambda c, _: Queue(c, "q").put("task"),
+    "Queue.requeue": lambda c, given: Queue(c, "q").requeue(given.dead_letter),
+    "Queue.claim": work,
+}
+
+# These would turn on access control in the shared node, so they are only run to be rejected.
+ACCESS_CHANGES = {
+    "auth.create_token": lambda c, _: c.auth.create_token("user"),
+    "auth.remove_role": lambda c, _: c.auth.remove_role("role"),
+    "auth.remove_user": lambda c, _: c.auth.remove_user("user"),
+    "auth.revoke_certificate": lambda c, _: c.auth.revoke_certificate("1f"),
+    "auth.revoke_certificates_before": lambda c, _: c.auth.revoke_certificates_before(
+        "user", datetime.now(UTC)
+    ),
+    "auth.revoke_token": lambda c, _: c.auth.revoke_token("token"),
+    "auth.set_role": lambda c, _: c.auth.set_role("role", []),
+    "auth.set_user": lambda c, _: c.auth.set_user("user", []),
+    "auth.unrevoke_certificate": lambda c, _: c.auth.unrevoke_certificate("1f"),
+    "auth.unrevoke_certificates_before": lambda c, _: c.auth.unrevoke_certificates_before("user"),
+}
+
+CLUSTER_CHANGES = {
+    "cluster.add_member": lambda c, _: c.cluster.add_member("127.0.0.1:1"),
+    "cluster.commit_no_op": lambda c, _: c.cluster.commit_no_op(),
+    "cluster.initialize": lambda c, _: c.cluster.initialize(),
+    "cluster.record_backup": lambda c, _: c.cluster.record_backup(),
+    "cluster.remove_member": lambda c, _: c.cluster.remove_member("node"),
+    "cluster.transfer_leadership": lambda c, _: c.cluster.transfer_leadership(),
+    "cluster.update_member": lambda c, _: c.cluster.update_member("127.0.0.1:1"),
+}
+
+ABOUT_THE_CONNECTION = {"auth.export_credentials", "close", "cluster.status", "health", "version"}
+
+
+@pytest.fixture
+def client(statehouse_server, agent_id):
+    with statehouse_server.client() as root:
+        yield root.with_options(namespace=agent_id)
+
+
+@pytest.fixture
+def given(client):
+    """Everything that the methods in WRITES act on."""
+    client.put("a", "k", "water")
+    second = client.put("a", "k", "more water")
+    client.fork("a", "branch")
+    client.put("branch", "idea", "dig")
+    client.labels.set("a", "old")
+    client.subscribe("old")
+    client.retention.set(agents="old")
+    lease = client.lease("a", "old", ttl=600)
+    lease.acquire()
+    effect = unknown_effect(client)
+    yield SimpleNamespace(second=second, effect=effect, dead_letter=fail_a_task(client))
+    with suppress(StatehouseError):
+        lease.release()
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The encoded fields of each commit, except the renewals in other threads."""
+    caller = threading.current_thread()
+    requests, initialize = [], PendingCommit.__init__
+
+    def record(pending, session, fields):
+        if threading.current_thread() is caller:
+            requests.append(fields)
+        initialize(pending, session, fields)
+
+    monkeypatch.setattr(PendingCommit, "__init__", record)
+    return requests
+
+
+def error_of(call, *arguments):
+    try:
+        if isinstance(result := call(*arguments), Iterator):
+            next(result)
+    except StatehouseError as error:
+        return error
+    return None
+
+
+@pytest.mark.parametrize(("kind", "queue"), [(Statehouse, Queue), (AsyncStatehouse, AsyncQueue)])
+def test_the_tables_cover_every_public_method(kind, queue):
+    tables = READS_AT_A_POINT, READS_OF_THE_PRESENT, WRITES, ACCESS_CHANGES, CLUSTER_CHANGES
+    names = [name for table in (*tables, ABOUT_THE_CONNECTION) for name in table]
+    assert sorted(names) == sorted(public_methods(kind(), queue))
+
+
+def test_pinned_client_reads_its_point_and_rejects_everything_else(client, given):
+    pinned = client.as_of(None)
+    expected = {name: read(client) for name, read in READS_AT_A_POINT.items()}
+    client.put("a", "k", "no water")
+    client.put("a", "later", 1)
+    fail_a_task(client)
+    head = client.head()
+    for name, read in READS_AT_A_POINT.items():
+        assert read(pinned) == expected[name] != read(client), name
+    errors = {name: error_of(read, pinned) for name, read in READS_OF_THE_PRESENT.items()}
+    for name, write in (WRITES | ACCESS_CHANGES | CLUSTER_CHANGES).items():
+        errors[name] = error_of(write, pinned, given)
+    for name, error in errors.items():
+        assert isinstance(error, InvalidRequestError), name
+        assert f"pinned to commit_ts {pinned.commit_ts}" in str(error), name
+    assert list(client.replay(start_ts=head.commit_ts + 1)) == []
+    assert pinned.health() == "ok"
+
+
+def test_every_commit_of_a_claimed_client_requires_the_claim(client, given, sent):
+    # No write touches this agent, so the node would not ask for the claim by itself.
+    with client.claim("owned", ttl=600) as claim:
+        scoped = claim.client.with_options(namespace=client.namespace, stale=True)
+        for name, write in WRITES.items():
+            sent.clear()
+            write(scoped, given)
+            unfenced = [fields for fields in sent if commits.expects_lease(claim) not in fields]
+            # Releasing a lease must work even after the claim is lost.
+            releases = name in ("lease", "claim", "effect", "Queue.claim")
+            assert len(sent) > len(unfenced) == releases, name
+        for name, change in CLUSTER_CHANGES.items():
+            assert "cannot require the claim" in str(error_of(change, scoped, given)), name
+        for name, read in READS_AT_A_POINT.items():
+            assert error_of(read, claim.client) is None, name
+
+
+def test_client_of_a_lost_claim_writes_nothing(client, given):
+    Queue(client, "q").put("task")
+    claim = client.claim("owned", ttl=600)
+    claim.acquire()
+    revoked_at = client.leases.revoke("owned")
+    for name, write in (WRITES | ACCESS_CHANGES).items():
+        assert isinstance(error_of(write, claim.client, given), StaleOwnerError), name
+    assert list(client.replay(start_ts=revoked_at + 1)) == []
+    with pytest.raises(StaleOwnerError):
+        claim.release()
+
+
+def test_pinned_client_cannot_name_a_later_point(client):
+    first = client.put("a", "k", 1)
+    pinned = client.as_of(client.put("a", "k", 2))
+    later = client.put("a", "k", 3)
+    client.labels.set("a", "later")
+    for read in (
+        lambda at: pinned.get("a", "k", at=at),
+        lambda at: pinned.get_state("a", "k", client.namespace, at=at).value,
+        lambda at: pinned.read(Get("a", "k", at=at))[0].value,
+        lambda at: pinned.as_of(at, "a").get("a", "k"),
+        lambda at: pinned.search("a", "k", at=at)[0].record.value,
+        lambda at: pinned.diff("a", 0, at).keys[0].after.value,
+    ):
+        assert (read(first), read(pinned.committed_at)) == (1, 2)
+        for at in (later, pinned.committed_at + timedelta(microseconds=1)):
+            with pytest.raises(PointOutOfRangeError, match="pinned"):
+                read(at)
+        with pytest.raises(InvalidRequestError, match="pinned"):
+            read("later")
+    with pytest.raises(InvalidRequestError, match="pinned"):
+        pinned.replay("a", follow=True)
+    assert (client.commit_ts, client.as_of(0).commit_ts) == (None, 0)
+    assert client.as_of(0).get("a", "k") is None
+
+
+def test_derived_client_keeps_the_options_that_are_omitted(client):
+    client.put("a", "k", 1)
+    forged = replace(client.head(), chain_hash=bytes(32))
+    scoped = client.with_options(verified=forged).with_options(stale=False)
+    assert scoped.namespace == client.namespace
+    for read in (
+        lambda: scoped.get("a", "k"),
+        lambda: scoped.scan_prefix("a", "", client.namespace),
+        lambda: scoped.search("a", "k"),
+        lambda: list(scoped.history("a", "k")),
+        lambda: scoped.as_of(None).snapshot("a"),
+        lambda: scoped.transact(lambda tx: tx.get("a", "k")),
+    ):
+        with pytest.raises(HistoryRewrittenError):
+            read()
+    assert scoped.get("a", "k", verified=False) == 1
+    assert client.with_options(namespace=f"{client.namespace}-2").get("a", "k") is None
+
+
+def test_closing_a_derived_client_leaves_the_connections_open(statehouse_server):
+    with statehouse_server.client() as root:
+        with root.with_options(stale=True) as derived:
+            derived.as_of(None).close()
+        assert derived.health() == root.health() == "ok"
+    with pytest.raises(StatehouseError, match="closed"):
+        derived.get("a", "k")
+
+
+def test_unknown_and_unsupported_options_are_rejected(client):
+    for call in (
+        lambda **options: client.get("a", "k", **options),
+        lambda **options: client.labels.list("a", **options),
+        lambda **options: client.watch("a", **options),
+        lambda **options: client.put("a", "k", 1, **options),
+        lambda **options: client.transact(commit, **options),
+        lambda **options: client.fork("a", "b", **options),
+    ):
+        for name in ("stail", "namespace"):
+            with pytest.raises(TypeError, match=name):
+                call(**{name: "x"})
+    with pytest.raises(InvalidRequestError, match="does not support verified"):
+        client.blame("a", verified=Head(1, bytes(32)))
+    for options in ({"namespace": ""}, {"stale": "no"}, {"verified": 1}):
+        with pytest.raises(InvalidRequestError):
+            client.with_options(**options)
