@@ -50,20 +50,22 @@ def test_function_is_rejected_before_anything_is_recorded(client, agent_id, func
     assert client.effect(agent_id, "run", "charge", lambda: "receipt") == "receipt"
 
 
-def test_action_that_returns_an_awaitable_gets_no_outcome(client, agent_id):
+@pytest.mark.parametrize("function", [coroutine, generator, async_generator])
+def test_action_that_returns_unfinished_work_gets_no_outcome(client, agent_id, function):
     charge = partial(client.effect, agent_id, "run", "charge")
     with pytest.raises(InvalidRequestError, match="outcome stays unknown"):
-        charge(lambda: coroutine(), failures=(Exception,))
-    with pytest.raises(InvalidRequestError, match="on_unknown returned an awaitable"):
-        charge(lambda: "receipt", on_unknown=lambda: coroutine())
+        charge(lambda: function(), failures=(Exception,))
+    with pytest.raises(InvalidRequestError, match="on_unknown returned a"):
+        charge(lambda: "receipt", on_unknown=lambda: function())
     with pytest.raises(EffectUnknownError):
         charge(lambda: "receipt")
     assert charge(lambda: "receipt", on_unknown="retry") == "receipt"
 
 
-def test_transaction_that_returns_an_awaitable_keeps_its_idempotency_key(client, agent_id):
+@pytest.mark.parametrize("function", [coroutine, generator, async_generator])
+def test_transaction_that_returns_unfinished_work_keeps_its_key(client, agent_id, function):
     with pytest.raises(InvalidRequestError, match="Nothing was written"):
-        client.transact(lambda tx: coroutine(tx), idempotency_key=agent_id)
+        client.transact(lambda tx: function(tx), idempotency_key=agent_id)
     client.transact(lambda tx: tx.put(agent_id, "paid", 20), idempotency_key=agent_id)
     assert client.get(agent_id, "paid") == 20
 

@@ -29,11 +29,12 @@ def check_function(function: Any, name: str, *, is_awaited: bool = False) -> Non
 
 def checked_result(result: Result, name: str, outcome: str = "Nothing was written") -> Result:
     """Return what a function returned, unless it is unfinished work. `outcome` ends the error."""
-    if not inspect.isawaitable(result):
+    if inspect.isawaitable(result):
+        problem = "an awaitable, which nothing would await"
+    elif inspect.isgenerator(result) or inspect.isasyncgen(result):
+        problem = "a generator, whose work is not done yet"
+    else:
         return result
     if inspect.iscoroutine(result):
         result.close()
-    raise InvalidRequestError(
-        f"{name} returned an awaitable, which nothing would await; return the finished result."
-        f" {outcome}"
-    )
+    raise InvalidRequestError(f"{name} returned {problem}; return the finished result. {outcome}")
