@@ -73,11 +73,26 @@ def test_cluster_that_lost_all_disks_waits_for_a_restore(tmp_path):
             guest.get("scout", "goal")
 
 
-def test_only_admin_becomes_the_first_admin_of_a_single_node(tmp_path):
+def test_only_admin_administers_a_cluster_without_users(tmp_path):
     with SecureCluster(tmp_path, nodes=1, clients="certificates") as cluster:
         cluster.ca.issue_user("guest")
         with cluster.client("guest") as guest, cluster.client() as admin:
-            with pytest.raises(PermissionDeniedError, match="only the user admin may"):
-                guest.auth.set_user("guest", ["admin"])
+            guest.put("scout", "goal", "water")
+            guest.erase("scout", key="goal", timeout=0)
+            assert guest.auth.check_access("erase", "scout").allowed
+            assert not guest.auth.check_access("operate", "scout").allowed
+            for call in (
+                lambda: guest.auth.set_user("guest", ["admin"]),
+                lambda: guest.set_retention(versions=1),
+                lambda: guest.cluster.remove_member("n1"),
+                lambda: list(guest.cluster.add_member("127.0.0.1:1")),
+            ):
+                with pytest.raises(PermissionDeniedError, match="only the user admin may"):
+                    call()
+            backup = [DAEMON[0], "-m", "statehouse.cli", "backup", tmp_path / "backup"]
+            backup += ["--url", cluster.nodes[0].client_address]
+            backup += ["--credentials", tmp_path / "certs/guest.toml"]
+            result = subprocess.run(backup, check=False, capture_output=True, text=True, timeout=60)
+            assert (result.returncode, "only the user admin may" in result.stderr) == (1, True)
             admin.auth.set_user("admin", ["admin"])
             assert [user.name for user in admin.auth.describe().users] == ["admin"]

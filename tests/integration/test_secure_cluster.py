@@ -97,7 +97,7 @@ class BackgroundWriters:
 
 def test_certificates_and_ca_are_rotated_while_clients_write(machines):
     machines.run_section(GUIDE_SECTION, slice(1, 2))
-    with BackgroundWriters(machines) as writers, client(machines) as admin:
+    with BackgroundWriters(machines) as writers, client(machines, "admin") as admin:
         writers.wait_for_progress()
         before = admin.cluster.status()
         # The running nodes and clients read the same files that these commands replace.
@@ -125,7 +125,7 @@ def test_certificates_and_ca_are_rotated_while_clients_write(machines):
 def test_new_member_joins_over_tls_and_is_rejected_after_removal(machines):
     machines.run("statehousectl cert node n4=127.0.0.1")
     machines.run(f"statehoused {machines.node(4, joins=True)}")
-    with client(machines) as admin:
+    with client(machines, "admin") as admin:
         admin.put("member", "goal", "water")
         members.add(admin, machines.nodes[3].peer_address)
         assert admin.get_state("member", "goal").value == "water"
@@ -220,7 +220,7 @@ def test_simultaneous_reconnects_cause_no_election(machines, tmp_path):
     ca = cluster_ca(machines, tmp_path)
     context = ca.context(ca.make("user/eve", hosts=()))
     with (
-        client(machines) as admin,
+        client(machines, "admin") as admin,
         ExitStack() as stack,
         ThreadPoolExecutor(32) as pool,
         stable_leader(machines, admin),
@@ -273,7 +273,7 @@ def test_handshake_flood_on_the_peer_ports_causes_no_election(machines, tmp_path
                 handshakes.append(address)
 
     with (
-        client(machines) as admin,
+        client(machines, "admin") as admin,
         ThreadPoolExecutor(3) as pool,
         stable_leader(machines, admin),
     ):

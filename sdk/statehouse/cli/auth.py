@@ -112,7 +112,8 @@ def _format_permissions(grants: Iterable[Grant], quota: Quota) -> str:
 def user() -> None:
     """Manage users and their roles.
 
-    Until the first user is created, every client has all permissions.
+    Until the first user is created, every client may read, write and erase. With TLS, only `admin`
+    may do more.
     """
 
 
@@ -155,7 +156,7 @@ def _show_users(settings: Settings, users: Sequence[User]) -> None:
             ", ".join(map(str, user.tokens)),
             format_ts(user.committed_at),
         ),
-        empty="There are no users: every client has all permissions.",
+        empty="There are no users: every client may read, write and erase.",
     )
 
 

@@ -33,8 +33,6 @@ class MethodSpec:
     """False for commits, which `submission` charges to their own quota."""
     leader_only: bool = False
     """Whether only the leader serves it. That also holds for any linearizable read."""
-    first_admin_action: str = ""
-    """If set, only the user `admin` may do this until the cluster has users."""
     timeout_reason: Reason = Reason.DEADLINE_EXCEEDED
     """OUTCOME_UNKNOWN if a call that times out may still take effect."""
     error_prefix: str = ""
@@ -68,8 +66,6 @@ class MethodSpec:
         """Raise RequestError unless the caller may make this call. `Caller.recheck` repeats it."""
         try:
             caller.require(self.requires(request))
-            if self.first_admin_action:
-                caller.require_first_admin(self.first_admin_action)
         except RequestError:
             self._defer_to_leader(caller, request)
             raise

@@ -263,14 +263,7 @@ def cluster_methods(cluster: ClusterService) -> list[MethodSpec]:
     method = methods(CLUSTER_SERVICE)
     return [
         MethodSpec(method["Status"], cluster.status, None, requirements.nothing),
-        MethodSpec(
-            method["Initialize"],
-            cluster.initialize,
-            None,
-            _ADMIN,
-            first_admin_action="initialize the cluster",
-            timeout_reason=_UNKNOWN,
-        ),
+        MethodSpec(method["Initialize"], cluster.initialize, None, _ADMIN, timeout_reason=_UNKNOWN),
         MethodSpec(
             method["AddMember"],
             cluster.add_member,

@@ -36,6 +36,7 @@ from statehouse_server.rpc.auth.permissions import (
     AccessRules,
     Permissions,
     Requirement,
+    default_grants,
     digest_of,
 )
 from statehouse_server.rpc.auth.quotas import QuotaExceeded, UserLimit
@@ -100,9 +101,6 @@ class Caller:
 
     def check(self, requirements: Iterable[Requirement]) -> None:
         """Raise RequestError unless the caller has these permissions now."""
-
-    def require_first_admin(self, action: str) -> None:
-        """Raise RequestError if no users exist yet, and the caller is not the user `admin`."""
 
     def recheck(self) -> None:
         """Authorize the call again if the rules have changed. Raises RequestError."""
@@ -203,7 +201,7 @@ class KnownCaller(Caller):
         return b"" if self._header is None else digest_of(self._header.removeprefix(SCHEME))
 
     def permissions(self) -> Permissions | None:
-        """The caller's current permissions, or None if no rules exist and all is allowed.
+        """The caller's current permissions, or None for `admin` while no rules exist.
 
         Raises RequestError if the user no longer exists.
         """
@@ -231,7 +229,8 @@ class KnownCaller(Caller):
                 rules.clients[self._header] = permissions
             return permissions
         if not rules.exist:
-            return None
+            is_admin = self.user == access.ADMIN
+            return None if is_admin else Permissions(self.user, default_grants(self.user))
         if any(rules.revoked) and any(
             rules.is_revoked(*certificate) for certificate in self._certificates()
         ):
@@ -275,15 +274,6 @@ class KnownCaller(Caller):
             if self._is_watching:
                 self._check_watchers()
 
-    def require_first_admin(self, action: str) -> None:
-        if self.permissions() is None and self.user != access.ADMIN:
-            raise RequestError(
-                Reason.NOT_PERMITTED,
-                f"{self.user} may not {action}: until a cluster has users, only the user "
-                f"{access.ADMIN} may; use the credentials in {access.ADMIN}.toml",
-                denied=Denied(self.user, access.ADMIN, "*"),
-            )
-
     def require_recent_rules(self) -> None:
         self._controller.require_recent_rules()
 
@@ -322,10 +312,15 @@ class KnownCaller(Caller):
             scope=requirement.scope,
             client=self._context.peer(),
         )
+        advice = (
+            "an admin can change that: statehousectl role set"
+            if self._controller.rules().exist
+            else f"this cluster has no users, so only the user {access.ADMIN} may. If it had "
+            "users before, it has lost its data"
+        )
         return RequestError(
             Reason.NOT_PERMITTED,
-            f"{self.user} may not {action or requirement}; an admin can change that: "
-            "statehousectl role set",
+            f"{self.user} may not {action or requirement}; {advice}",
             denied=Denied(self.user, requirement.verb, requirement.scope),
         )
 
@@ -491,10 +486,7 @@ class KnownCaller(Caller):
     def _check_first_rule(self, transaction: Transaction) -> None:
         """Require the first RBAC change to be the user `admin` making itself an admin."""
         for operation in transaction.operations:
-            if operation.agent_id != access.AGENT:
-                continue
-            self.require_first_admin("change users and roles")
-            if operation.key != access.USERS + self.user:
+            if operation.agent_id == access.AGENT and operation.key != access.USERS + self.user:
                 raise invalid_argument(
                     f"the first rule must make you the first admin: "
                     f"statehousectl user set {self.user} --role {access.ADMIN}"

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from statehouse_server.core.access import (
     ADMIN,
     BUILT_IN,
+    ERASE,
     NAMESPACE,
     READ,
     ROLES,
@@ -64,6 +65,11 @@ class Requirement(NamedTuple):
         # The names are not validated yet, may be megabytes long, and end up in the log.
         namespace, agents = self.namespace[:NAME_BYTES_MAX], self.agents[:NAME_BYTES_MAX]
         return f"{namespace}/{agents}{'' if self.exact else '*'}"
+
+
+def default_grants(user: str) -> tuple[Grant, ...]:
+    """What a user may do until the cluster has users, which is also after it has lost its disks."""
+    return BUILT_IN[ADMIN] if user == ADMIN else (Grant((READ, WRITE, ERASE)),)
 
 
 class Permissions:

@@ -12,7 +12,7 @@ from statehouse_server.core.access import (
     User,
 )
 from statehouse_server.rpc.auth.authorization import Caller
-from statehouse_server.rpc.auth.permissions import Requirement
+from statehouse_server.rpc.auth.permissions import Requirement, default_grants
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.wire import system_records
 
@@ -60,7 +60,8 @@ class AccessService:
         roles = dict(BUILT_IN)
         roles.update({role.name: role.grants for role in records if isinstance(role, Role)})
         users = [user for user in records if isinstance(user, User)]
-        response.allowed = not users
+        if not users:
+            response.allowed = not caller.is_restricted or requirement.is_in(default_grants(name))
         for user in users:
             if user.name == name:
                 granting_roles = [

@@ -22,7 +22,7 @@ from statehouse_server.rpc.auth import authentication as module
 from statehouse_server.rpc.auth import quotas
 from statehouse_server.rpc.auth.authentication import AccessController
 from statehouse_server.rpc.auth.authorization import Denials
-from statehouse_server.rpc.auth.permissions import digest_of
+from statehouse_server.rpc.auth.permissions import Requirement, digest_of
 from statehouse_server.rpc.method_table import cluster_methods, history_methods
 from statehouse_server.status import Phase
 
@@ -131,7 +131,7 @@ def test_first_admin_token_works_without_rules_only_until_the_cluster_forms():
     )
     assert reason(authenticate, controller, "other") is Reason.NOT_READY
     admin = authenticate(controller, "first")
-    admin.require_first_admin("initialize")
+    admin.require([Requirement("admin")])
     node.phase = Phase.SERVING
     assert reason(authenticate, controller, "first") is Reason.NOT_READY
     # The node joined a cluster in which that token was revoked.
