@@ -25,11 +25,14 @@ spec:
             - |
               if [ -d data ]; then
                 rm -rf recovered
-                statehoused recover --from data --new-cluster --data recovered
+                statehoused recover --from data --new-cluster --data recovered \
+                  --erased "${BACKUP_PREFIX:?}/erasures"
                 mv data "old-$(date -u +%Y-%m-%dT%H%M%SZ)"
               fi
               mv recovered data
               sync .
+          # Its keys must be allowed to read and list. Without an erasure log, pass --no-erasures.
+          envFrom: [{secretRef: {name: statehouse-bucket, optional: true}}]
           env:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - name: STATEHOUSE_ADVERTISE

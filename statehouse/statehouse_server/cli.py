@@ -15,6 +15,7 @@ from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import BackupError
 from statehouse._shared.backup_stream import locate
 from statehouse._shared.ca import CAError, CertificateAuthority
+from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.extras import MissingDependencyError
 from statehouse._shared.progress import progress
 from statehouse._shared.x509 import CA_DAYS
@@ -29,7 +30,8 @@ from statehouse_server import config, process
 from statehouse_server.core.codec import Head
 from statehouse_server.logs import Log
 from statehouse_server.recovery import force_new_cluster
-from statehouse_server.recovery.restore import Restored
+from statehouse_server.recovery.erasures import Repeated
+from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.recovery.restore import restore as restore_backup
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
@@ -48,7 +50,7 @@ _EXPECTED_ERRORS = (
     OSError,
     StoreFailedError,
     StoreOpenError,
-    force_new_cluster.RecoveryError,
+    RecoveryError,
     recovery.DivergedError,
 )
 
@@ -153,6 +155,27 @@ _after_epoch_option = click.option(
     help="Highest epoch of any earlier cluster with this data. New fencing tokens exceed it, even "
     "if the clock is wrong.",
 )
+_erased_option = click.option(
+    "--erased",
+    "erasures",
+    metavar="LOG",
+    help="The file or URL that `statehousectl erasures` wrote. Its erasures are repeated.",
+)
+_no_erasures_option = click.option(
+    "--no-erasures", is_flag=True, help="Confirm that nothing was erased after this data ends."
+)
+
+
+def _require_erasures(erasures: str | None, no_erasures: bool, risk: str) -> None:
+    if no_erasures == (erasures is not None):
+        raise click.UsageError(
+            f"{risk}: pass --erased with the log that `statehousectl erasures` writes, or "
+            "--no-erasures if there were none"
+        )
+
+
+def _read_erasures(erasures: str | None) -> list[ErasureExport]:
+    return [] if erasures is None else erasure_log.read(locate(erasures), _warn)
 
 
 @click.command()
@@ -168,6 +191,8 @@ _after_epoch_option = click.option(
 @click.option(
     "--without-log", is_flag=True, help="Skip a corrupt Raft log. Commits only in the log are lost."
 )
+@_erased_option
+@_no_erasures_option
 @_after_epoch_option
 @settings
 def recover(
@@ -175,6 +200,8 @@ def recover(
     new_cluster: bool,
     allow_removed: bool,
     without_log: bool,
+    erasures: str | None,
+    no_erasures: bool,
     after_epoch: int,
     file: Path | None,
     **flags: object,
@@ -183,7 +210,8 @@ def recover(
 
     Inspects the data directory of a surviving member. With --new-cluster, creates a single-node
     cluster from it. The settings are those of the new node: --data must be a new directory, and
-    --peer-listen is required to add members later.
+    --peer-listen is required to add members later. If there were other members, --erased or
+    --no-erasures is required too.
     """
     process.prepare()
     try:
@@ -194,7 +222,10 @@ def recover(
         _check_cluster_is_lost(survivor, settings)
         if new_cluster:
             _check_removed(survivor, allow_removed)
-            _make_cluster(source, settings, without_log, after_epoch)
+            if len(survivor.members) > 1:
+                risk = "recovering would bring back data whose erasure this member missed"
+                _require_erasures(erasures, no_erasures, risk)
+            _make_cluster(source, settings, without_log, after_epoch, _read_erasures(erasures))
         else:
             click.echo(
                 "If a majority of members still have their disks, start them: no data is lost. "
@@ -228,20 +259,26 @@ def _check_cluster_is_lost(
 def _check_removed(survivor: force_new_cluster.Survivor, allow_removed: bool) -> None:
     name = survivor.identity.name
     if survivor.identity.removed and not allow_removed:
-        raise force_new_cluster.RecoveryError(
+        raise RecoveryError(
             f"{name} is recorded as removed, so its data may be out of date. Recover from a "
             "current member's disk, or pass --allow-removed if there is none"
         )
 
 
 def _make_cluster(
-    source: Path, settings: config.NodeConfig, without_log: bool, after_epoch: int
+    source: Path,
+    settings: config.NodeConfig,
+    without_log: bool,
+    after_epoch: int,
+    exports: list[ErasureExport],
 ) -> None:
     cluster = force_new_cluster.make_cluster(
         source,
         settings.data_dir,
         without_log=without_log,
         after_epoch=after_epoch,
+        erasure_log=exports,
+        warn=_warn,
         **_sole_member(settings),
     )
     click.echo(
@@ -255,7 +292,7 @@ def _sole_member(settings: config.NodeConfig) -> dict[str, Any]:
     client_address = settings.advertise or settings.listen
     address = addresses.parse(client_address, port_zero=True)
     if address.is_wildcard() or not address.port:
-        raise force_new_cluster.RecoveryError(
+        raise RecoveryError(
             f"cannot advertise {client_address}, and the new cluster would store it; set "
             "--listen or --advertise to an address that clients can reach"
         )
@@ -275,6 +312,7 @@ def _describe_cluster(settings: config.NodeConfig, cluster: force_new_cluster.Ne
         "again with --peer-listen."
     )
     return (
+        f"{_describe_erasures(cluster.erasures)}"
         f"{settings.data_dir.absolute()} holds {settings.name}, the only member of the new cluster "
         f"{cluster.cluster_id}, up to commit {_format_head(cluster.head)}\n"
         f"Its fencing tokens have epoch {cluster.epoch}: keep that for --after-epoch next time.\n"
@@ -303,15 +341,8 @@ def _parse_point(text: str) -> int | datetime:
     help="Point-in-time recovery: the last commit_ts to restore, or an ISO 8601 timestamp. "
     "Fails if the backup ends before it. Defaults to the whole backup.",
 )
-@click.option(
-    "--erased",
-    "erasures",
-    metavar="LOG",
-    help="The file or URL that `statehousectl erasures` wrote. Its erasures are repeated.",
-)
-@click.option(
-    "--no-erasures", is_flag=True, help="Confirm that nothing was erased since the backup."
-)
+@_erased_option
+@_no_erasures_option
 @_after_epoch_option
 @settings
 def restore(
@@ -332,22 +363,19 @@ def restore(
     --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
     never communicates with the original one.
     """
-    if no_erasures == (erasures is not None):
-        raise click.UsageError(
-            "restoring would bring back data erased since the backup: pass --erased with the "
-            "log that `statehousectl erasures` writes, or --no-erasures if there were none"
-        )
+    _require_erasures(
+        erasures, no_erasures, "restoring would bring back data erased since the backup"
+    )
     if backup == erasures == "-":
         raise click.UsageError("only one of FILE and --erased can be standard input")
     process.prepare()
     settings = load(file, flags).config
     try:
-        exports = [] if erasures is None else erasure_log.read(locate(erasures), _warn)
         restored = restore_backup(
             locate(backup),
             settings.data_dir,
             at=at,
-            erasure_log=exports,
+            erasure_log=_read_erasures(erasures),
             after_epoch=after_epoch,
             warn=_warn,
             progress=progress,
@@ -356,20 +384,20 @@ def restore(
     except _EXPECTED_ERRORS as error:
         raise click.ClickException(str(error)) from None
     click.echo(
-        f"{_describe_sources(restored)}\n{_describe_cluster(settings, restored.cluster)}\n"
+        f"The backup was taken at {_format_time(restored.manifest.taken_at_us)}.\n"
+        f"{_describe_cluster(settings, restored.cluster)}\n"
         "If nodes of the old cluster still run, stop them first: clients would write to both."
     )
 
 
-def _describe_sources(restored: Restored) -> str:
-    text = f"The backup was taken at {_format_time(restored.manifest.taken_at_us)}."
-    if (export := restored.last_export) is None:
-        return text
+def _describe_erasures(repeated: Repeated | None) -> str:
+    if repeated is None:
+        return ""
+    export = repeated.last_export
     exported_at = _format_time(int(export.exported_at.timestamp() * 1e6))
     return (
-        f"{text}\nRepeated {restored.repeated_erasures} erasure(s). The erasure log ends at commit "
-        f"{export.through} of cluster {export.cluster_id}, at {exported_at}: repeat any later "
-        "erasures yourself."
+        f"Repeated {repeated.count} erasure(s). The erasure log ends at commit {export.through} of "
+        f"cluster {export.cluster_id}, at {exported_at}: repeat any later erasures yourself.\n"
     )
 
 

@@ -92,6 +92,8 @@ def test_scale_out_replace_a_node_back_up_and_restore(machines, monkeypatch):
 
 
 def test_surviving_node_becomes_a_new_cluster_after_quorum_loss(machines):
+    machines.run(f"statehousectl erasures log --url {machines.nodes[1].client_address}")
+    machines.replacements["/var/backups/statehouse/erasures"] = "log"
     machines.kill(*machines.pids()[-2:])
     machines.write_config(2, "n2")
     machines.replacements["/var/lib/statehouse/new"] = "n2-new"

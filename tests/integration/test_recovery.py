@@ -71,6 +71,9 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     assert f"last commit:  {COMMITS} of " in inspection.stdout
     peer, joiner_peer = cluster.node(5).peer_address, cluster.node(6).peer_address
     node = ["--data", new_directory, "--name", "n1", "--peer-listen", peer]
+    rejected = recover("--from", source, "--new-cluster", *node)
+    assert (rejected.returncode, "pass --erased" in rejected.stderr) == (2, True)
+    node.append("--no-erasures")
     rejected = recover("--from", source, "--new-cluster", *node, "--listen", "127.0.0.1:0")
     assert "cannot advertise 127.0.0.1:0" in rejected.stderr
     assert not new_directory.exists()
@@ -83,6 +86,7 @@ def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     repeated_result = recover("--from", source, "--new-cluster", *node)
     assert (repeated_result.returncode, "is not empty" in repeated_result.stderr) == (1, True)
 
+    node.remove("--no-erasures")
     join_command = [*DAEMON, "--name", "n2", "--join", "--peer-listen", joiner_peer]
     join_command += ["--listen", "127.0.0.1:0", "--data", str(tmp_path / "n2")]
     with (

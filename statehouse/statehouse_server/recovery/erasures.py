@@ -1,4 +1,4 @@
-"""Repeats the erasures of an erasure log in a restored history.
+"""Repeats the erasures of an erasure log in a restored or recovered history.
 
 An erasure covers the commits that came before it, in the order of core/ancestry.py. It is repeated
 for exactly those, unless the history already has an erasure that covers them. So it makes no
@@ -6,6 +6,7 @@ difference which cluster made an erasure, or whether an earlier restore has repe
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 from statehouse._shared.erasure_log import covered_through
@@ -13,20 +14,36 @@ from statehouse._shared.erasure_log import covered_through
 from statehouse_server.core import ancestry
 from statehouse_server.core.codec import State
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.model import Rejected
+from statehouse_server.core.model import Origin, Rejected
 from statehouse_server.core.system_records import Erasure, Removal, SystemRecord
-from statehouse_server.recovery.force_new_cluster import RecoveryError, append, commit_system_record
+from statehouse_server.recovery.commits import append, commit_system_record
+from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.storage.state_store import StateStore
 
 
-def related_exports(
-    log: Sequence[ErasureExport], cluster_id: str, backup: State, warn: Callable[[str], None]
-) -> list[ErasureExport]:
-    """Return the exports that concern a backup of this cluster, the most recent last.
+@dataclass(frozen=True, slots=True)
+class Repeated:
+    """The result of repeating an erasure log."""
 
-    Raises RecoveryError unless they continue from the backup without a gap.
+    count: int
+    last_export: ErasureExport
+    """The end of the log."""
+
+
+def related_exports(
+    log: Sequence[ErasureExport],
+    cluster_id: str,
+    origin: Origin,
+    commit_ts: int,
+    warn: Callable[[str], None],
+) -> list[ErasureExport]:
+    """Return the exports that concern a copy of this cluster's state, the most recent last.
+
+    Raises RecoveryError if they have a gap after `commit_ts`, the last commit of the copy.
     """
-    first_id = ancestry.first_cluster_id(backup.origin, cluster_id)
+    if not log:
+        return []
+    first_id = ancestry.first_cluster_id(origin, cluster_id)
     exports = sorted(
         (export for export in log if export.first_cluster_id == first_id),
         key=lambda export: (export.epoch, export.through, export.exported_at),
@@ -34,23 +51,23 @@ def related_exports(
     others = ", ".join(sorted({e.cluster_id for e in log if e.first_cluster_id != first_id}))
     if not exports:
         raise RecoveryError(
-            f"the erasure log is of cluster {others}, which shares no history with the backup's "
+            f"the erasure log is of cluster {others}, which shares no history with "
             f"cluster {cluster_id}. Nothing was restored. Pass the log of that cluster"
         )
     if others:
         warn(f"the erasure log also covers the unrelated cluster {others}, which is ignored")
-    _check_end(exports, cluster_id, backup, warn)
     for last in {export.cluster_id: export for export in exports}.values():
         if last.cluster_id == cluster_id:
-            _check_gap(exports, last, backup.head.commit_ts)
-        elif last.epoch > backup.origin.epoch:
+            _check_gap(exports, last, commit_ts)
+        elif last.epoch > origin.epoch:
             _check_gap(exports, last, 0)
     return exports
 
 
-def _check_end(
+def check_reaches_backup(
     exports: Sequence[ErasureExport], cluster_id: str, backup: State, warn: Callable[[str], None]
 ) -> None:
+    """Raise RecoveryError if the log ends before a backup, which suggests that it is not kept."""
     commit_ts = backup.head.commit_ts
     if any(export.cluster_id == cluster_id and export.through >= commit_ts for export in exports):
         return
@@ -77,8 +94,8 @@ def _check_gap(exports: Sequence[ErasureExport], last: ErasureExport, after: int
         )
 
 
-def repeat_erasures(store: StateStore, exports: Sequence[ErasureExport]) -> int:
-    """Repeat the erasures that a store lacks after `take_over`, and return their number.
+def repeat_erasures(store: StateStore, exports: Sequence[ErasureExport]) -> Repeated | None:
+    """Repeat the erasures that a store lacks after `take_over`. Returns None without exports.
 
     Agents created after the backup are skipped, because there is nothing to erase.
     """
@@ -96,7 +113,7 @@ def repeat_erasures(store: StateStore, exports: Sequence[ErasureExport]) -> int:
             _commit(store, record, Removal())
         count += _commit(store, record, Erasure(record.key, record.prefix, before=last + 1))
         _finish_erasures(store)
-    return count
+    return Repeated(count, exports[-1]) if exports else None
 
 
 def _erased_before(store: StateStore) -> dict[tuple[str, str, str, str], int]:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from statehouse._shared.erasure_export import ErasureExport
 from statehouse_cluster import recovery
 from statehouse_cluster.disk.files import TEMP_SUFFIX, RealFiles, is_file_manager_file
 from statehouse_cluster.disk.identity import (
@@ -26,25 +27,23 @@ from statehouse_cluster.disk.identity import (
     IdentityError,
 )
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.interfaces import Certificates, Entry, Member, Position
+from statehouse_cluster.interfaces import Certificates, Member, Position
 from statehouse_cluster.membership.bootstrap_rules import cluster_id_of
 from statehouse_cluster.network.handshake import Hello
 from statehouse_cluster.network.probe import ProbeError, probe
 from statehouse_cluster.raft.configuration import quorum_size
 from statehouse_platform.files import lock as lock_file
 
-from statehouse_server.core import ancestry, codec, feature_levels, limits, system_records
+from statehouse_server.core import ancestry, codec, feature_levels, limits
 from statehouse_server.core.codec import Head
 from statehouse_server.core.model import (
-    CommitResult,
     Expiration,
-    Metadata,
     Submission,
-    Transaction,
 )
-from statehouse_server.core.system_records import SystemRecord
-from statehouse_server.core.validation import check_transaction
 from statehouse_server.node.disk import reserve_bytes_of
+from statehouse_server.recovery.commits import append
+from statehouse_server.recovery.erasures import Repeated, related_exports, repeat_erasures
+from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.storage import state_store
 from statehouse_server.storage.files import loader
 from statehouse_server.storage.files.directory import sync_tree
@@ -66,10 +65,6 @@ _LEFTOVERS: Final = (
 """Everything that an interrupted run can leave in the target directory."""
 
 
-class RecoveryError(Exception):
-    """Recovery failed and nothing was created. The message says why, and what to do."""
-
-
 @dataclass(frozen=True, slots=True)
 class Survivor:
     """A summary of a stopped member's data directory."""
@@ -89,9 +84,15 @@ class NewCluster:
 
     cluster_id: str
     head: Head
-    """Its last commit."""
+    """The last commit that it inherited."""
     epoch: int
     """The epoch of its fencing tokens."""
+    erasures: Repeated | None = None
+    """None without an erasure log."""
+
+
+Filled = tuple[Head, int, Repeated | None]
+"""The fields of `NewCluster` that depend on its data: `head`, `epoch` and `erasures`."""
 
 
 def examine(source: Path, *, without_log: bool = False) -> Survivor:
@@ -170,10 +171,13 @@ def make_cluster(
     now_us: Callable[[], int],
     without_log: bool = False,
     after_epoch: int = 0,
+    erasure_log: Sequence[ErasureExport] = (),
+    warn: Callable[[str], None] = lambda _line: None,
 ) -> NewCluster:
     """Create a single-node cluster in `target` from `source`, which is not modified.
 
-    See `take_over` for `after_epoch`. Raises the same errors as `examine`, leaving `target` empty.
+    Repeats the erasures of `erasure_log` that the member had not received. See `take_over` for
+    `after_epoch`. Raises the same errors as `examine`, leaving `target` empty.
     """
     _check_target(source, target)
     member = Member(name, uuid.uuid4().hex, peer_address, client_address)
@@ -185,22 +189,27 @@ def make_cluster(
             if file.is_file()
         ]
         size_bytes = sum(file.stat().st_size for file in files)
-        return create_data_directory(
-            target,
-            member,
-            size_bytes,
-            lambda data: _copy(source, data, member, identity, now_us, without_log, after_epoch),
-        )
+
+        def fill(directory: DataDirectory) -> Filled:
+            with _open_copy(source, directory, now_us, without_log) as (journal, store):
+                exports = related_exports(
+                    erasure_log, identity.cluster_id, store.origin, store.head.commit_ts, warn
+                )
+                take_over(journal, store, member, identity.cluster_id, after_epoch)
+                head, erasures = store.head, repeat_erasures(store, exports)
+                journal.reset(*store.position(), store.digest())
+                return head, store.origin.epoch, erasures
+
+        return create_data_directory(target, member, size_bytes, fill)
 
 
 def create_data_directory(
-    target: Path, member: Member, size_bytes: int, fill: Callable[[DataDirectory], tuple[Head, int]]
+    target: Path, member: Member, size_bytes: int, fill: Callable[[DataDirectory], Filled]
 ) -> NewCluster:
     """Create the data directory of a single-node cluster in `target`.
 
-    `fill` writes the state and journal, about `size_bytes` in total, and returns the last commit
-    and the epoch. On failure, `target` is left empty or absent, as it was before. The leftovers of
-    an interrupted run are replaced.
+    `fill` writes the state and journal, about `size_bytes` in total. On failure, `target` is left
+    empty or absent, as it was before. The leftovers of an interrupted run are replaced.
     """
     existed = target.exists()
     if existed:
@@ -217,7 +226,7 @@ def create_data_directory(
                     _remove(path)
             check_free_space(target, size_bytes)
             sync_tree(target)
-            head, epoch = fill(directory)
+            filled = fill(directory)
             sync_tree(target)
             cluster_id = cluster_id_of((member,))
             directory.store(
@@ -239,7 +248,7 @@ def create_data_directory(
                 with suppress(OSError):
                     target.rmdir()
             raise
-    return NewCluster(cluster_id, head, epoch)
+    return NewCluster(cluster_id, *filled)
 
 
 def take_over(
@@ -269,35 +278,10 @@ def take_over(
     journal.reset(*store.position(), store.digest())
 
 
-def append(store: state_store.StateStore, *commands: bytes) -> Sequence[CommitResult]:
-    """Apply commands as the next log entry, bypassing consensus, and return their results."""
-    applied = store.position()
-    position = Position(applied.index + 1, applied.term)
-    [results] = store.apply([Entry(*position, store.build_payload(commands))], position, None)
-    return results
-
-
-def commit_system_record(
-    store: state_store.StateStore, namespace: str, agent_id: str, record: SystemRecord, reason: str
-) -> CommitResult:
-    """Commit a system record on behalf of the restore. Raises RequestError if it is invalid."""
-    operation = system_records.operation_of(namespace, agent_id, record)
-    metadata = Metadata("statehoused restore", reason)
-    transaction = Transaction(uuid.uuid4().bytes, 1, "", (operation,), metadata=metadata)
-    encoded = check_transaction(transaction, frozenset([0]))
-    [result] = append(store, codec.encode_submission(Submission(store.head.commit_ts, 0, encoded)))
-    return result
-
-
-def _copy(
-    source: Path,
-    directory: DataDirectory,
-    member: Member,
-    identity: Identity,
-    now_us: Callable[[], int],
-    without_log: bool,
-    after_epoch: int,
-) -> tuple[Head, int]:
+@contextmanager
+def _open_copy(
+    source: Path, directory: DataDirectory, now_us: Callable[[], int], without_log: bool
+) -> Iterator[tuple[Journal, state_store.StateStore]]:
     shutil.copytree(source / "state", directory.state, dirs_exist_ok=True)
     if (source / OWN_CA_DIRECTORY).exists():
         shutil.copytree(
@@ -314,8 +298,7 @@ def _copy(
         ) as journal,
     ):
         recovery.reconcile(journal, store, pending_install, _ignore)
-        take_over(journal, store, member, identity.cluster_id, after_epoch)
-        return store.head, store.origin.epoch
+        yield journal, store
 
 
 def _copy_log(

@@ -18,15 +18,19 @@ from statehouse_cluster.disk.identity import DataDirectory
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.interfaces import Member, SnapshotRejectedError
 
-from statehouse_server.core.codec import Head
 from statehouse_server.core.model import Rejected
 from statehouse_server.core.system_records import Rule
-from statehouse_server.recovery.erasures import related_exports, repeat_erasures
+from statehouse_server.recovery.commits import commit_system_record
+from statehouse_server.recovery.erasures import (
+    check_reaches_backup,
+    related_exports,
+    repeat_erasures,
+)
+from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.recovery.force_new_cluster import (
+    Filled,
     NewCluster,
-    RecoveryError,
     check_free_space,
-    commit_system_record,
     create_data_directory,
     take_over,
 )
@@ -45,11 +49,7 @@ class Restored:
     """The result of a restore."""
 
     cluster: NewCluster
-    """Its `head` is the last commit of the backup that was kept, not one that the restore made."""
     manifest: Manifest
-    repeated_erasures: int
-    last_export: ErasureExport | None
-    """The end of the erasure log."""
 
 
 def restore(
@@ -86,11 +86,9 @@ def restore(
             warn(f"{backup} is {STALE}")
 
     manifest: Manifest
-    exports: list[ErasureExport] = []
-    repeated = 0
 
-    def fill(directory: DataDirectory) -> tuple[Head, int]:
-        nonlocal manifest, exports, repeated
+    def fill(directory: DataDirectory) -> Filled:
+        nonlocal manifest
         database = directory.incoming / "backup"
         database.mkdir()
         with progress(f"reading {backup}", size_bytes) as advance:
@@ -99,8 +97,11 @@ def restore(
         head = state.head
         if (head.commit_ts, head.chain_hash.hex()) != (manifest.commit_ts, manifest.chain_head):
             raise BackupError(f"{backup} does not match its manifest; use another backup")
-        if erasure_log:
-            exports = related_exports(erasure_log, manifest.cluster_id, state, warn)
+        exports = related_exports(
+            erasure_log, manifest.cluster_id, state.origin, head.commit_ts, warn
+        )
+        if exports:
+            check_reaches_backup(exports, manifest.cluster_id, state, warn)
         rules = [] if at is None else rewind(database, at)
         journal = Journal(directory.journal, RealFiles(), report=lambda _line: None)
         store = StateStore(directory.state, now_us=now_us)
@@ -112,7 +113,7 @@ def restore(
             _record_rules(store, rules)
             repeated = repeat_erasures(store, exports)
             journal.reset(*store.position(), store.digest())
-            return head, store.origin.epoch
+            return head, store.origin.epoch, repeated
         except SnapshotRejectedError as error:
             raise BackupError(f"{backup} cannot be used: {error}") from None
         finally:
@@ -129,7 +130,7 @@ def restore(
             extract = partial(_extract, reader)
             size_bytes = sum(file.size_bytes for file in reader.manifest.files)
         cluster = create_data_directory(target, member, size_bytes or 0, fill)
-    return Restored(cluster, manifest, repeated, exports[-1] if exports else None)
+    return Restored(cluster, manifest)
 
 
 def _record_rules(store: StateStore, rules: Sequence[tuple[str, Rule]]) -> None:

@@ -14,7 +14,8 @@ from statehouse_server.core import limits
 from statehouse_server.core.codec import encode_entry_body
 from statehouse_server.core.model import Rejected
 from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
-from statehouse_server.recovery.force_new_cluster import RecoveryError, append
+from statehouse_server.recovery.commits import append
+from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.recovery.restore import restore
 from statehouse_server.rpc.services.history import HistoryService
 from statehouse_server.storage.state_store import StateStore
@@ -145,7 +146,10 @@ def test_later_erasures_are_repeated_and_earlier_ones_are_not(world, monkeypatch
     second = world.restore(backup, export, export)
     assert [second.is_erased(at) for at in (old, new)] == [True, False]
     assert not second.is_erased(old, "kept")
-    assert (world.restored.repeated_erasures, world.restored.cluster.head.commit_ts) == (1, new)
+    assert (world.restored.cluster.erasures.count, world.restored.cluster.head.commit_ts) == (
+        1,
+        new,
+    )
 
 
 def test_forks_removals_and_reused_names(world):
@@ -218,8 +222,8 @@ def test_erasure_of_a_replaced_history_spares_what_reused_its_commit_numbers(wor
 
     third = world.restore(second.back_up(), first.export(), second.export())
     assert [third.is_erased(at) for at in (1, written_at)] == [True, False]
-    assert world.restored.repeated_erasures == (not is_repeated)
-    assert world.restored.last_export.cluster_id == second.cluster_id
+    assert world.restored.cluster.erasures.count == (not is_repeated)
+    assert world.restored.cluster.erasures.last_export.cluster_id == second.cluster_id
     # Two restores later, the first cluster's log is still recognized.
     fourth = world.restore(third.back_up(), first.export(), third.export())
     assert not fourth.is_erased(written_at)
@@ -282,5 +286,5 @@ def test_log_that_does_not_continue_from_the_backup_is_rejected(world):
 
     # What precedes the backup may have expired, and other clusters do no harm.
     world.restore(backup, first.export(after=2), other.export())
-    assert world.restored.repeated_erasures == 1
+    assert world.restored.cluster.erasures.count == 1
     assert ["unrelated cluster other" in line for line in world.warnings] == [True]

@@ -2,11 +2,14 @@
 
 import shutil
 import socket
+from dataclasses import replace
+from datetime import UTC, datetime
 from hashlib import sha256
 from types import SimpleNamespace
 
 import msgspec
 import pytest
+from statehouse._shared.erasure_export import ErasureExport, ErasureRecord
 from statehouse_cluster import recovery
 from statehouse_cluster.disk.entries import APPLICATION
 from statehouse_cluster.disk.files import RealFiles
@@ -22,8 +25,8 @@ from statehouse_cluster.raft.configuration import (
 from statehouse_cluster.raft.log import MEMBERSHIP
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import force_new_cluster
+from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.recovery.force_new_cluster import (
-    RecoveryError,
     check_lost,
     examine,
     make_cluster,
@@ -99,6 +102,30 @@ def test_unapplied_entries_are_recovered_and_the_source_is_unchanged(tmp_path):
     assert files.store.position() == (journal.first_index, 7) == (journal.last_index, 7)
     journal.close()
     files.close()
+
+
+def test_erasures_that_the_survivor_missed_are_repeated(tmp_path):
+    source, now = make_member(tmp_path / "n2"), datetime.now(UTC)
+    erasure = ErasureRecord(5, now, "default", "a", "k2", "", False, "request", 0, 4)
+    export = ErasureExport("old", "old", 0, 0, 5, now, (erasure,))
+    cluster = make_cluster(source, tmp_path / "new", erasure_log=[export], **NODE_OPTIONS)
+    assert (cluster.head.commit_ts, cluster.erasures.count) == (3, 1)
+    files = open_files(tmp_path / "new")
+    with files.store.view() as view:
+        assert [view.get("default", "a", key, 3).erased for key in ("k1", "k2")] == [False, True]
+    journal = Journal(files.directory.journal, RealFiles(), report=print)
+    recovery.check_applied(journal, files.store.position(), files.store.digest())
+    journal.close()
+    files.close()
+
+    # The log records its position only once a minute, so a survivor may be ahead of it.
+    early = replace(export, through=0, erasures=())
+    cluster = make_cluster(source, tmp_path / "ahead", erasure_log=[early], **NODE_OPTIONS)
+    assert cluster.erasures.count == 0
+    with pytest.raises(RecoveryError, match="has a gap"):
+        make_cluster(
+            source, tmp_path / "gap", erasure_log=[replace(export, after=4)], **NODE_OPTIONS
+        )
 
 
 def test_corrupt_log_can_be_skipped_and_a_self_generated_ca_is_copied(tmp_path):

@@ -17,7 +17,8 @@ from statehouse_server.core.keys import Table, latest_key, record_key
 from statehouse_server.core.model import Ancestor
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import restore as restore_module
-from statehouse_server.recovery.force_new_cluster import RecoveryError, make_cluster
+from statehouse_server.recovery.errors import RecoveryError
+from statehouse_server.recovery.force_new_cluster import make_cluster
 from statehouse_server.recovery.restore import restore
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
