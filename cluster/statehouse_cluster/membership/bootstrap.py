@@ -251,7 +251,7 @@ def _exchange_probes(
     timeout_s: float | None,
 ) -> None:
     """Send and respond to probes until the node is a member, or must join."""
-    activity = f"bootstrapping a cluster of {', '.join(sorted(node.peers))}"
+    activity = f"waiting to form a cluster of {', '.join(sorted(node.peers))}"
     poller = Poller()
     links = PeerLinks(node.hello, poller, time.monotonic, Random(), node, report, certificates)
     prober = _Prober(links, node.peers)

@@ -130,7 +130,7 @@ def decide(
         raise BootstrapError(f"{conflict}; {_START_OVER_ADVICE}")
     if not prepared:
         if not (is_requested or any(reply.cluster_id for reply in replies.values())):
-            return Wait("all nodes respond, and none has data")
+            return Wait("all nodes respond, and none has data: initialize or restore")
         return Prepare(_initial_configuration(me, replies))
     unprepared = [name for name, reply in replies.items() if not reply.cluster_id]
     if unprepared:

@@ -206,6 +206,7 @@ def test_waits_for_late_node_and_logs_progress(make_nodes, monkeypatch):
     nodes = make_nodes()
     early = [nodes.start("n1"), nodes.start("n2")]
     eventually(lambda: any("no response yet from n3" in line for line in nodes.reports))
+    assert not any("bootstrapping" in line for line in nodes.reports)
     assert not any(future.done() for future in early)
     late = nodes.start("n3")
     assert len({result(future).cluster_id for future in [*early, late]}) == 1

@@ -88,7 +88,7 @@ def test_prepared_node_commits_on_reply_from_any_member():
 
 
 def test_prepares_only_on_request_or_after_a_node_that_was_requested():
-    assert isinstance(decide(A, (), NAMES, others(), is_requested=False), Wait)
+    assert "initialize or restore" in decide(A, (), NAMES, others(), is_requested=False).reason
     b_prepared = others(b=reply(member("b"), prepared=members()))
     assert decide(A, (), NAMES, b_prepared, is_requested=False) == Prepare(members())
 
