@@ -58,8 +58,8 @@ class ObjectPath:
         if match is None:
             raise ObjectStoreError(
                 "a URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME, "
-                "without @, ? or #. Pass credentials in the environment, and use a pipe for other "
-                "kinds of storage"
+                "without @, ?, # or a trailing slash. Pass credentials in the environment, and use "
+                "a pipe for other kinds of storage"
             )
         with requires_extra("object-store"):
             from obstore.store import from_url

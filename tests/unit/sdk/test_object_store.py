@@ -62,3 +62,8 @@ def test_upload_that_is_replaced_by_one_of_the_same_size_fails(monkeypatch):
     monkeypatch.setattr(ObjectPath, "open", replace_and_open)
     with pytest.raises(ObjectStoreError, match="another process has replaced"):
         upload(ObjectPath(*BUCKET_AND_KEY, store))
+
+
+def test_error_explains_a_trailing_slash():
+    with pytest.raises(ObjectStoreError, match="trailing slash"):
+        ObjectPath.from_url("s3://backups/prod/erasures/")
