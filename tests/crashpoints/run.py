@@ -45,6 +45,8 @@ def run(directory: Path, seed: int, points: int | None) -> Outcome:
         ("repeated crashes", crash_repeatedly, choose_points(restart_calls, point_counts[1], rng)),
         ("one of three", crash_one_of_three, choose_points(SERVING_CALLS, point_counts[2], rng)),
     ]
+    # With few points, some scenarios get none.
+    series = [entry for entry in series if entry[2]]
     outcome = Outcome()
     with ThreadPoolExecutor(2) as pool:
         futures = [

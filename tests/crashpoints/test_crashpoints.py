@@ -12,6 +12,7 @@ import pytest
 
 from tests.chaos.sandbox import ROOT
 from tests.crashpoints.points import Point, choose_points, count_calls, missing
+from tests.crashpoints.run import run
 from tests.helpers.prerequisites import skip_if
 
 POINTS = 12
@@ -37,6 +38,13 @@ def test_acknowledged_writes_survive_a_crash_at_any_system_call(tmp_path):
     report = json.loads((tmp_path / "points" / "report.json").read_text())
     assert report["points"] >= POINTS_MIN
     assert set(report["points_by_role"]) == {"fresh node", "repeated crashes", "one of three"}
+
+
+@pytest.mark.slow
+def test_scenarios_without_points_are_skipped(tmp_path):
+    skip_if(missing())
+    outcome = run(tmp_path, 1, 1)
+    assert (list(outcome.points_by_role), outcome.violations) == (["fresh node"], [])
 
 
 def test_points_are_spread_over_the_calls_and_drawn_from_the_seed():
