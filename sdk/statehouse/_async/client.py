@@ -1145,6 +1145,8 @@ class AsyncStatehouse:
 
     def _begin(self, fields: Mapping[str, Any]) -> AsyncTransaction:
         """Begin the transaction of another method, which has no `namespace` parameter."""
+        if not fields:
+            return AsyncTransaction(self._session, self._scope, None, None)
         if "namespace" in fields:
             raise unknown_option_error("namespace")
         return self.begin_transaction(**fields)

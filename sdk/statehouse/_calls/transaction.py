@@ -428,7 +428,7 @@ class BaseTransaction:
 
         Args:
             agent_id: The agent.
-            name: The label; see `Statehouse.labels.set`.
+            name: The label; see `Labels.set`.
             at: The commit_ts to point to. Defaults to the commit of this transaction.
             namespace: Overrides the transaction's namespace.
 
@@ -512,7 +512,8 @@ class BaseTransaction:
 
     # `warn` is bound here because modules may be gone at interpreter shutdown.
     def __del__(self, warn: Callable[..., None] = warnings.warn) -> None:
-        if self._state == _OPEN and self._operations and not self._commit_attempted:
+        # It has no operations if its scope rejected it before __init__ ran.
+        if self._state == _OPEN and vars(self).get("_operations") and not self._commit_attempted:
             message = f"{self!r} was never committed, so nothing was written"
             warn(f"{message}: call commit(), or use `with`", RuntimeWarning, stacklevel=2)
 

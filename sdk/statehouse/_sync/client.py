@@ -1143,6 +1143,8 @@ class Statehouse:
 
     def _begin(self, fields: Mapping[str, Any]) -> Transaction:
         """Begin the transaction of another method, which has no `namespace` parameter."""
+        if not fields:
+            return Transaction(self._session, self._scope, None, None)
         if "namespace" in fields:
             raise unknown_option_error("namespace")
         return self.begin_transaction(**fields)

@@ -15,7 +15,6 @@ from types import MethodType
 from typing import Any, Literal, ParamSpec, TypeVar
 
 from statehouse import (
-    Claim,
     ConflictError,
     InvalidRequestError,
     NotFoundError,
@@ -201,7 +200,6 @@ def record(
     run_id: str | None = None,
     *,
     client: Statehouse | str | Path | None = None,
-    claim: Claim | None = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
 ) -> Session:
@@ -216,7 +214,7 @@ def record(
         run_id: Defaults to a new id that starts with the time. If this run failed or was
             interrupted, it is resumed: calls that succeeded are served from the recording.
         client: A blocking client, which is never closed, or a URL. Defaults to `Statehouse()`.
-        claim: The claim on the agent, if it has a single writer.
+            If the agent is claimed, pass the claim's `client`.
         prices: Per model, the price of a million tokens, such as
             `{"gpt-5": {"input": 1.25, "output": 10, "cache_read": 0.125}}`. Defaults to list prices
             in US dollars, if the `prices` extra is installed.
@@ -228,7 +226,7 @@ def record(
     Raises:
         InvalidRequestError: The prices are invalid or, on entry, the run is already complete.
     """
-    options = {"claim": claim, "prices": check(prices), "redact": redact}
+    options = {"prices": check(prices), "redact": redact}
     start = partial(_start_recording, agent_id, run_id, options)
     return Session(lambda: _start_with_client(client, start), joins=True)
 
@@ -324,7 +322,8 @@ def _start_with_client(
 ) -> Recorder:
     """Start a recorder. A client that is created here is closed when the run ends."""
     if isinstance(client, Statehouse):
-        return start(without_root_spans(client))
+        # A run that is resumed from a stale read would repeat calls.
+        return start(without_root_spans(client.with_options(stale=False)))
     own_client = connect(client)
     try:
         recorder = start(without_root_spans(own_client))
@@ -344,7 +343,6 @@ def _begin_run(
     *,
     since: int = 0,
     last_number: int = 0,
-    claim: Claim | None = None,
     **options: Any,
 ) -> Recorder:
     """Commit the start of a run, and return its recorder."""
@@ -354,7 +352,7 @@ def _begin_run(
     if options["prices"] is None and info.get("cost") is not None and not info.get("list_prices"):
         options["prices"] = {}  # The earlier calls may be priced in another currency.
     info["list_prices"] = options["prices"] is None
-    writer = RunWriter(client, *names, key_of_run(names[1]), since=since, claim=claim)
+    writer = RunWriter(client, *names, key_of_run(names[1]), since=since)
     # The run's key looks like any user key, so "/recorder" lets `merge` recognize a run.
     writer.start({"": info, "/recorder": info["recorder"]}, reason)
     return Recorder(*names, tape, writer, info=info, last_number=last_number, **options)
@@ -370,7 +368,7 @@ def _start_recording(
         with suppress(ConflictError):
             tape = Tape((), live=True)
             return _begin_run(client, names, tape, _new_run_info(), "run started", **options)
-    _take_over(client, names, options["claim"])
+    _take_over(client, names)
     stored_run = Run.load(agent_id, run_id, client)
     if stored_run.info["state"] == DONE:
         raise InvalidRequestError(
@@ -385,14 +383,12 @@ def _start_recording(
     return _begin_run(client, names, tape, info, "run resumed", **options)
 
 
-def _take_over(client: Statehouse, names: tuple[str, str], claim: Claim | None) -> None:
+def _take_over(client: Statehouse, names: tuple[str, str]) -> None:
     """Fence off a process that may still be recording, so that the run can be read in full."""
     agent_id, run_id = names
     run_key = key_of_run(run_id)
 
     def fence(tx: Transaction) -> None:
-        if claim is not None:
-            tx.require(claim)
         info: Any = tx.get(agent_id, run_key)
         if info and info["state"] != DONE:
             tx.write(agent_id, run_key, info | {"recorder": token_hex(4)})

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from statehouse import (
-    Claim,
     ConflictError,
     InvalidValueError,
     OutcomeUnknownError,
@@ -73,13 +72,11 @@ class RunWriter:
         run_key: str,
         *,
         since: int = 0,
-        claim: Claim | None = None,
     ) -> None:
         self._client = client
         self._names = agent_id, run_id, run_key
         self._since = since
         self._recorder_id = ""
-        self._claim = claim
         self._entries: deque[Entry] = deque()
         self._batch: list[Entry] = []
         self._changed = threading.Condition()
@@ -111,8 +108,6 @@ class RunWriter:
             if info is None or info["recorder"] != recorder:
                 tx.abort()
                 return None
-            if self._claim is not None:
-                tx.require(self._claim)
             tx.write(agent_id, run_key, info)
             return tx
 
@@ -268,10 +263,9 @@ class RunWriter:
         return {"parts": len(starts)}
 
     def _begin(self, reason: str) -> Transaction:
-        tx = self._client.begin_transaction(actor="recorder", reason=reason, run_id=self._names[1])
-        if self._claim is not None:
-            tx.require(self._claim)
-        return tx
+        return self._client.begin_transaction(
+            actor="recorder", reason=reason, run_id=self._names[1]
+        )
 
     def _send(self, tx: Transaction) -> int:
         """Commit. Once the thread is running, retry for as long as the cluster is unavailable."""

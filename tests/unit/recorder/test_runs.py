@@ -264,7 +264,7 @@ def test_async_functions_can_be_decorated(client, agent_id):
 
 
 def test_claim_holder_can_record(client, agent_id, travel_agent):
-    with client.claim(agent_id) as claim, record(agent_id, "trip", client=client, claim=claim):
+    with client.claim(agent_id) as claim, record(agent_id, "trip", client=claim.client):
         travel_agent.work("Rome")
     assert len(Run.load(agent_id, "trip", client).calls) == 1
 
