@@ -98,6 +98,7 @@ READS_AT_A_POINT = {
     "get_state": lambda c: c.get_state("a", "k").value,
     "head": lambda c: c.head(),
     "history": lambda c: values(c.history("a", "k", end_ts=c.head().commit_ts + 100)),
+    "labels.list": lambda c: c.labels.list("a"),
     "list_keys": lambda c: c.list_keys("a"),
     "read": lambda c: (values(c.read(Get("a", "k"))), values(c.read(Scan("a"))[0])),
     "read_state_at": lambda c: c.read_state_at("a", "k", None).value,
@@ -126,7 +127,6 @@ READS_OF_THE_PRESENT = {
     "impact": lambda c: c.impact("a", "k"),
     "integrity.verify": lambda c: c.integrity.verify(),
     "integrity.verify_consistency": lambda c: c.integrity.verify_consistency(c.head()),
-    "labels.list": lambda c: c.labels.list("a"),
     "leases.list": lambda c: c.leases.list(),
     "lineage": lambda c: c.lineage("a"),
     "list_agents": lambda c: c.list_agents(),
@@ -257,6 +257,7 @@ def test_pinned_client_reads_its_point_and_rejects_everything_else(client, given
     expected = {name: read(client) for name, read in READS_AT_A_POINT.items()}
     client.put("a", "k", "no water")
     client.put("a", "later", 1)
+    client.labels.set("a", "old")
     fail_a_task(client)
     head = client.head()
     for name, read in READS_AT_A_POINT.items():
