@@ -83,7 +83,7 @@ def test_only_admin_administers_a_cluster_without_users(tmp_path):
             assert not guest.auth.check_access("operate", "scout").allowed
             for call in (
                 lambda: guest.auth.set_user("guest", ["admin"]),
-                lambda: guest.set_retention(versions=1),
+                lambda: guest.retention.set(versions=1),
                 lambda: guest.cluster.remove_member("n1"),
                 lambda: list(guest.cluster.add_member("127.0.0.1:1")),
             ):
