@@ -205,3 +205,18 @@ def test_the_async_client_and_the_cli(server, client, capsys):
     assert f"--version 1 --after {commits[0]}" in printed.err
     assert run([*options, "-o", "json", "impact", "policy", "limit"]) == 0
     assert [row["commit_ts"] for row in json.loads(capsys.readouterr().out)["readers"]] == commits
+
+
+def test_the_client_returns_plain_commits_for_a_range_of_versions(client):
+    commits = []
+    for limit in (1, 2, 3):
+        client.put("policy", "limit", limit)
+        with client.begin_transaction() as tx:
+            tx.put("clerk", "refund", tx.get("policy", "limit"))
+        commits.append(tx.commit_ts)
+    assert [event.commit_ts for event in client.impact("policy", "limit").readers] == commits[2:]
+    readers = client.impact("policy", "limit", 1, last_version=2).readers
+    assert [event.commit_ts for event in readers] == commits[:2]
+    assert [[read.version for read in event.reads] for event in readers] == [[1], [2]]
+    with pytest.raises(NotFoundError, match="has no version 4"):
+        client.impact("policy", "limit", 4)

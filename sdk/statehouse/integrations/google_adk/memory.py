@@ -1,0 +1,262 @@
+"""Memory service for Google's Agent Development Kit (ADK), with one agent per user.
+
+A user's agent is named `google-adk-memory/<app>/<user>`. The keys:
+
+    memory/<id>/<session>    a `MemoryEntry` with the text parts of an event
+    forgotten/<id>           marks a deleted memory, so that adding its session again omits it
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Final
+from urllib.parse import quote
+from uuid import uuid4
+
+from statehouse import AsyncTransaction, Backfill, Embedder, InvalidRequestError, StateResult
+from statehouse._shared.extras import requires_extra
+from statehouse._values import codec
+from statehouse._values.names import agent_path, fit_name
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations._base.locations import one_location, url_of_service
+from statehouse.models.state import At
+
+with requires_extra("google-adk"):
+    from google.adk.events.event import Event
+    from google.adk.memory.base_memory_service import BaseMemoryService, SearchMemoryResponse
+    from google.adk.memory.memory_entry import MemoryEntry
+    from google.adk.sessions import Session
+
+_ACTOR: Final = "google-adk"
+_MEMORY_PREFIX: Final = "memory/"
+_TOMBSTONE_PREFIX: Final = "forgotten/"
+_SEGMENT_BYTES_MAX: Final = 500
+_MEMORIES_PER_BATCH: Final = 64
+
+
+class StatehouseMemoryService(ClientOwner, BaseMemoryService):
+    """A memory service for `Runner(memory_service=...)`. It keeps the text of events.
+
+    Every method can raise the client's errors.
+
+    Args:
+        client: A client or a URL. A client that you pass in is never closed.
+        embedder: Makes the search hybrid. Without it, it is a keyword search.
+        max_results: The maximum number of memories that a search returns.
+        erase_on_delete: Whether `delete_memory` also erases memories from history. The sessions
+            that they came from are not affected.
+        db_path: Another name for `client`, as in `SqliteMemoryService`.
+        uri: As in `StatehouseSessionService`.
+        agents_dir: As in `StatehouseSessionService`.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
+    """
+
+    def __init__(
+        self,
+        client: ClientOrUrl = None,
+        *,
+        embedder: Embedder | None = None,
+        max_results: int = 10,
+        erase_on_delete: bool = False,
+        db_path: ClientOrUrl = None,
+        uri: str | None = None,
+        agents_dir: str | None = None,
+        **options: Any,
+    ) -> None:
+        client = one_location(client=client, db_path=db_path, uri=url_of_service(uri))
+        self._clients = Clients(client, **options)
+        self._embedder = embedder and embedder.with_text(_text_of)
+        self._max_results = max_results
+        self._erase_on_delete = erase_on_delete
+
+    async def add_session_to_memory(self, session: Session) -> None:
+        """Remember a session's new events, and drop those that a rewind has undone."""
+        agent_id, events = (
+            _agent_id(session.app_name, session.user_id),
+            _without_rewound_events(session.events),
+        )
+        await self._add(agent_id, session.id, [_entry(event) for event in events])
+        ids = {event.id for event in events}
+        rewound = [_key(event.id, session.id) for event in session.events if event.id not in ids]
+        for batch in batches(rewound, len):
+            rows = await self._client.get_many(agent_id, batch, preview_bytes=0)
+            await self._delete(agent_id, [key for key, row in rows.items() if row.exists])
+
+    async def add_events_to_memory(
+        self,
+        *,
+        app_name: str,
+        user_id: str,
+        events: Sequence[Event],
+        session_id: str | None = None,
+        custom_metadata: Mapping[str, object] | None = None,
+    ) -> None:
+        """Remember those of the events that are new, each with the metadata."""
+        entries = [_entry(event, custom_metadata) for event in events]
+        await self._add(_agent_id(app_name, user_id), session_id or "", entries)
+
+    async def add_memory(
+        self,
+        *,
+        app_name: str,
+        user_id: str,
+        memories: Sequence[MemoryEntry],
+        custom_metadata: Mapping[str, object] | None = None,
+    ) -> None:
+        """Write memories, replacing those with the same id. One without an id gets a random one."""
+        entries = [
+            memory.model_dump(mode="json", exclude_none=True)
+            | {"id": memory.id or str(uuid4())}
+            | {"custom_metadata": {**(custom_metadata or {}), **memory.custom_metadata}}
+            for memory in memories
+        ]
+        if not all(_texts(entry) for entry in entries):
+            raise InvalidRequestError("every memory needs a text part; nothing was written")
+        await self._add(_agent_id(app_name, user_id), "", entries, replace=True)
+
+    async def search_memory(
+        self, *, app_name: str, user_id: str, query: str, at: At | None = None
+    ) -> SearchMemoryResponse:
+        """Return the memories that best match a query, now or at a point in history."""
+        hits = await self._client.search(
+            _agent_id(app_name, user_id),
+            query,
+            prefix=_MEMORY_PREFIX,
+            at=at,
+            limit=self._max_results,
+            embedder=self._embedder,
+            text=_text_of_row,
+        )
+        return SearchMemoryResponse(memories=[MemoryEntry(**hit.value) for hit in hits])
+
+    async def delete_memory(
+        self, *, app_name: str, user_id: str, memory_id: str | None = None
+    ) -> None:
+        """Delete one memory. Adding its session again does not bring it back."""
+        if not memory_id:
+            return
+        agent_id, prefix = _agent_id(app_name, user_id), _key(memory_id, "")
+        # The tombstone comes first, so that a concurrent add cannot follow the delete.
+        await self._client.put(
+            agent_id, _tombstone_key(memory_id), True, actor=_ACTOR, reason="forget"
+        )
+        if self._erase_on_delete:
+            await erase_values(self._client, agent_id, prefixes=[prefix], actor=_ACTOR)
+        else:
+            await self._delete(agent_id, await self._client.list_keys(agent_id, prefix=prefix))
+
+    async def backfill_embeddings(
+        self,
+        *,
+        app_name: str,
+        user_id: str,
+        on_progress: Callable[[Backfill], object] | None = None,
+    ) -> Backfill:
+        """Embed a user's memories that this model has not embedded. Call it again to resume."""
+        if self._embedder is None:
+            raise InvalidRequestError("this service has no embedder=; nothing was written")
+        agent_id = _agent_id(app_name, user_id)
+        return await self._client.backfill_embeddings(
+            agent_id, self._embedder, prefix=_MEMORY_PREFIX, on_progress=on_progress, actor=_ACTOR
+        )
+
+    async def _add(
+        self, agent_id: str, session_id: str, entries: list[dict[str, Any]], replace: bool = False
+    ) -> None:
+        by_key = {_key(entry["id"], session_id): entry for entry in entries if _texts(entry)}
+        keys = list(by_key)
+        for start in range(0, len(keys), _MEMORIES_PER_BATCH):
+            to_write = {key: by_key[key] for key in keys[start : start + _MEMORIES_PER_BATCH]}
+            if not replace:
+                # Sessions are added again after every turn, and embedding is expensive.
+                rows = await self._client.get_many(agent_id, to_write, preview_bytes=0)
+                to_write = {key: entry for key, entry in to_write.items() if not rows[key].exists}
+            stored: Sequence[Any] = list(to_write.values())
+            if self._embedder is not None:
+                stored = await self._embedder.aembed_many(stored)
+            writes = zip(
+                to_write,
+                map(_tombstone_key, (e["id"] for e in to_write.values())),
+                stored,
+                strict=True,
+            )
+            for batch in batches(writes, lambda write: len(codec.encode(write[2]).data)):
+                write = partial(_write, agent_id, batch, replace)
+                await self._client.transact(write, actor=_ACTOR, reason="remember")
+
+    async def _delete(self, agent_id: str, keys: list[str]) -> None:
+        for batch in batches(keys, len):
+            async with self._client.begin_transaction(actor=_ACTOR, reason="forget") as tx:
+                for key in batch:
+                    tx.delete(agent_id, key)
+
+
+async def _write(
+    agent_id: str, writes: list[tuple[str, str, Any]], replace: bool, tx: AsyncTransaction
+) -> None:
+    """Buffer writes of (key, tombstone, value), except those of deleted memories."""
+    tombstones = (
+        {} if replace else await tx.get_many(agent_id, [tombstone for _, tombstone, _ in writes])
+    )
+    for key, tombstone, value in writes:
+        if not tombstones.get(tombstone):
+            tx.put(agent_id, key, value)
+
+
+def _agent_id(app_name: str, user_id: str) -> str:
+    return agent_path("google-adk-memory", (app_name, user_id), 2)
+
+
+def _key(memory_id: str, session_id: str) -> str:
+    return f"{_MEMORY_PREFIX}{_segment(memory_id)}/{_segment(session_id)}"
+
+
+def _tombstone_key(memory_id: str) -> str:
+    return _TOMBSTONE_PREFIX + _segment(memory_id)
+
+
+def _segment(name: str) -> str:
+    return fit_name(quote(name, safe="", errors="surrogatepass"), _SEGMENT_BYTES_MAX)
+
+
+def _without_rewound_events(events: Sequence[Event]) -> list[Event]:
+    """Omit each rewind event, and the events that it undid."""
+    invocations = [event.invocation_id for event in events]
+    remaining_events: list[Event] = []
+    position = len(events)
+    while position:
+        position -= 1
+        target = events[position].actions.rewind_before_invocation_id
+        if not target:
+            remaining_events.append(events[position])
+        elif target in invocations[:position]:
+            position = invocations.index(target)
+    return remaining_events[::-1]
+
+
+def _entry(event: Event, metadata: Mapping[str, object] | None = None) -> dict[str, Any]:
+    parts = (event.content and event.content.parts) or ()
+    return {
+        "id": event.id,
+        "author": event.author,
+        "timestamp": datetime.fromtimestamp(event.timestamp, UTC).isoformat(),
+        "content": {
+            "role": event.content and event.content.role,
+            "parts": [{"text": part.text} for part in parts if part.text and not part.thought],
+        },
+        "custom_metadata": dict(metadata or {}),
+    }
+
+
+def _texts(entry: Any) -> list[str]:
+    return [part["text"] for part in entry["content"].get("parts", ()) if part.get("text")]
+
+
+def _text_of(entry: Any) -> str:
+    return "\n".join(_texts(entry))
+
+
+def _text_of_row(row: StateResult) -> str:
+    return _text_of(row.value)
