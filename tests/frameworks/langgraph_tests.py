@@ -298,6 +298,17 @@ def test_a_turn_that_would_be_lost_is_rejected(saver, move_to_host, is_branch, d
     assert app.get_state(THREAD).values["log"][::3] == ["start", "next year"]
 
 
+def test_a_cached_checkpoint_does_not_hide_a_host_that_is_ahead(saver, move_to_host):
+    app = two_steps(saver)
+    app.invoke({"log": ["start"]}, THREAD)
+    start = app.get_state(THREAD).config
+    move_to_host(3600)
+    two_steps(StatehouseSaver(saver._clients.blocking)).invoke({"log": ["ahead"]}, THREAD)
+    move_to_host(0)
+    with pytest.raises(InvalidRequestError, match="ahead of this host's clock"):
+        saver.put(start, empty_checkpoint(), {}, {})
+
+
 def test_a_thread_from_a_host_that_is_ahead_does_not_affect_others(saver, move_to_host):
     app, elsewhere = two_steps(saver), two_steps(InMemorySaver())
     ahead = {"configurable": {"thread_id": "ahead"}}

@@ -174,11 +174,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         check_thread_id(graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
-        cached = self._states.get(graph)
-        is_parent_latest = cached is not None and cached.checkpoint_id == parent_id
-        await checkpoint_ids.check_order(
-            client, graph, checkpoint["id"], parent_id, is_parent_latest=is_parent_latest
-        )
         new_checkpoint = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
         inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
         new_checkpoint = new_checkpoint.with_small_metadata(self.codec)
@@ -208,6 +203,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             state = self._states.get(graph)
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
+            await checkpoint_ids.check_order(
+                client, graph, checkpoint["id"], parent_id, is_parent_latest=state is not None
+            )
             try:
                 return await writer.put(
                     client,
