@@ -226,7 +226,7 @@ def test_a_task_may_write_thousands_of_values(saver):
 def record_rpc_names(saver, monkeypatch):
     """Return a list that collects the names of the saver's subsequent RPCs."""
     calls = []
-    session = saver._clients.blocking._client._session
+    session = saver._clients.blocking._session
     unary = session.unary
 
     def recording_unary(name, *arguments, **options):

@@ -191,7 +191,7 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
 
 def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
     monkeypatch.setattr(reader, "ANCESTOR_BATCH_SIZE", 4)
-    app, client, calls = with_deltas(saver), saver._clients.blocking._client, []
+    app, client, calls = with_deltas(saver), saver._clients.blocking, []
     for number in range(5):
         app.invoke({"log": [number]}, THREAD)
     # Branch from an older checkpoint, so that the ancestors are not contiguous.
