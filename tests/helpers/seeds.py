@@ -37,6 +37,8 @@ def configure_hypothesis() -> None:
     seed = core.global_force_seed = fresh_seed()
     # No deadline: how long one example takes depends on the machine more than on the code.
     settings.register_profile("suite", deadline=None, derandomize=seed is None, database=None)
+    # A tenth of the default budget. scripts/test selects it, except with --all.
+    settings.register_profile("quick", settings.get_profile("suite"), max_examples=10)
     settings.load_profile("suite")
     # Hypothesis also draws constants from the source of all imported modules, so its examples would
     # depend on which tests ran before. It has no setting for that.

@@ -114,4 +114,6 @@ class JournalAndList(RuleBasedStateMachine):
 
 
 TestJournalAndList = JournalAndList.TestCase
-TestJournalAndList.settings = settings(max_examples=120, stateful_step_count=40, deadline=None)
+TestJournalAndList.settings = settings(
+    max_examples=settings().max_examples * 6 // 5, stateful_step_count=40
+)
