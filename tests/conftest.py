@@ -4,9 +4,12 @@ Tests that only read and write share `cluster`. A test that stops, kills or adds
 own with `fresh_cluster`. Both run real server processes.
 """
 
+import functools
+import gc
+import inspect
 import itertools
 import os
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Protocol
 
@@ -26,7 +29,9 @@ FAST_DIRECTORIES = ("unit/core", "unit/storage", "unit/rpc", "unit/node")
 CPU_BOUND_DIRECTORIES = ("oracle",)
 EXTENDED_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
 LINUX_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
+END_TO_END_DIRECTORIES = ("integration", "compat", "tutorials")
 EXTENDED_MARKERS = ("slow", "serial", "cpu_bound")
+SHARED_NODE_FIXTURES = frozenset({"cluster", "server", "statehouse_server"})
 
 EMBEDDED_FILES = [
     TESTS / "integration" / f"test_{name}.py"
@@ -38,7 +43,7 @@ EMBEDDED_FILES = [
 ]
 """`--embedded` runs the tests in these files that use `cluster` and are not marked `network`."""
 
-# With a single shared cluster, its pytest-xdist worker would finish long after the others.
+# With a single shared cluster, one worker of the extended tier would finish long after the others.
 SHARED_CLUSTER_GROUPS = ("shared cluster: integration", "shared cluster: docs and examples")
 
 _agent_numbers = itertools.count(1)
@@ -82,6 +87,18 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Spare the garbage collector from scanning modules and tests, which last for the whole run."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
 # Runs first, so that `-m` and pytest-xdist see the markers added here.
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -100,21 +117,47 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=[item for item in items if tier not in _tiers(item)])
     items[:] = [item for item in items if tier in _tiers(item)]
     for item in items:
-        if group := _xdist_group(item):
+        if group := _xdist_group(item, tier):
             item.add_marker(pytest.mark.xdist_group(group))
     if hasattr(config, "workerinput"):
         # Start the longest work first, so that no worker is left running alone at the end.
-        items.sort(key=lambda item: _xdist_group(item) not in ("", *SHARED_CLUSTER_GROUPS))
+        items.sort(key=lambda item: _xdist_group(item, tier) not in ("", *SHARED_CLUSTER_GROUPS))
 
 
 def _tiers(item: pytest.Item) -> tuple[str, ...]:
     """Return the tiers of a test. Every test is in exactly one of default and extended."""
     is_long = any(map(item.get_closest_marker, EXTENDED_MARKERS))
-    if is_long or _is_in(item.path, EXTENDED_DIRECTORIES):
+    if is_long or _is_in(item.path, EXTENDED_DIRECTORIES) or _has_costly_setup(item):
         return ("default",) if item.get_closest_marker("essential") else ("extended",)
     if _is_in(item.path, FAST_DIRECTORIES) and not _starts_cluster(item):
         return ("fast", "default")
     return ("default",)
+
+
+def _has_costly_setup(item: pytest.Item) -> bool:
+    """Most of a short test's time goes into its node or fixtures, so these decide its tier."""
+    return isinstance(item, pytest.Function) and (_starts_own_node(item) or _repeats_setup(item))
+
+
+def _starts_own_node(item: pytest.Function) -> bool:
+    fixtures = set(item.fixturenames)
+    if "fresh_cluster" in fixtures:
+        return True
+    if _is_in(item.path, END_TO_END_DIRECTORIES):
+        return fixtures.isdisjoint(SHARED_NODE_FIXTURES)
+    # The in-process node of tests/helpers/served_node.py, which needs a data directory.
+    return "tmp_path" in fixtures and hasattr(item.module, "serving")
+
+
+def _repeats_setup(item: pytest.Function) -> bool:
+    """Return whether this is a later case of a parametrized test that takes a fixture."""
+    if not hasattr(item, "callspec") or not any(item.callspec.indices.values()):
+        return False
+    arguments = set(inspect.signature(item.obj).parameters)
+    for marker in item.iter_markers("parametrize"):
+        names = marker.args[0]
+        arguments -= set(names.replace(",", " ").split() if isinstance(names, str) else names)
+    return bool(arguments)
 
 
 def _runs_embedded(item: pytest.Item) -> bool:
@@ -122,6 +165,7 @@ def _runs_embedded(item: pytest.Item) -> bool:
     return uses_cluster and not item.get_closest_marker("network")
 
 
+@functools.cache
 def _is_in(path: Path, directories: tuple[str, ...]) -> bool:
     return any(path.is_relative_to(TESTS / directory) for directory in directories)
 
@@ -130,10 +174,11 @@ def _starts_cluster(item: pytest.Item) -> bool:
     return not {"cluster", "fresh_cluster"}.isdisjoint(getattr(item, "fixturenames", ()))
 
 
-def _xdist_group(item: pytest.Item) -> str:
+def _xdist_group(item: pytest.Item, tier: str) -> str:
     """Tests in one group run sequentially on one worker, and so share their fixtures."""
     if "cluster" in getattr(item, "fixturenames", ()):
-        return SHARED_CLUSTER_GROUPS[0 if _is_in(item.path, ("integration",)) else 1]
+        uses_second = tier == "extended" and not _is_in(item.path, ("integration",))
+        return SHARED_CLUSTER_GROUPS[uses_second]
     return "" if item.get_closest_marker("slow") else item.location[0]
 
 

@@ -1,10 +1,28 @@
-"""The directories that define the test tiers exist, so no move silently changes a tier."""
+"""The rules that assign tests to tiers, and the directories that they name."""
 
 import pytest
 
-from tests.conftest import CPU_BOUND_DIRECTORIES, EXTENDED_DIRECTORIES, FAST_DIRECTORIES, TESTS
+from tests import conftest
+
+DIRECTORIES = (
+    *conftest.FAST_DIRECTORIES,
+    *conftest.CPU_BOUND_DIRECTORIES,
+    *conftest.EXTENDED_DIRECTORIES,
+    *conftest.END_TO_END_DIRECTORIES,
+)
 
 
-@pytest.mark.parametrize("name", [*FAST_DIRECTORIES, *CPU_BOUND_DIRECTORIES, *EXTENDED_DIRECTORIES])
+@pytest.mark.parametrize("name", DIRECTORIES)
 def test_tier_directory_contains_tests(name):
-    assert list((TESTS / name).rglob("test_*.py"))
+    assert list((conftest.TESTS / name).rglob("test_*.py"))
+
+
+@pytest.mark.parametrize(
+    "tier", ["default", "extended", pytest.param("default", marks=pytest.mark.essential)]
+)
+def test_later_cases_with_a_fixture_are_extended(tier, request):
+    assert conftest._tiers(request.node) == (tier,)
+
+
+def test_starting_a_cluster_is_extended(fresh_cluster, request):
+    assert conftest._tiers(request.node) == ("extended",)

@@ -160,6 +160,7 @@ def test_a_dry_run_does_not_disclose_the_keys_of_a_hidden_fork(secure):
             )
 
 
+@pytest.mark.essential
 def test_roles_limit_reads_and_writes(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         clerk.put("bill-1", "total", 12)

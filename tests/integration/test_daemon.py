@@ -141,6 +141,7 @@ def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal):
             assert "Stopped" in node.output
 
 
+@pytest.mark.essential
 def test_acknowledged_writes_survive_sigkill(tmp_path):
     for round_number in (1, 2, 3):
         with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):

@@ -59,6 +59,7 @@ def socket_of(directory):
 
 
 class TestOpenDirectory:
+    @pytest.mark.essential
     def test_clients_share_one_node(self, shared, agent_id):
         pid = node_pid(shared)
         with Statehouse(str(shared)) as writer, Statehouse(shared) as reader:

@@ -48,6 +48,7 @@ def version_pairs(versions):
     return [(version.record.version, version.record.commit_ts) for version in versions]
 
 
+@pytest.mark.essential
 def test_every_method_works_on_an_empty_store_and_reports_served_at(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:

@@ -23,6 +23,7 @@ AGENT = {"namespace": "ns", "agent_id": "a"}
 Code = grpc.StatusCode
 
 
+@pytest.mark.essential
 def test_committed_value_is_read_with_its_version_and_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
