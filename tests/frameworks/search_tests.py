@@ -18,7 +18,7 @@ from langgraph.store.base import PutOp
 from langgraph.store.memory import InMemoryStore
 from langgraph.store.sqlite import SqliteStore
 from langmem import create_manage_memory_tool, create_search_memory_tool
-from statehouse.integrations.google_adk_memory import StatehouseMemoryService
+from statehouse.integrations.google_adk import StatehouseMemoryService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from statehouse import Embedder, EmbeddingError, InvalidRequestError, Statehouse, conversations
