@@ -15,7 +15,6 @@ from typing import Any, Final
 from statehouse import (
     AsyncStatehouse,
     AsyncTransaction,
-    ConflictError,
     InvalidRequestError,
     NotFoundError,
     TrimmedError,
@@ -23,6 +22,7 @@ from statehouse import (
 from statehouse._values.names import name_or_segment
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import batches, to_bytes
+from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations.langgraph import transcripts, writer
 from statehouse.integrations.langgraph.layout import (
@@ -76,10 +76,7 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
         for key in keys:
             tx.delete(thread, key)
         await tx.commit()
-    while True:
-        with suppress(ConflictError):
-            await _rewrite_rows(client, codec, begin, thread, start)
-            break
+    await retry_conflicts(client, partial(_rewrite_rows, client, codec, begin, thread, start))
     state: dict[GraphKeys, GraphState | None] = {}
     for key in await client.list_keys(thread, prefix=CHECKPOINTS):
         graph, _ = GraphKeys.of_checkpoint(thread, key)
@@ -136,8 +133,14 @@ async def _rewrite_checkpoint(
 ) -> GraphState | None:
     """Commit a checkpoint again, unless it was deleted, and return the graph's new state."""
     codec = RawCodec()
-    record: Any
-    while (record := await client.get_state(graph.thread, key)).exists:
+    # After a conflict the state is out of date, so only the first attempt uses it.
+    unused_state = [state]
+
+    async def attempt() -> GraphState | None:
+        known = unused_state.pop() if unused_state else None
+        record: Any = await client.get_state(graph.thread, key)
+        if not record.exists:
+            return known
         content = dict(record.value)
         stored, parent_id = content.pop("values"), content.pop("parent")
         metadata = content.pop("metadata")
@@ -146,12 +149,9 @@ async def _rewrite_checkpoint(
         content["channel_values"] = values
         checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost)
         begin_guarded = partial(_begin_unchanged, begin, graph.thread, record)
-        try:
-            _, state = await writer.put(client, codec, begin_guarded, graph, state, checkpoint)
-            break
-        except ConflictError:
-            state = None
-    return state
+        return (await writer.put(client, codec, begin_guarded, graph, known, checkpoint))[1]
+
+    return await retry_conflicts(client, attempt)
 
 
 def _begin_unchanged(begin: Begin, thread: str, record: Any) -> AsyncTransaction:
