@@ -20,6 +20,7 @@ OWN_PROGRAMS = (
     f"{SDK}/integrations/langgraph/importer",
     f"{SDK}/integrations/google_adk/importer",
     f"{SDK}/integrations/openai_agents/importer",
+    *map(str, Path(SDK).glob("integrations/*/migration.py")),
     f"{SDK}/integrations/_base/database",
     f"{SDK}/testing",
 )

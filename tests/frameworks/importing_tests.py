@@ -4,7 +4,7 @@ import asyncio
 import json
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -21,9 +21,11 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, Send, interrupt
 from statehouse.integrations._base.database import open_sqlite
-from statehouse.integrations.importers.cli import _copy_sessions, main
+from statehouse.integrations._base.migration import Migration
+from statehouse.integrations.importers.cli import main
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writer
 from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.openai_agents.migration import _copy_sessions
 
 from statehouse import AsyncStatehouse, UnavailableError
 from tests.frameworks.langgraph_tests import with_deltas
@@ -377,7 +379,8 @@ def test_concurrent_imports_create_no_duplicates(statehouse, tmp_path):
     async def import_twice():
         await official.add_items(items)
         with open_sqlite(tmp_path / "sessions.db") as database:
-            imports = [_copy_sessions(database, "agent_messages") for _ in range(2)]
+            migration = Migration(database, nullcontext, print)
+            imports = [_copy_sessions(migration, "agent_messages") for _ in range(2)]
             counts = await asyncio.gather(*imports)
         async with AsyncStatehouse() as client:
             assert await StatehouseSession("ada", client).get_items() == items

@@ -11,8 +11,8 @@ from typing import Any, Final
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse.integrations._base.batching import batches, encoded
-from statehouse.integrations._base.counts import Counts
 from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
+from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.google_adk import records
 from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_entry
 

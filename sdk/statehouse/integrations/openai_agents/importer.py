@@ -5,8 +5,8 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse
 from statehouse.integrations._base.batching import batches
-from statehouse.integrations._base.counts import Counts
 from statehouse.integrations._base.database import Database
+from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.openai_agents.session import StatehouseSession
 
 _OTHER_BRANCH_MESSAGES_QUERY: Final = """

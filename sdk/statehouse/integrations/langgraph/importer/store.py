@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from statehouse import AsyncStatehouse, ConflictError
-from statehouse.integrations._base.counts import Counts
 from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations._base.large_values import ValueWriter, transact
+from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph.store_items import StoredItem, put_record, server_ttl
 from statehouse.integrations.langgraph.store_layout import item_address
 

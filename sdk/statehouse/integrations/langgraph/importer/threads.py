@@ -9,7 +9,7 @@ from typing import Any, Final
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
 from statehouse._values.names import fit_name
 from statehouse.errors import LostValueError
-from statehouse.integrations._base.counts import Counts
+from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph import writer
 from statehouse.integrations.langgraph.importer.tables import SaverTables
 from statehouse.integrations.langgraph.importer.tasks import nodes_by_task

@@ -1,0 +1,79 @@
+"""One run of `statehouse-import`, which each integration's `migration.run` takes part in."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.database import Database
+
+
+@dataclass(slots=True)
+class Counts:
+    """How many items were copied, already present or expired, and why others were skipped."""
+
+    new: int = 0
+    present: int = 0
+    expired: int = 0
+    skipped: list[str] = field(default_factory=list)
+
+    @contextmanager
+    def skip_invalid(self, name: str) -> Iterator[None]:
+        """Record a corrupt, invalid or partly erased item as skipped, and continue."""
+        try:
+            yield
+        except (ValueError, LostValueError) as error:
+            self.skipped.append(f"{name}: only partially copied: {error}")
+
+
+class Migration:
+    """The source of an import, and what has become of its tables.
+
+    Attributes:
+        database: The source.
+        progress: Wraps items, and optionally their number, in a progress bar.
+        unread: The tables that no integration has taken yet.
+        results: The counts of each kind of item that was copied.
+        skipped: Why tables of a framework were not copied.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        progress: Callable[..., AbstractContextManager[Iterable[Any]]],
+        show: Callable[[str, Counts], None],
+    ) -> None:
+        self.database = database
+        self.progress = progress
+        self._show = show
+        self.unread = set(database.tables)
+        self.results: list[Counts] = []
+        self.skipped: list[str] = []
+
+    def unread_with(self, columns: set[str]) -> list[str]:
+        """Return the unread tables that have all of these columns."""
+        return [table for table in sorted(self.unread) if self.database.tables[table] >= columns]
+
+    def report(self, noun: str, counts: Counts) -> None:
+        """Record and show the result for one kind of item."""
+        self.results.append(counts)
+        self._show(noun, counts)
+
+    def skip(self, table: str, reason: str) -> None:
+        self.skipped.append(f"table {table}: not copied: {reason}")
+
+    def skip_unsupported(self, contents: Mapping[str, str]) -> None:
+        """Skip the tables that Statehouse has no place for. `contents` describes their rows."""
+        for table, content in contents.items():
+            self.unread.discard(table)
+            if count := self.database.count(table):
+                self.skip(table, f"{count} {content}")
+
+    def skip_misplaced(self, table: str) -> None:
+        """Skip a table that has a framework's columns, but is not where the framework looks."""
+        self.skip(
+            table,
+            "it has an unexpected name, or is in a PostgreSQL schema outside the search_path"
+            " (add ?options=-csearch_path%3DSCHEMA)",
+        )
