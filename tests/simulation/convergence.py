@@ -153,10 +153,7 @@ class Convergence:
         """Check that a write and a read succeed. A pending disk fault may require retries."""
         world = self._world
         for _ in range(_SERVING_ATTEMPTS_MAX):
-            world.run_until(world.now + _SETTLE_S, lambda: self._ready_leader() is not None)
-            leader = self._ready_leader()
-            if leader is None:
-                raise Violation(f"the leader was lost: {self._describe_nodes()}")
+            leader = self._wait_for_leader()
             requests = self._clients.write(leader), self._clients.read(leader)
             world.run_until(
                 world.now + 5.0,
@@ -201,14 +198,22 @@ class Convergence:
 
     def _knows_a_member(self, user: User) -> bool:
         """Whether the user knows the address of any current member."""
-        leader = self._ready_leader()
-        if leader is None or leader.raft is None:
-            raise Violation(f"the leader was lost: {self._describe_nodes()}")
+        leader = self._wait_for_leader()
+        assert leader.raft is not None
         members = leader.raft.configuration().members
         if not {member.client_address for member in members} & set(user.addresses):
             self._world.cover("user whose nodes were all replaced")
             return False
         return True
+
+    def _wait_for_leader(self) -> SimulatedNode:
+        """Return the leader. A disk fault that was still scheduled may just have stopped it."""
+        world = self._world
+        world.run_until(world.now + _SETTLE_S, lambda: self._ready_leader() is not None)
+        leader = self._ready_leader()
+        if leader is None:
+            raise Violation(f"the leader was lost: {self._describe_nodes()}")
+        return leader
 
     def _ready_leader(self) -> SimulatedNode | None:
         nodes = self._world.nodes.values()
