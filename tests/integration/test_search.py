@@ -324,8 +324,8 @@ def test_a_backfill_keeps_concurrent_writes_and_expiry_times(client, agent_id):
 
     assert (result.embedded, result.skipped) == (4, 1)
     assert client.get(agent_id, "pet") == "has a cat"
-    request = client._request(
-        state_pb2.GetManyRequest, None, agent_id=agent_id, keys=["visit"], with_ttl=True
+    request = client._scope.request(
+        state_pb2.GetManyRequest, {}, agent_id=agent_id, keys=["visit"], with_ttl=True
     )
     ttl = client._session.run(reads.get_ttls, request)["visit"]
     assert timedelta(minutes=50) < ttl < timedelta(hours=1)
