@@ -30,8 +30,29 @@ CPU_BOUND_DIRECTORIES = ("oracle",)
 EXTENDED_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
 LINUX_DIRECTORIES = ("chaos", "crashpoints", "fuzz", "administration")
 END_TO_END_DIRECTORIES = ("integration", "compat", "tutorials")
+# Most of these tests start processes or Raft threads, or open several databases.
+COSTLY_UNIT_TESTS = (
+    "unit/cluster/membership/test_copied_data_directories.py",
+    "unit/cluster/network/test_hostile_peer.py",
+    "unit/cluster/test_consensus.py",
+    "unit/integrations/mcp_server/test_graph.py",
+    "unit/recorder/test_runs.py",
+    "unit/recovery/test_erasures.py",
+    "unit/recovery/test_restore.py",
+    "unit/sdk/test_conversations.py",
+    "unit/sdk/test_forked_process.py",
+)
 EXTENDED_MARKERS = ("slow", "serial", "cpu_bound")
 SHARED_NODE_FIXTURES = frozenset({"cluster", "server", "statehouse_server"})
+
+DEFAULT_END_TO_END_FILES = [
+    TESTS / "integration" / f"test_{name}.py"
+    for name in (
+        *("sdk", "async_sdk", "sdk_v1_compatibility", "cli", "console", "erasure_scope"),
+        *("forks_and_merges", "impact", "time_travel", "watches"),
+    )
+]
+"""One file for each interface and core feature. The other end-to-end files are extended."""
 
 EMBEDDED_FILES = [
     TESTS / "integration" / f"test_{name}.py"
@@ -127,11 +148,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _tiers(item: pytest.Item) -> tuple[str, ...]:
     """Return the tiers of a test. Every test is in exactly one of default and extended."""
     is_long = any(map(item.get_closest_marker, EXTENDED_MARKERS))
-    if is_long or _is_in(item.path, EXTENDED_DIRECTORIES) or _has_costly_setup(item):
+    if is_long or _is_extended_file(item.path) or _has_costly_setup(item):
         return ("default",) if item.get_closest_marker("essential") else ("extended",)
     if _is_in(item.path, FAST_DIRECTORIES) and not _starts_cluster(item):
         return ("fast", "default")
     return ("default",)
+
+
+def _is_extended_file(path: Path) -> bool:
+    if _is_in(path, END_TO_END_DIRECTORIES):
+        return path not in DEFAULT_END_TO_END_FILES
+    return _is_in(path, EXTENDED_DIRECTORIES) or _is_in(path, COSTLY_UNIT_TESTS)
 
 
 def _has_costly_setup(item: pytest.Item) -> bool:

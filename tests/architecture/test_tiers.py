@@ -1,4 +1,4 @@
-"""The rules that assign tests to tiers, and the directories that they name."""
+"""The rules that assign tests to tiers, and the paths that they name."""
 
 import pytest
 
@@ -15,6 +15,11 @@ DIRECTORIES = (
 @pytest.mark.parametrize("name", DIRECTORIES)
 def test_tier_directory_contains_tests(name):
     assert list((conftest.TESTS / name).rglob("test_*.py"))
+
+
+def test_tier_files_exist():
+    for path in (*conftest.COSTLY_UNIT_TESTS, *conftest.DEFAULT_END_TO_END_FILES):
+        assert (conftest.TESTS / path).is_file()
 
 
 @pytest.mark.parametrize(

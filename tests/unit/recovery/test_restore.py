@@ -54,6 +54,7 @@ def backup(tmp_path):
     store.close()
 
 
+@pytest.mark.essential
 def test_new_cluster_continues_from_the_backup(backup, tmp_path):
     cluster = restore(backup, tmp_path / "new", **NODE_OPTIONS).cluster
     cluster_id, head = cluster.cluster_id, cluster.head
