@@ -24,6 +24,9 @@ from tests.helpers.seeds import configure_hypothesis
 
 TESTS = Path(__file__).resolve().parent
 
+# Its conftest.py imports packages that only the environment of scripts/conformance has.
+collect_ignore = ["frameworks"]
+
 # Directories are relative to tests/. docs/testing.md describes the tiers.
 FAST_DIRECTORIES = ("unit/core", "unit/storage", "unit/rpc", "unit/node")
 CPU_BOUND_DIRECTORIES = ("oracle",)
