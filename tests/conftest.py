@@ -44,6 +44,8 @@ COSTLY_UNIT_TESTS = (
     "unit/recovery/test_restore.py",
     "unit/sdk/test_conversations.py",
     "unit/sdk/test_forked_process.py",
+    "unit/sdk/test_transaction_reads.py",
+    "unit/storage/files/test_point_in_time.py",
 )
 EXTENDED_MARKERS = ("slow", "serial", "cpu_bound")
 SHARED_NODE_FIXTURES = frozenset({"cluster", "server", "statehouse_server"})
