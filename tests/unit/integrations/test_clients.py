@@ -28,6 +28,16 @@ def test_each_call_uses_the_latest_saved_head(statehouse, tmp_path):
         clients.run(AsyncStatehouse.get, "a", "k")
 
 
+def test_head_of_the_callers_client_is_still_checked(statehouse, tmp_path):
+    head_file = HeadFile(tmp_path / "head.json")
+    statehouse.put("a", "k", 1)
+    head_file.advance(statehouse.head())
+    scoped = statehouse.with_options(verified=Head(statehouse.put("a", "k", 2), bytes(32)))
+    for clients in (Clients(scoped), Clients(scoped, head_file=head_file)):
+        with pytest.raises(HistoryRewrittenError):
+            clients.run(AsyncStatehouse.get, "a", "k")
+
+
 def test_client_of_the_other_kind_keeps_the_scope(statehouse):
     scoped = statehouse.with_options(namespace=f"{statehouse.namespace}-2")
     pinned = scoped.as_of(scoped.put("a", "k", 1))

@@ -15,6 +15,7 @@ from statehouse._session.drivers import (
 )
 from statehouse._shared.threads import in_thread
 from statehouse._sync.client import Statehouse
+from statehouse.models.history import Head
 
 __all__ = [
     "Location",
@@ -25,6 +26,7 @@ __all__ = [
     "run_blocking",
     "run_inline",
     "sleep",
+    "trusted_head",
     "without_root_spans",
 ]
 
@@ -41,6 +43,11 @@ class Location(NamedTuple):
 def location_of(client: AsyncStatehouse) -> Location:
     """Return a client's location. The cluster is known once it has made a call."""
     return Location(client._session.cluster_id, client.namespace)
+
+
+def trusted_head(client: Statehouse | AsyncStatehouse) -> Head | None:
+    """Return the head that a client verifies its reads against, if it has one."""
+    return client._scope.verified if isinstance(client._scope.verified, Head) else None
 
 
 def inline_view(client: Statehouse) -> AsyncStatehouse:

@@ -23,6 +23,7 @@ from statehouse.integrations._base.bridge import (
     new_async_client,
     new_blocking_client,
     run_inline,
+    trusted_head,
     without_root_spans,
 )
 
@@ -145,9 +146,13 @@ class ClientOwner:
 def verifying(client: AnyClient, head_file: HeadFile | None = None) -> AnyClient:
     """Return a client whose reads are verified and linearizable, as the integrations need.
 
-    With `head_file`, they also check that history contains the commit that it holds now.
+    They also check that history contains the client's own head, or the one that `head_file` holds
+    now, whichever is later.
     """
-    return client.with_options(verified=(head_file and head_file.head) or True, stale=False)
+    saved = None if head_file is None else head_file.head
+    heads = [head for head in (trusted_head(client), saved) if head is not None]
+    latest = max(heads, key=lambda head: head.commit_ts, default=None)
+    return client.with_options(verified=latest or True, stale=False)
 
 
 class HeadFile:
