@@ -1,8 +1,8 @@
 """Every public method respects the scope of its client: the namespace, the point and the claims."""
 
+import asyncio
 import inspect
-import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 from statehouse._calls.commit import PendingCommit
 from statehouse._wire import commits
+from statehouse_proto.v2.state_pb2 import CommitRequest
 
 from statehouse import (
     AsyncQueue,
@@ -43,6 +44,53 @@ def public_methods(client, queue_type):
     }
 
 
+class Blocking:
+    """Drives an object of the asyncio API from blocking code, so that one table tests both."""
+
+    def __init__(self, target, runner):
+        self.target, self.runner = target, runner
+
+    def __getattr__(self, name):
+        return self._adapt(getattr(self.target, name))
+
+    def __call__(self, *arguments, **options):
+        async def call():  # Streams can only be created on a running loop.
+            return self.target(*map(unwrapped, arguments), **options)
+
+        return self._adapt(call())
+
+    def __enter__(self):
+        return self.__aenter__()
+
+    def __exit__(self, *error):
+        return self.__aexit__(*error)
+
+    def _adapt(self, value):
+        if inspect.isawaitable(value):
+            return self._adapt(self.runner.get_loop().run_until_complete(value))
+        if isinstance(value, AsyncIterator):
+            return iter(lambda: self._adapt(anext(value, None)), None)
+        is_async = type(value).__name__.startswith("Async") or hasattr(value, "__aenter__")
+        return Blocking(value, self.runner) if is_async or callable(value) else value
+
+
+def unwrapped(value):
+    return value.target if isinstance(value, Blocking) else value
+
+
+def transact(client, function):
+    async def coroutine(tx):
+        return await result if inspect.isawaitable(result := function(tx)) else result
+
+    return client.transact(coroutine if isinstance(client, Blocking) else function)
+
+
+def queue_of(client, **options):
+    if isinstance(client, Blocking):
+        return Blocking(AsyncQueue, client.runner)(client, "q", **options)
+    return Queue(client, "q", **options)
+
+
 def values(records):
     return [record.value for record in records]
 
@@ -67,7 +115,7 @@ def hold(lease):
 
 
 def fail_a_task(client):
-    queue = Queue(client, "q", attempts=1)
+    queue = queue_of(client, attempts=1)
     key = queue.put("task")
     with suppress(ZeroDivisionError), queue.claim():
         raise ZeroDivisionError
@@ -75,7 +123,7 @@ def fail_a_task(client):
 
 
 def work(client, _):
-    with Queue(client, "q").claim() as task, client.begin_transaction() as tx:
+    with queue_of(client).claim() as task, client.begin_transaction() as tx:
         task.done(tx)
 
 
@@ -110,7 +158,7 @@ READS_AT_A_POINT = {
     "search": lambda c: values(hit.record for hit in c.search("a", "water")),
     "snapshot": lambda c: values(c.snapshot("a").records.values()),
     "with_options": lambda c: c.with_options(namespace=c.namespace, stale=False).get("a", "k"),
-    "Queue.list_dead_letters": lambda c: Queue(c, "q").list_dead_letters(),
+    "Queue.list_dead_letters": lambda c: queue_of(c).list_dead_letters(),
 }
 
 READS_OF_THE_PRESENT = {
@@ -146,7 +194,7 @@ WRITES = {
     "create": lambda c, _: c.create("a", "created", 0),
     "increment": lambda c, _: c.increment("a", "count"),
     "begin_transaction": lambda c, _: commit(c.begin_transaction(namespace=c.namespace)),
-    "transact": lambda c, _: c.transact(lambda tx: tx.put("a", "k", 0)),
+    "transact": lambda c, _: transact(c, lambda tx: tx.put("a", "k", 0)),
     "rollback": lambda c, given: c.rollback("a", given.second - 1, prefix="k"),
     "backfill_embeddings": lambda c, _: c.backfill_embeddings("branch", EMBEDDER),
     "fork": lambda c, _: c.fork("a", "new"),
@@ -163,8 +211,8 @@ WRITES = {
     "retention.delete": lambda c, _: c.retention.delete(agents="old"),
     "erase": lambda c, _: c.erase("a", key="k", forks=True, timeout=0),
     "remove_agent": lambda c, _: c.remove_agent("branch"),
-    "Queue.put": lambda c, _: Queue(c, "q").put("task"),
-    "Queue.requeue": lambda c, given: Queue(c, "q").requeue(given.dead_letter),
+    "Queue.put": lambda c, _: queue_of(c).put("task"),
+    "Queue.requeue": lambda c, given: queue_of(c).requeue(given.dead_letter),
     "Queue.claim": work,
 }
 
@@ -197,10 +245,20 @@ CLUSTER_CHANGES = {
 ABOUT_THE_CONNECTION = {"auth.export_credentials", "close", "cluster.status", "health", "version"}
 
 
+@pytest.fixture(params=["blocking", "asyncio"])
+def root(request, statehouse_server):
+    if request.param == "blocking":
+        with statehouse_server.client() as client:
+            yield client
+    else:
+        url = statehouse_server.url
+        with asyncio.Runner() as runner, Blocking(AsyncStatehouse(url), runner) as client:
+            yield client
+
+
 @pytest.fixture
-def client(statehouse_server, agent_id):
-    with statehouse_server.client() as root:
-        yield root.with_options(namespace=agent_id)
+def client(root, agent_id):
+    return root.with_options(namespace=agent_id)
 
 
 @pytest.fixture
@@ -223,12 +281,12 @@ def given(client):
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The encoded fields of each commit, except the renewals in other threads."""
-    caller = threading.current_thread()
+    """The encoded fields of each commit, except the renewals in the background."""
     requests, initialize = [], PendingCommit.__init__
 
     def record(pending, session, fields):
-        if threading.current_thread() is caller:
+        operations = CommitRequest.FromString(b"".join(fields)).operations
+        if not any(operation.system_change.lease.renew for operation in operations):
             requests.append(fields)
         initialize(pending, session, fields)
 
@@ -290,7 +348,7 @@ def test_every_commit_of_a_claimed_client_requires_the_claim(client, given, sent
 
 
 def test_client_of_a_lost_claim_writes_nothing(client, given):
-    Queue(client, "q").put("task")
+    queue_of(client).put("task")
     claim = client.claim("owned", ttl=600)
     claim.acquire()
     revoked_at = client.leases.revoke("owned")
@@ -299,6 +357,16 @@ def test_client_of_a_lost_claim_writes_nothing(client, given):
     assert list(client.replay(start_ts=revoked_at + 1)) == []
     with pytest.raises(StaleOwnerError):
         claim.release()
+
+
+def test_transaction_does_not_outlive_the_acquisition_in_which_it_began(client):
+    claim = client.claim("owned", ttl=600)
+    with claim:
+        scoped = claim.client
+        tx = scoped.begin_transaction()
+    with claim:
+        assert isinstance(error_of(commit, tx), StaleOwnerError)
+        assert commit(scoped.begin_transaction()) > claim.commit_ts
 
 
 def test_pinned_client_cannot_name_a_later_point(client):
@@ -337,7 +405,7 @@ def test_derived_client_keeps_the_options_that_are_omitted(client):
         lambda: scoped.search("a", "k"),
         lambda: list(scoped.history("a", "k")),
         lambda: scoped.as_of(None).snapshot("a"),
-        lambda: scoped.transact(lambda tx: tx.get("a", "k")),
+        lambda: transact(scoped, lambda tx: tx.get("a", "k")),
     ):
         with pytest.raises(HistoryRewrittenError):
             read()
@@ -345,8 +413,8 @@ def test_derived_client_keeps_the_options_that_are_omitted(client):
     assert client.with_options(namespace=f"{client.namespace}-2").get("a", "k") is None
 
 
-def test_closing_a_derived_client_leaves_the_connections_open(statehouse_server):
-    with statehouse_server.client() as root:
+def test_closing_a_derived_client_leaves_the_connections_open(root):
+    with root:
         with root.with_options(stale=True) as derived:
             derived.as_of(None).close()
         assert derived.health() == root.health() == "ok"
