@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from types import SimpleNamespace
 
 import pytest
@@ -390,6 +390,8 @@ def test_pinned_client_cannot_name_a_later_point(client):
             read("later")
     with pytest.raises(InvalidRequestError, match="pinned"):
         pinned.replay("a", follow=True)
+    for read in (pinned.replay, partial(pinned.history, key="k"), pinned.activity.histogram):
+        assert "may have moved" in str(error_of(partial(read, start_ts="later"), "a"))
     assert (client.commit_ts, client.as_of(0).commit_ts) == (None, 0)
     assert client.as_of(0).get("a", "k") is None
 

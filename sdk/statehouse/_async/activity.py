@@ -106,7 +106,7 @@ class AsyncActivityLog(AsyncGroup):
         Raises:
             UnavailableError: The cluster did not respond within the client's timeout.
         """
-        span = requests.span(start_ts, self._scope.end(end_ts), None)
+        span = requests.span(*self._scope.span(start_ts, end_ts), None)
         fields = {"agent_id": agent_id, "columns": columns, **span}
         request = self._scope.request(history_pb2.ActivityRequest, options, **fields)
         return await self._session.run(reads.model, request, Activity)

@@ -1426,8 +1426,7 @@ class AsyncStatehouse:
         request = requests.replay(
             scope.namespace,
             agent_id,
-            start_ts,
-            scope.end(end_ts),
+            *scope.span(start_ts, end_ts),
             limit=limit,
             last=last,
             follow=follow,
@@ -1534,7 +1533,7 @@ class AsyncStatehouse:
             after_version=after_version,
             newest_first=reverse,
             limit=limit,
-            **requests.span(start_ts, self._scope.end(end_ts), limit),
+            **requests.span(*self._scope.span(start_ts, end_ts), limit),
         )
         return self._session.iterate(history.versions, request)
 

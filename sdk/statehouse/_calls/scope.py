@@ -104,16 +104,21 @@ class Scope:
             )
         return at
 
-    def end(self, end_ts: At | None) -> At | None:
-        """Return the end of a range of history, which is never after a pinned scope's point."""
+    def span(self, start_ts: At | None, end_ts: At | None) -> tuple[At | None, At | None]:
+        """Return a range of history, which never ends after a pinned scope's point."""
+        if self.point is not None and isinstance(start_ts, str):
+            raise self._label_error(start_ts)
         if self.point is not None and end_ts is not None and self._is_later(end_ts, self.point):
-            return self.point.commit_ts
-        return self.at(end_ts)
+            return start_ts, self.point.commit_ts
+        return start_ts, self.at(end_ts)
+
+    def _label_error(self, label: str) -> InvalidRequestError:
+        return self._pinned_error(f"cannot resolve the label {label!r:.60}, which may have moved")
 
     def _is_later(self, at: At, point: Head) -> bool:
         requests.point(at)  # Validates it.
         if isinstance(at, str):
-            raise self._pinned_error(f"cannot resolve the label {at!r:.60}, which may have moved")
+            raise self._label_error(at)
         if isinstance(at, datetime):
             return point.committed_at is None or at > point.committed_at
         return at > point.commit_ts

@@ -1420,8 +1420,7 @@ class Statehouse:
         request = requests.replay(
             scope.namespace,
             agent_id,
-            start_ts,
-            scope.end(end_ts),
+            *scope.span(start_ts, end_ts),
             limit=limit,
             last=last,
             follow=follow,
@@ -1528,7 +1527,7 @@ class Statehouse:
             after_version=after_version,
             newest_first=reverse,
             limit=limit,
-            **requests.span(start_ts, self._scope.end(end_ts), limit),
+            **requests.span(*self._scope.span(start_ts, end_ts), limit),
         )
         return self._session.iterate(history.versions, request)
 
