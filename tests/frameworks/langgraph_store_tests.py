@@ -160,6 +160,16 @@ def test_the_same_reads_renew_a_ttl_as_in_postgres(stores, config):
         assert ours_renewed == postgres_renewed, (method, refresh_ttl)
 
 
+def test_pinned_client_reads_items_that_have_a_ttl(url):
+    with Statehouse(url, namespace=f"test-{uuid4()}") as client:
+        StatehouseStore(client).put(("ada",), "key", {"n": 1}, ttl=60)
+        past = StatehouseStore(client.as_of(None))
+        StatehouseStore(client).put(("ada",), "key", {"n": 2}, ttl=60)
+        assert past.get(("ada",), "key").value == {"n": 1}
+        assert [item.value for item in past.search(("ada",))] == [{"n": 1}]
+        assert client.get_state("store/ada", ":key").version == 2
+
+
 def test_update_keeps_created_at_and_sorts_first(url):
     with StatehouseStore(url, namespace="times") as store:
         for key in ("a", "b", "a"):

@@ -96,8 +96,10 @@ async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) 
 async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
     """Restart the TTL of loaded items that have one, unless they were written since the read.
 
-    A user who may only read gets the items without renewing them.
+    A pinned client, or a user who may only read, gets the items without renewing them.
     """
+    if client.commit_ts is not None:
+        return
     with suppress(PermissionDeniedError):
         await rewrite(client, items)
 
