@@ -120,9 +120,11 @@ class RetryState:
 
     def time_left_s(self, now_s: float) -> float:
         """Return the time until the call's deadline. Always positive."""
-        if not self._failures:
-            # Whatever delayed the first attempt, it was not this attempt's node.
-            self.deadline.extend(now_s, min(ATTEMPT_TIMEOUT_S, self.deadline.timeout_s / 2))
+        time_left_s = self.deadline.time_left_s(now_s)
+        if self._failures or time_left_s >= ATTEMPT_TIMEOUT_S:
+            return time_left_s
+        # Whatever delayed the first attempt, it was not this attempt's node.
+        self.deadline.extend(now_s, min(ATTEMPT_TIMEOUT_S, self.deadline.timeout_s / 2))
         return self.deadline.time_left_s(now_s)
 
     def timeout_s(self, now_s: float, request_bytes: int = 0) -> float:

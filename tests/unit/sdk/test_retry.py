@@ -16,6 +16,7 @@ from statehouse._session.retry import (
     next_attempt_timeout_s,
 )
 from statehouse._session.session import SERVICES
+from statehouse._shared.deadline import EXTENSION_S_MAX
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse_proto.services import methods
 
@@ -86,6 +87,9 @@ class TestStalledClient:
     @pytest.mark.parametrize("now_s", [29.99, 30.0, 32.0])
     def test_a_late_first_attempt_gets_its_usual_timeout(self, now_s):
         assert retry_state(Rule.OP_ID).timeout_s(now_s) == pytest.approx(ATTEMPT_TIMEOUT_S)
+
+    def test_a_stall_before_the_first_attempt_leaves_time_to_queue_and_retry(self):
+        assert retry_state(Rule.OP_ID).time_left_s(32.0) == EXTENSION_S_MAX
 
     def test_a_failure_that_is_noticed_late_is_retried(self):
         retry = retry_state(Rule.OP_ID)
