@@ -137,23 +137,23 @@ def change_error(
     `connected` names the nodes that the leader can reach, including itself. A change is rejected if
     they would not form a quorum afterwards, because the cluster would become unavailable.
     """
+    existing = configuration.get(member.name)
     if change is Change.UPDATE:
-        current = configuration.get(member.name)
-        is_member = current is not None and current.uuid == member.uuid
+        is_member = existing is not None and existing.uuid == member.uuid
         return "" if is_member else f"{member.name} is no longer a member"
     if change is Change.ADD:
-        existing = configuration.get(member.name)
         if existing is not None:
             return f"a member named {member.name} already exists; give the new node another name"
         if member.uuid in configuration.removed:
             return f"{member.name} was removed earlier; restart it with an empty data directory"
     else:
-        if configuration.get(member.name) is None:
+        if existing is None:
             return f"there is no member named {member.name}"
         if member.name == leader:
             return f"{leader} is the leader; transfer leadership first, then remove it"
         if len(configuration.members) == 1:
             return f"{member.name} is the only member"
+        member = existing  # A request to remove a member has only its name.
     updated = configuration.after(change, member)
     reachable = len(updated.names & frozenset(connected))
     quorum = quorum_size(len(updated.members))

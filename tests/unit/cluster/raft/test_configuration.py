@@ -157,6 +157,14 @@ def test_change_that_would_lose_quorum_is_rejected():
     assert error_of(Change.REMOVE, "n2", connected=("n1", "n3")) == ""
 
 
+def test_a_removal_by_name_needs_a_quorum_of_the_remaining_members():
+    def error(configuration, *connected):
+        return change_error(configuration, Change.REMOVE, Member("n2", "", "", ""), "n1", connected)
+
+    assert "1 of 2 voters" in error(cluster("n1", "n2", "n3"), "n1", "n2")
+    assert error(cluster("n1", "n2"), "n1") == ""
+
+
 def test_unreachable_member_of_two_can_be_removed_but_not_the_last_member():
     two_members = cluster("n1", "n2")
     assert error_of(Change.REMOVE, "n2", connected=("n1",), configuration=two_members) == ""
