@@ -45,8 +45,8 @@ PARENT: Final = "traceparent"
 
 TRACEPARENTS_MAX: Final = 10_000
 
-_RESULT_FIELDS: Final = ("records", "keys", "answers")
-"""The response fields that hold results."""
+_RESULT_FIELDS: Final = ("records", "keys", "results")
+"""The response fields that hold the results of a read."""
 
 _UNTRACED_METHODS: Final = {*methods(CLUSTER_SERVICE), "WaitForLease"}
 
@@ -267,6 +267,8 @@ def _response_attributes(response: Any) -> Attributes:
     attributes: Attributes = {}
     for message in messages:
         attributes[COMMIT_TS] = getattr(message, "commit_ts", 0) or getattr(message, "served_at", 0)
+        if isinstance(message, state.CommitResponse):
+            continue  # Its count comes from the request.
         for field in _RESULT_FIELDS:
             if hasattr(message, field):
                 count = len(getattr(message, field))

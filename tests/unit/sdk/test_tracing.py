@@ -17,7 +17,7 @@ from statehouse.integrations._base.clients import Clients
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import Statehouse
+from statehouse import Scan, Statehouse
 from tests.fakes.fake_cluster import BreakAfter, DropResponse, Reject
 
 SECRET = "what-nobody-may-see"
@@ -91,6 +91,19 @@ def test_each_call_is_a_client_span_with_names_and_no_value(traced, spans):
     assert get_many.attributes["gen_ai.memory.record.count"] == 2
     assert "gen_ai.memory.store.id" not in deleted.attributes
     assert not [span for span in [commit, *finished] if SECRET in span.to_json()]
+
+
+def test_record_count_is_the_keys_written_or_the_records_read(run_with_client, spans, monkeypatch):
+    monkeypatch.setenv("STATEHOUSE_TRACING", "1")
+
+    async def scenario(client):
+        async with client.begin_transaction() as tx:
+            for key in "abc":
+                tx.write("scout", key, 1)
+        await client.read(Scan("scout"))
+
+    run_with_client(scenario)
+    assert [span.attributes.get("gen_ai.memory.record.count") for span in spans()] == [3, 3]
 
 
 def test_failed_attempts_are_events_of_one_span(traced, fake, spans):
