@@ -165,7 +165,7 @@ class Forwarder:
         with self._holding(payload):
             async with self._hop(member, spec, context, caller, payload) as hop:
                 while (message := await self._read(hop)) is not _EOF:
-                    # Older serving nodes do not detect that the caller's certificate was revoked.
+                    # The caller's certificate may have been revoked since the call began.
                     caller.recheck()
                     await self._response_budget.write(context, message, hop.deadline)
 

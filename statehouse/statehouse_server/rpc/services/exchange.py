@@ -248,7 +248,6 @@ class _Stream:
                     commit_submission = submission(call.commit, backend, self._caller)
                     commits.append((commit_submission, partial(complete, call_id, started_s)))
                 elif kind is None:
-                    # Clients recognize this text, and then use the method's own RPC.
                     raise invalid_argument(f"call {call_id} is of an unknown kind")
                 else:
                     read = _Read(call_id, kind, getattr(call, kind), started_s)
