@@ -107,12 +107,13 @@ def test_holder_is_fenced_if_a_wrong_clock_ends_its_lease(directory, shift_clock
     with Statehouse(directory) as client:
         lease = client.lease("billing", "printer", ttl=600)
         lease.acquire()
+        # Now, because the client forgets the token once it learns that the lease has ended.
+        token, tx = lease.token, client.begin_transaction()
+        tx.require(lease)
         shift_clock(601)
         os.kill(node_pid(directory), signal.SIGKILL)
         with client.lease("billing", "printer", timeout=0) as successor:
-            assert successor.token > lease.token
-            tx = client.begin_transaction()
-            tx.require(lease)
+            assert successor.token > token
             tx.write("billing", "printed", True)
             with pytest.raises(LeaseLostError):
                 tx.commit()
