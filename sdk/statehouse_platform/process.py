@@ -1,6 +1,7 @@
 """The file descriptors, threads and memory of this process."""
 
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -30,6 +31,15 @@ def raise_descriptor_limit(target: int) -> None:
         with suppress(ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
             return
+
+
+def has_child_in_group(group: int) -> bool:
+    """Return whether a child is in this process group, and reap one that has exited."""
+    if sys.platform != "win32":
+        with suppress(ChildProcessError):
+            os.waitpid(-group, os.WNOHANG)
+            return True
+    return False
 
 
 def thread_names() -> list[str] | None:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from statehouse_platform.process import has_child_in_group
 from statehouse_proto import frames, local_socket
 
 from statehouse._shared import version
@@ -67,10 +68,9 @@ def _reap_when_done(group: int) -> None:
             while True:
                 os.waitpid(-group, 0)
 
-    # RuntimeError: the interpreter is exiting.
-    with suppress(ChildProcessError, RuntimeError):
-        os.waitpid(-group, os.WNOHANG)
-        threading.Thread(target=reap, name="statehouse-reaper", daemon=True).start()
+    if has_child_in_group(group):
+        with suppress(RuntimeError):  # The interpreter is exiting.
+            threading.Thread(target=reap, name="statehouse-reaper", daemon=True).start()
 
 
 def cannot_open(directory: Path, reason: str) -> DataDirectoryError:
