@@ -116,7 +116,8 @@ def _check_system_record(model, txn):
         if operation.key == system_records.ERASED:
             if name[:2] not in model.generations_by_agent:
                 return Reason.AGENT_NOT_FOUND
-            if value[2] > model.commit_ts:
+            # The bound is exclusive, so it may be the erasure's own commit.
+            if value[2] > model.commit_ts + 1:
                 return Reason.FUTURE_POINT
         if operation.key.startswith(system_records.LABEL):
             last = model.get(name, model.commit_ts)
