@@ -29,6 +29,7 @@ from statehouse import (
     Statehouse,
     StatehouseError,
 )
+from tests.helpers.waiting import eventually
 
 
 def public_methods(client, queue_type):
@@ -352,7 +353,12 @@ def test_client_of_a_lost_claim_writes_nothing(client, given):
     claim = client.claim("owned", ttl=600)
     claim.acquire()
     revoked_at = client.leases.revoke("owned")
-    for name, write in (WRITES | ACCESS_CHANGES).items():
+    for name, write in WRITES.items():
+        assert isinstance(error_of(write, claim.client, given), StaleOwnerError), name
+    # These name users that do not exist, and would report that until the client learns of the loss.
+    # The call of `health` lets the renewal run on the asyncio client's loop.
+    eventually(lambda: client.health() and error_of(claim.check), description="the claim's loss")
+    for name, write in ACCESS_CHANGES.items():
         assert isinstance(error_of(write, claim.client, given), StaleOwnerError), name
     assert list(client.replay(start_ts=revoked_at + 1)) == []
     with pytest.raises(StaleOwnerError):
