@@ -56,12 +56,10 @@ def test_regression_seeds_pass():
         assert run.returncode == 0, run.stdout + run.stderr
 
 
-@pytest.mark.slow
-def test_slow_leaders_transfer_leadership():
+def transfers_with_slow_disks(seed):
     writers = ["atomic-operations", "bookings", "holders", "retention"]
-    options = draw(6_000_000, ["maintenance", *writers])
     options = replace(
-        options,
+        draw(seed, ["maintenance", *writers]),
         nodes=3,
         adversarial=False,
         rocksdb=False,
@@ -75,7 +73,13 @@ def test_slow_leaders_transfer_leadership():
     )
     report = Simulation(options).run()
     assert not report.violation
-    assert report.coverage["slow leader transferred leadership"]
+    return report.coverage["slow leader transferred leadership"]
+
+
+@pytest.mark.slow
+def test_slow_leaders_transfer_leadership():
+    # The faults pick disks at random, and only some runs slow down the leader's alone.
+    assert any(map(transfers_with_slow_disks, range(6_000_000, 6_000_020)))
 
 
 @pytest.mark.essential
