@@ -22,7 +22,7 @@ from statehouse_cluster.disk.files import Files, RealFiles, read_file, write_dur
 from statehouse_cluster.disk.incarnation import BootHistory, LastSeen
 from statehouse_cluster.interfaces import Member
 
-FORMAT_VERSION: Final = 5
+FORMAT_VERSION: Final = 6
 IDENTITY_FILE: Final = "identity.json"
 LOCK_FILE: Final = "LOCK"
 

@@ -23,8 +23,8 @@ from statehouse_platform.files import disk_free_bytes, is_seekable, sync
 
 from statehouse._shared.object_store import ObjectPath
 
-FORMAT: Final = 4
-STORE_FORMAT: Final = 5
+FORMAT: Final = 5
+STORE_FORMAT: Final = 6
 FEATURE_LEVEL: Final = 1
 """The highest store format and feature level that this release can restore."""
 STALE: Final = (

@@ -40,7 +40,7 @@ def event_hash(previous: bytes, body: bytes) -> bytes:
     return sha256(previous + sha256(body).digest()).digest()
 
 
-STORE_FORMAT: Final = 5
+STORE_FORMAT: Final = 6
 _ENTRY_FORMAT: Final = b"\x02"
 _EVENT_FORMAT: Final = b"\x02"
 
