@@ -9,7 +9,7 @@ from scripts.bench.run import ROOT
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
     """Return an environment that imports this benchmark, but the Statehouse of `checkout`."""
-    parts = ("", "sdk", "cluster", "proto" if _has_old_layout(checkout) else "statehouse")
+    parts = ("", "sdk", "cluster", "statehouse")
     path = os.pathsep.join(map(str, [ROOT, *(checkout / part for part in parts)]))
     # The caller's settings would change what is measured.
     ignored_prefixes = (
@@ -26,18 +26,9 @@ def environment(checkout: Path = ROOT) -> dict[str, str]:
     return variables | {"PYTHONPATH": path}
 
 
-def daemon_module(checkout: Path) -> str:
-    """Return the module that runs a node."""
-    return "statehouse.daemon" if _has_old_layout(checkout) else "statehouse_server.daemon"
-
-
 def export(commit: str, directory: Path) -> Path:
     """Write the files of one of this repository's commits to a new directory."""
     directory.mkdir()
     archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
     subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
     return directory
-
-
-def _has_old_layout(checkout: Path) -> bool:
-    return not (checkout / "statehouse" / "statehouse_server").exists()

@@ -17,19 +17,22 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from scripts.bench import machine, pages, tables
+from scripts.bench import chart, machine, pages, tables
+from scripts.bench.errors import SaturatedError
 from scripts.bench.results import Report
-from scripts.bench.run import PEERS, ROOT, Run, log
+from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
+    "conversations": "a LangGraph turn in conversations of 10 to 500 turns",
     "agents": "1,000 LangGraph agents that pause between turns",
     "fleet": "commits and gets of 64 independent clients",
     "tls": "commits of 64 independent clients, with and without TLS",
     "embedded": "embedded mode and SQLite",
     "pause": "the latency of a commit after a pause",
     "shared": "commits of 64 callers that share one client",
-    "turn": "the leader's CPU time per LangGraph turn, compared with an older commit",
+    "turn": "a LangGraph turn, a put and idle nodes, compared with an older commit",
     "pages": "listing a page of 10 out of 10,000 items, namespaces or threads",
+    "records": "values of 64 MiB, and searches that renew TTLs",
     "burst": "10,000 concurrent reads after a pause",
     "watches": "the CPU time of 5,000 idle watches",
     "history": "current reads, historical reads and replay",
@@ -47,7 +50,7 @@ OPTIONAL: Final = ("capacity", "interference", "overload", "tenants", "search")
 
 def _parser() -> argparse.ArgumentParser:
     sections = [
-        f"  {name:<14}{summary}{' (optional)' if name in OPTIONAL else ''}"
+        f"  {name:<15}{summary}{' (optional)' if name in OPTIONAL else ''}"
         for name, summary in SECTIONS.items()
     ]
     parser = argparse.ArgumentParser(
@@ -58,7 +61,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     option = parser.add_argument
     option("--quick", action="store_true", help="one short round with little data")
-    option("--rounds", type=int, help="samples of each system (default: 3)")
+    option("--rounds", type=int, help="samples of each system (default: 3 or 5)")
     option("--seconds", type=float, help="duration of a sample (default: depends on the section)")
     option("--peers", nargs="*", choices=PEERS, default=PEERS, help="systems to compare with")
     option(
@@ -76,7 +79,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _measure(section: ModuleType, options: argparse.Namespace) -> Report:
-    with Run(options) as run:
+    with Run(options, getattr(section, "ROUNDS", DEFAULT_ROUNDS)) as run:
         environment = machine.describe(run.directory)
         rows = list(section.measure(run))
         return Report(rows, environment | run.versions, run.rounds, run.quick)
@@ -88,6 +91,9 @@ def _run_section(name: str, section: ModuleType, options: argparse.Namespace) ->
     started_s = time.monotonic()
     try:
         report = _measure(section, options)
+    except SaturatedError as error:
+        log(f"{name} is not published: {error}")
+        return False
     except Exception:
         traceback.print_exc()
         return False
@@ -95,6 +101,8 @@ def _run_section(name: str, section: ModuleType, options: argparse.Namespace) ->
     if options.save:
         report.save(pages.results_file(ROOT, name))
         pages.update(ROOT)
+        if name == "conversations":
+            chart.draw(report, ROOT / "docs" / "images" / "conversations.svg")
     log(f"{name} took {time.monotonic() - started_s:.0f} s")
     return True
 

@@ -7,13 +7,13 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from statistics import median
 from typing import Final
 
 import psutil
 
 from scripts.bench.results import BUSY, MACHINE_STATE
 from scripts.bench.run import ROOT
+from scripts.bench.timing import elapsed_ms, percentile
 
 SYNCS: Final = 100
 SYNC_BYTES: Final = 4096
@@ -67,6 +67,12 @@ def cpu_s(pids: Iterable[int]) -> float:
     return cpu_clock(pids)()
 
 
+def peak_memory_mib(pid: int) -> float:
+    """Return the largest resident size that a process has had. Linux only."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) / 1024
+
+
 def _cpu_model() -> str:
     with suppress(FileNotFoundError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
@@ -77,12 +83,10 @@ def _cpu_model() -> str:
 
 def _fsync_ms(directory: Path) -> float:
     probe = directory / "fsync"
-    durations_s = []
+    durations_ms = []
     with probe.open("wb", buffering=0) as file:
         for _ in range(SYNCS):
             file.write(bytes(SYNC_BYTES))
-            started_s = time.perf_counter()
-            os.fsync(file.fileno())
-            durations_s.append(time.perf_counter() - started_s)
+            durations_ms.append(elapsed_ms(os.fsync, file.fileno()))
     probe.unlink()
-    return median(durations_s) * 1000
+    return percentile(durations_ms, 0.5)

@@ -1,7 +1,7 @@
 """Fills the generated blocks of the docs from the saved results.
 
 A block starts with `<!-- results: NAME -->`, where NAME is a section or one of the summaries:
-`targets`, `losses`, `wins`, `sizing` and `environment`.
+`headline`, `targets`, `losses`, `wins`, `sizing` and `environment`.
 """
 
 import re
@@ -13,6 +13,16 @@ from scripts.bench import sizing, tables
 from scripts.bench.results import Report
 
 BLOCK: Final = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
+HEADLINE: Final = (
+    ("Conversation of (10|50|200|500) turns: a turn, warm saver", "PostgreSQL"),
+    ("Conversation of 200 turns: a turn, cold saver", "PostgreSQL"),
+    ("Conversation of 200 turns: a turn, warm saver", "PostgreSQL with DeltaChannel"),
+    ("Chat of .*: storage per node", "PostgreSQL"),
+    ("Page of 10 .*: one user's threads, a client's first call", "PostgreSQL"),
+    ("64 clients: (commits|gets)", "etcd 3.4"),
+    ("Embedded: (commit|get) latency, p50", "SQLite"),
+)
+"""The rows that open the main page, as patterns, and the peer that each is compared with."""
 
 
 def results_file(root: Path, section: str) -> Path:
@@ -45,6 +55,13 @@ def update(root: Path) -> None:
 
 def _block(name: str, reports: Mapping[str, Report]) -> str:
     rows = [row for report in reports.values() for row in report.rows]
+    if name == "headline":
+        return tables.headline(
+            (row, peer)
+            for pattern, peer in HEADLINE
+            for row in rows
+            if re.fullmatch(pattern, row.name) and peer in row.peers
+        )
     if name == "targets":
         return tables.caveats(reports) + tables.targets(rows)
     if name in ("wins", "losses"):

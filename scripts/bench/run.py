@@ -9,11 +9,16 @@ from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
+import psutil
+
+from scripts.bench.errors import SaturatedError
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 PEERS: Final = ("etcd", "etcd-newer", "postgresql", "postgresql-quorum")
 """The servers that `--peers` selects from."""
 DEFAULT_ROUNDS: Final = 3
 QUICK_FRACTION: Final = 0.25
+SATURATED_PERCENT: Final = 92
 
 T = TypeVar("T")
 Samples = dict[str, list[float]]
@@ -28,10 +33,10 @@ def log(message: str) -> None:
 class Run:
     """One execution of a section. On exit, it stops what was started and deletes the data."""
 
-    def __init__(self, options: argparse.Namespace) -> None:
+    def __init__(self, options: argparse.Namespace, rounds: int = DEFAULT_ROUNDS) -> None:
         self.options = options
         self.quick: bool = options.quick
-        self.rounds: int = options.rounds or (1 if self.quick else DEFAULT_ROUNDS)
+        self.rounds: int = options.rounds or (1 if self.quick else rounds)
         self.versions: dict[str, str] = {}
         """The versions of other software that was measured, by name."""
         self._stack = ExitStack()
@@ -56,21 +61,42 @@ class Run:
         return self.options.seconds or default_s * (QUICK_FRACTION if self.quick else 1)
 
     def paired(
-        self, samplers: Mapping[str, Callable[[], Mapping[str, float]]]
+        self,
+        samplers: Mapping[str, Callable[[], Mapping[str, float]]],
+        *,
+        at_full_load: bool = False,
     ) -> dict[str, Samples]:
         """Sample every system once per round, so that machine noise affects all of them alike.
 
         Args:
             samplers: For each system, a function that measures it and returns values by metric.
+            at_full_load: Whether the load is meant to use all CPUs, as for throughput.
 
         Returns:
             The samples by metric, with the systems in the order of `samplers`.
+
+        Raises:
+            SaturatedError: Otherwise, if the machine had no CPU time to spare during a sample.
         """
         metrics: dict[str, Samples] = defaultdict(lambda: {system: [] for system in samplers})
         systems = list(samplers)
         for number in range(self.rounds):
             first = number % len(systems)
             for system in systems[first:] + systems[:first]:
+                psutil.cpu_percent()
                 for metric, value in samplers[system]().items():
                     metrics[metric][system].append(value)
+                if not at_full_load:
+                    self._check_saturation(system, psutil.cpu_percent())
         return dict(metrics)
+
+    def _check_saturation(self, system: str, busy_percent: float) -> None:
+        if busy_percent < SATURATED_PERCENT:
+            return
+        problem = (
+            f"the machine was saturated ({busy_percent:.0f}% busy) while {system} was measured, so "
+            "its latency is mostly waiting for a CPU; stop other programs, or lower --rate"
+        )
+        if not self.quick:
+            raise SaturatedError(problem)
+        log(problem)

@@ -55,6 +55,23 @@ def comparisons(rows: Iterable[Row], *, wins: bool) -> str:
     return _table(["", "Statehouse", "Ratio"], lines) if lines else "In none of the measurements."
 
 
+def headline(rows: Iterable[tuple[Row, str]]) -> str:
+    """Return a table that compares each row with one peer. Losses are bold."""
+    lines = []
+    for row, peer in rows:
+        ratios = row.ratios(peer)
+        ratio = _quantity(median(ratios), "x")
+        lines.append(
+            [
+                row.name,
+                _quantity(median(row.values), row.unit),
+                f"{peer}: {_quantity(median(row.samples[peer]), row.unit)}",
+                ratio if row.reaches(ratios, 1) else f"**{ratio}**",
+            ]
+        )
+    return _table(["", "Statehouse", "Compared with", "Ratio"], lines)
+
+
 def environment(reports: Mapping[str, Report]) -> str:
     """Return a table of machines and versions. Where sections differ, it names them."""
     sections: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))

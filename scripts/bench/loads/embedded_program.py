@@ -3,15 +3,15 @@
 usage: embedded_program.py statehouse|sqlite TARGET
 
 Makes one commit and prints a line. Then it reads lines of "OPERATION COUNT", and responds to each
-with the median seconds per operation.
+with the median milliseconds per operation.
 """
 
 import os
-import statistics
 import sys
-import time
 from collections.abc import Callable
 from itertools import count
+
+from scripts.bench.timing import p50_ms
 
 KEYS = 100
 TEXT_BYTES = 200
@@ -98,13 +98,9 @@ def main(kind: str, target: str) -> None:
         name, repetitions = line.split()
         if name not in operations:
             operations[name] = graph_runner(store.saver())
-        latencies_s = []
-        for _ in range(int(repetitions)):
-            key = str(next(numbers) % KEYS)
-            started_s = time.perf_counter()
-            operations[name](key)
-            latencies_s.append(time.perf_counter() - started_s)
-        print(statistics.median(latencies_s) / (GRAPH_STEPS if name == "step" else 1), flush=True)
+        operation = operations[name]
+        latency_ms = p50_ms(lambda: operation(str(next(numbers) % KEYS)), int(repetitions))  # noqa: B023
+        print(latency_ms / (GRAPH_STEPS if name == "step" else 1), flush=True)
     store.close()
 
 

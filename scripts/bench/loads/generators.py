@@ -1,12 +1,11 @@
 """Closed-loop and open-loop load generators, and the statistics of their latencies."""
 
 import asyncio
-import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Self
 
-from scripts.bench.errors import BenchmarkError
+from scripts.bench.timing import Timer, percentile
 
 WARM_UP_S: Final = 0.4
 
@@ -77,16 +76,9 @@ async def run_all(calls: Iterable[Call], concurrency: int = 64) -> None:
 
 async def elapsed_s(call: Call) -> float:
     """Return the latency of one call."""
-    started_s = time.perf_counter()
-    await call()
-    return time.perf_counter() - started_s
-
-
-def percentile(values: Sequence[float], fraction: float) -> float:
-    """Return the nearest-rank percentile."""
-    if not values:
-        raise BenchmarkError("no call completed during a sample; increase --seconds")
-    return sorted(values)[max(0, math.ceil(fraction * len(values)) - 1)]
+    with Timer() as timer:
+        await call()
+    return timer.seconds
 
 
 def latency_metrics(latencies_s: Sequence[float], duration_s: float) -> dict[str, float]:

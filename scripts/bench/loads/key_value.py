@@ -8,10 +8,12 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from itertools import cycle
 from typing import Any, Final
 
 from scripts.bench.clients.interface import HISTORY_AGENT, Client
-from scripts.bench.loads.generators import Window, closed_loop, elapsed_s, run_all
+from scripts.bench.loads.generators import Window, closed_loop, elapsed_s, open_loop, run_all
+from scripts.bench.timing import Timer
 
 VALUE: Final = random.Random(0).randbytes(200)
 KEYS: Final = 8
@@ -66,6 +68,11 @@ class Callers:
         """Let every caller repeat `commit`, `get` or `get_at` without pausing."""
         return await closed_loop([getattr(caller, operation) for caller in self._callers], window)
 
+    async def at_rate(self, window: Window, per_s: float) -> list[float]:
+        """Let the first caller alternate between commits and gets, at a fixed rate."""
+        calls = cycle((self._callers[0].commit, self._callers[0].get))
+        return await open_loop(lambda: next(calls)(), window, 1 / per_s)
+
     async def commit_after_pause(self) -> list[float]:
         """Let the callers commit one at a time, each after at least PAUSE_S without a call."""
         await asyncio.sleep(self._last_call_s + PAUSE_S - time.monotonic())
@@ -81,11 +88,11 @@ class Callers:
         await run_all(partial(commit, f"key-{number % 100}", VALUE) for number in range(events))
 
     async def replay_per_s(self, events: int) -> float:
-        started_s = time.perf_counter()
-        size_bytes = await self._callers[0].client.replay(HISTORY_AGENT)
+        with Timer() as timer:
+            size_bytes = await self._callers[0].client.replay(HISTORY_AGENT)
         if size_bytes != events * len(VALUE):
             raise RuntimeError(f"the replay of {events} events returned {size_bytes} bytes")
-        return events / (time.perf_counter() - started_s)
+        return events / timer.seconds
 
 
 @asynccontextmanager
@@ -102,6 +109,31 @@ async def callers(
         ]
         await run_all(caller.prepare for caller in agents)
         yield Callers(agents)
+
+
+class LargeValues:
+    """A client that writes a value and reads it back."""
+
+    def __init__(self, client: Client, agent: str, size_bytes: int) -> None:
+        self._client = client
+        self._agent = agent
+        self._value = os.urandom(size_bytes)
+
+    async def write_and_read(self, window: Window) -> None:
+        await closed_loop([self._round_trip], window)
+
+    async def _round_trip(self) -> None:
+        await self._client.commit(self._agent, "large", self._value)
+        if await self._client.get(self._agent, "large") != self._value:
+            raise RuntimeError("a large value read back differently")
+
+
+@asynccontextmanager
+async def large_values(
+    process: int, endpoint: dict[str, Any], size_bytes: int
+) -> AsyncIterator[LargeValues]:
+    async with _module(endpoint).Client(endpoint, 1) as client:
+        yield LargeValues(client, f"large-{process}", size_bytes)
 
 
 class Failover:

@@ -17,13 +17,10 @@ from langgraph.store.base import PutOp
 from langgraph.store.postgres import AsyncPostgresStore
 from psycopg.rows import dict_row
 from psycopg_pool import AsyncConnectionPool
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from scripts.bench.loads.generators import Window, elapsed_s, open_loop, run_all
-
-try:
-    from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-except ModuleNotFoundError:  # The baseline checkout has the older package name.
-    from statehouse_integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse import AsyncStatehouse
 
 POOL_SIZE: Final = 16
 MODEL_S: Final = 0.05
@@ -38,6 +35,8 @@ class Backend(NamedTuple):
 
     saver: Callable[[], Any]
     """Returns a saver for one concurrent run."""
+    new_saver: Callable[[], Any]
+    """Returns a saver that has seen no thread, on the connections that are already open."""
     store: Any
 
 
@@ -45,18 +44,19 @@ class Backend(NamedTuple):
 async def backend(endpoint: dict[str, Any]) -> AsyncIterator[Backend]:
     """Connect to Statehouse or PostgreSQL."""
     if endpoint["system"] == "statehouse":
-        url, credentials = endpoint["address"], endpoint["credentials"]
         async with (
-            StatehouseSaver(url, credentials=credentials) as saver,
-            StatehouseStore(url, credentials=credentials) as store,
+            AsyncStatehouse(endpoint["address"], credentials=endpoint["credentials"]) as client,
+            StatehouseSaver(client) as saver,
+            StatehouseStore(client) as store,
         ):
-            yield Backend(lambda: saver, store)
+            yield Backend(lambda: saver, partial(StatehouseSaver, client), store)
         return
     options = {"autocommit": True, "prepare_threshold": 0, "row_factory": dict_row}
     async with AsyncConnectionPool(endpoint["address"], min_size=POOL_SIZE, kwargs=options) as pool:
         await pool.wait()
         # A PostgreSQL saver serializes its calls, so concurrent runs each get their own.
-        yield Backend(partial(AsyncPostgresSaver, pool), AsyncPostgresStore(pool))
+        new_saver = partial(AsyncPostgresSaver, pool)
+        yield Backend(new_saver, new_saver, AsyncPostgresStore(pool))
 
 
 def _text(size_bytes: int) -> str:
@@ -125,7 +125,7 @@ LISTINGS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "list namespaces": lambda _, store: store.alist_namespaces(prefix=("users",), limit=PAGE),
     "list threads": lambda saver, _: _collect(saver.alist(None, limit=PAGE)),
     "one user's threads": lambda saver, _: _collect(
-        saver.alist(None, filter={"user": "user-0"}, limit=PAGE)
+        saver.alist(None, filter={"user_id": "user-0"}, limit=PAGE)
     ),
 }
 
@@ -182,7 +182,7 @@ class Listings:
         versions = {"text": saver.get_next_version(None, None)}
         channels = {"channel_values": {"text": _text(200)}, "channel_versions": versions}
         config = {"configurable": {"thread_id": f"thread-{number}", "checkpoint_ns": ""}}
-        metadata = {"source": "input", "step": -1, "user": f"user-{number % self._users}"}
+        metadata = {"source": "input", "step": -1, "user_id": f"user-{number % self._users}"}
         await saver.aput(config, empty_checkpoint() | channels, metadata, versions)
 
 

@@ -13,7 +13,7 @@ from scripts.bench.workers import PROCESSES, Load
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--rate", type=int, default=30, help="agents: turns per second")
+    parser.add_argument("--rate", type=int, default=20, help="agents: turns per second")
     parser.add_argument("--no-tls", action="store_true", help="agents: skip the TLS measurement")
 
 

@@ -1,7 +1,6 @@
 """Many reads at once from one client that has paused, with its default timeout."""
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
@@ -11,6 +10,7 @@ from scripts.bench.loads.key_value import PAUSE_S
 from scripts.bench.results import STATEHOUSE, Row, Target
 from scripts.bench.run import Run, log
 from scripts.bench.servers import start_statehouse
+from scripts.bench.timing import Timer
 from statehouse import AsyncStatehouse, StatehouseError
 
 KEYS: Final = 100
@@ -38,12 +38,11 @@ async def _burst(url: str, read: Any, count: int) -> dict[str, float]:
     async with AsyncStatehouse(url, credentials="") as client:
         await asyncio.gather(*(client.put(f"agent-{n}", "key", n) for n in range(KEYS)))
         await asyncio.sleep(PAUSE_S)
-        started_s = time.perf_counter()
-        await asyncio.gather(*(check(number % KEYS) for number in range(count)))
-        duration_s = time.perf_counter() - started_s
+        with Timer() as timer:
+            await asyncio.gather(*(check(number % KEYS) for number in range(count)))
     if errors:
         log(f"errors: {dict(errors)}")
-    return {"failed": errors.total(), "duration_s": duration_s}
+    return {"failed": errors.total(), "duration_s": timer.seconds}
 
 
 def _sample(url: str, read: Any, count: int) -> dict[str, float]:
@@ -53,7 +52,7 @@ def _sample(url: str, read: Any, count: int) -> dict[str, float]:
 def measure(run: Run) -> Iterator[Row]:
     url, count = start_statehouse(run).url, 1000 if run.quick else 10_000
     for name, read in (("gets", _get), ("scans", _scan)):
-        samples = run.paired({STATEHOUSE: partial(_sample, url, read, count)})
+        samples = run.paired({STATEHOUSE: partial(_sample, url, read, count)}, at_full_load=True)
         title = f"{count:,} concurrent {name} after a pause"
         failed = sum(samples["failed"][STATEHOUSE])
         yield Row.single(f"{title}: failures in all rounds", "", failed, Target(0))

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import statistics
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -22,6 +20,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run
 from scripts.bench.servers import start_peers, start_statehouse
+from scripts.bench.timing import p50_ms
 from statehouse import Statehouse
 
 SHORT_TURNS = 10
@@ -64,20 +63,14 @@ def console(url: str) -> Iterator[tuple[OpenerDirector, str]]:
             process.terminate()
 
 
-def page_ms(browser: OpenerDirector, address: str, thread: str) -> float:
-    """Return the time that it takes to load a thread's page."""
-    started_s = time.perf_counter()
+def _load_page(browser: OpenerDirector, address: str, thread: str) -> None:
     with browser.open(urljoin(address, f"/agent?id={thread}")) as response:
-        page = response.read()
-    elapsed_s = time.perf_counter() - started_s
-    if page.count(b'class="message role-') < 2 * SHORT_TURNS:
-        raise RuntimeError(f"the page of {thread} does not show the last {SHORT_TURNS} turns")
-    return elapsed_s * 1000
+        if response.read().count(b'class="message role-') < 2 * SHORT_TURNS:
+            raise RuntimeError(f"the page of {thread} does not show the last {SHORT_TURNS} turns")
 
 
 def _sample_page(browser: OpenerDirector, address: str, thread: str) -> dict[str, float]:
-    latencies_ms = [page_ms(browser, address, thread) for _ in range(PAGES_PER_SAMPLE)]
-    return {"p50_ms": statistics.median(latencies_ms)}
+    return {"p50_ms": p50_ms(partial(_load_page, browser, address, thread), PAGES_PER_SAMPLE)}
 
 
 def measure(run: Run) -> Iterator[Row]:

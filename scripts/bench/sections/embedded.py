@@ -2,9 +2,8 @@
 
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads import embedded_program
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run
+from scripts.bench.timing import Timer
 from tests.helpers.embedded import is_open, node_pid
 from tests.helpers.waiting import eventually
 
@@ -35,7 +35,7 @@ class Program:
 
     def sample(self, operation: str, repetitions: int) -> dict[str, float]:
         print(operation, repetitions, file=self._process.stdin, flush=True)
-        return {"p50_ms": float(self._read()) * 1000}
+        return {"p50_ms": float(self._read())}
 
     def _read(self) -> str:
         if not (line := self._process.stdout.readline()):
@@ -58,11 +58,11 @@ def _program(kind: str, directory: Path) -> Iterator[Program]:
 
 
 def _sample_startup(kind: str, directory: Path) -> dict[str, float]:
-    started_s = time.perf_counter()
-    with _program(kind, directory) as program:
-        startup_s = time.perf_counter() - started_s
+    with ExitStack() as stack:
+        with Timer() as startup:
+            program = stack.enter_context(_program(kind, directory))
         memory_bytes = sum(psutil.Process(pid).memory_info().rss for pid in program.pids)
-    return {"startup_s": startup_s, "memory_mib": memory_bytes / 2**20}
+    return {"startup_s": startup.seconds, "memory_mib": memory_bytes / 2**20}
 
 
 def measure(run: Run) -> Iterator[Row]:

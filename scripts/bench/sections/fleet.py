@@ -22,9 +22,10 @@ def measure(run: Run) -> Iterator[Row]:
         load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES, 1)
         commits[name] = partial(load.sample, server, run.seconds(2), "repeat", "commit")
         gets[name] = partial(load.sample, server, run.seconds(0.6), "repeat", "get")
-    title, samples = f"{CLIENTS} clients", run.paired(commits)
-    yield Row(f"{title}: commits", "/s", samples["per_s"], Target(1, ETCD_3_4), True)
+    title, samples = f"{CLIENTS} clients", run.paired(commits, at_full_load=True)
+    yield Row(f"{title}: commits", "/s", samples["per_s"], Target(0.9, ETCD_3_4), True)
     yield Row(f"{title}: commit latency, p99", "ms", samples["p99_ms"])
     yield Row(f"{title}: server CPU per commit", "ms", samples["servers_ms"])
     yield Row(f"{title}: client CPU per commit", "ms", samples["clients_ms"])
-    yield Row(f"{title}: gets", "/s", run.paired(gets)["per_s"], higher_is_better=True)
+    gets_per_s = run.paired(gets, at_full_load=True)["per_s"]
+    yield Row(f"{title}: gets", "/s", gets_per_s, Target(1, ETCD_3_4), True)

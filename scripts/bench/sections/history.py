@@ -30,5 +30,5 @@ def measure(run: Run) -> Iterator[Row]:
         if not name.startswith("etcd"):
             load.call("add_history", events)
             samplers[name] = partial(_replay, load, events)
-    samples = run.paired(samplers)["per_s"]
+    samples = run.paired(samplers, at_full_load=True)["per_s"]
     yield Row(f"Replay of {events:,} events", "/s", samples, higher_is_better=True)

@@ -5,11 +5,12 @@ from functools import partial
 from typing import Final
 
 from scripts.bench import workers
-from scripts.bench.loads.generators import Window, percentile
+from scripts.bench.loads.generators import Window
 from scripts.bench.loads.mixed import fill, mixed
 from scripts.bench.results import STATEHOUSE, Row, Target
 from scripts.bench.run import Run
 from scripts.bench.servers import start_statehouse
+from scripts.bench.timing import percentile
 from scripts.bench.workers import Load
 
 ALONE: Final = "Statehouse without it"
@@ -47,7 +48,10 @@ def measure(run: Run) -> Iterator[Row]:
         return {"per_s": len(latencies_s) / duration_s, "p999_ms": p999_ms}
 
     def compare(load: tuple[str, int], other: tuple[str, int]) -> dict:
-        return run.paired({STATEHOUSE: partial(sample, load, other), ALONE: partial(sample, load)})
+        return run.paired(
+            {STATEHOUSE: partial(sample, load, other), ALONE: partial(sample, load)},
+            at_full_load=True,
+        )
 
     for writers, (kind, callers), share in WRITERS:
         samples = compare(("commit", writers), (kind, callers))["per_s"]

@@ -3,7 +3,6 @@
 import argparse
 from collections.abc import Iterator
 from functools import partial
-from statistics import median
 from typing import Final
 
 from scripts.bench import workers
@@ -11,6 +10,7 @@ from scripts.bench.loads.langgraph import LISTINGS, listings
 from scripts.bench.results import STATEHOUSE, Row, Target
 from scripts.bench.run import Run
 from scripts.bench.servers import POSTGRESQL, start_peers, start_statehouse
+from scripts.bench.timing import percentile
 from scripts.bench.workers import Load
 
 FEW: Final = 100
@@ -23,7 +23,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _sample(load: Load, listing: str, duration_s: float) -> dict[str, float]:
     ((first_s, *later_s),) = load.call("measure", listing, duration_s)
-    return {"first_ms": first_s * 1000, "later_ms": median(later_s) * 1000}
+    return {"first_ms": first_s * 1000, "later_ms": percentile(later_s, 0.5) * 1000}
 
 
 def measure(run: Run) -> Iterator[Row]:

@@ -3,11 +3,9 @@
 That is the worst case: a model call would make the overhead invisible.
 """
 
-import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
-from statistics import median
 from typing import Any, Final, TypedDict
 from unittest.mock import patch
 from uuid import uuid4
@@ -20,6 +18,7 @@ from statehouse.integrations.langgraph.provenance import CallingStep
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run
 from scripts.bench.servers import start_statehouse
+from scripts.bench.timing import p50_ms
 
 RUNS_PER_SAMPLE: Final = 7
 STEPS: Final = 10
@@ -43,14 +42,12 @@ def _graph(saver: StatehouseSaver, store: StatehouseStore) -> Any:
 
 
 def _sample(graph: Any, *, records: bool) -> dict[str, float]:
-    latencies_s = []
+    def invoke() -> None:
+        graph.invoke({"steps": 0}, {"configurable": {"thread_id": uuid4().hex}})
+
     disabled = patch.object(store_module, "calling_step", lambda _: CallingStep())
     with nullcontext() if records else disabled:
-        for _ in range(RUNS_PER_SAMPLE):
-            started_s = time.perf_counter()
-            graph.invoke({"steps": 0}, {"configurable": {"thread_id": uuid4().hex}})
-            latencies_s.append(time.perf_counter() - started_s)
-    return {"step_ms": median(latencies_s) * 1000 / STEPS}
+        return {"step_ms": p50_ms(invoke, RUNS_PER_SAMPLE) / STEPS}
 
 
 def measure(run: Run) -> Iterator[Row]:

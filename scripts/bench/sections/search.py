@@ -9,8 +9,7 @@ import argparse
 import json
 import re
 import statistics
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import cycle, islice
@@ -24,6 +23,7 @@ from statehouse.testing import Server
 
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run
+from scripts.bench.timing import elapsed_ms, percentile
 from statehouse import Embedder, Statehouse
 
 MODEL, DIMS = "sentence-transformers/all-MiniLM-L6-v2", 384
@@ -116,12 +116,6 @@ def random_model() -> Embedder:
     return Embedder(lambda texts: random.normal(size=(len(texts), DIMS)), model="random", dims=DIMS)
 
 
-def elapsed_ms(call: Callable[..., object], *arguments: Any, **options: Any) -> float:
-    started_s = time.perf_counter()
-    call(*arguments, **options)
-    return 1000 * (time.perf_counter() - started_s)
-
-
 def search_costs(
     url: str, agent: str, is_hybrid: bool, questions: list[str], rounds: int
 ) -> list[Row]:
@@ -138,12 +132,12 @@ def search_costs(
         for _ in range(rounds):
             scans_ms.append(elapsed_ms(client.scan_prefix, agent, ""))
             round_questions = list(islice(question_cycle, SEARCHES_PER_ROUND))
-            repeated_ms.append(statistics.median(map(search, round_questions)))
+            repeated_ms.append(percentile(list(map(search, round_questions)), 0.5))
             latencies_ms = []
             for question in round_questions:
                 client.put(agent, "latest", question)
                 latencies_ms.append(search(question))
-            after_write_ms.append(statistics.median(latencies_ms))
+            after_write_ms.append(percentile(latencies_ms, 0.5))
     return [
         Row.single(f"{agent}: first search", "ms", first_ms),
         Row.single(f"{agent}: size of the cache", "MiB", cache_mib),

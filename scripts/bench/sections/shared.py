@@ -21,6 +21,6 @@ def measure(run: Run) -> Iterator[Row]:
     for name, server in servers.items():
         load = Load(process, callers, server.endpoint(), 1, CALLERS)
         samplers[name] = partial(load.sample, server, run.seconds(1.2), "repeat", "commit")
-    title, samples = f"{CALLERS} callers on one client", run.paired(samplers)
+    title, samples = f"{CALLERS} callers on one client", run.paired(samplers, at_full_load=True)
     yield Row(f"{title}: commits", "/s", samples["per_s"], Target(1.5, ETCD_3_4), True)
     yield Row(f"{title}: commit latency, p99", "ms", samples["p99_ms"])

@@ -19,7 +19,6 @@ import gc
 import itertools
 import multiprocessing
 import os
-import statistics
 import tempfile
 import time
 from collections import Counter
@@ -37,6 +36,7 @@ from statehouse_proto.services import V1_SERVICE
 
 from scripts.bench.results import Row, Target
 from scripts.bench.run import Run, log
+from scripts.bench.timing import percentile
 from statehouse import Grant, Quota, Statehouse, StatehouseError
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.tenant import Tenant, acquire, put, rejection
@@ -221,7 +221,7 @@ def _measure(victim: Victim, duration_s: float, running: Path | None = None) -> 
 
 
 def _p99_ms(latencies_s: list[float]) -> float:
-    return statistics.quantiles(latencies_s, n=100, method="inclusive")[-1] * 1000
+    return percentile(latencies_s, 0.99) * 1000
 
 
 def _prepare(cluster: SecureCluster, name: str) -> str:

@@ -23,6 +23,6 @@ def measure(run: Run) -> Iterator[Row]:
     for name, server in servers.items():
         load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES, 1)
         samplers[name] = partial(load.sample, server, run.seconds(1.2), "repeat", "commit")
-    title, samples = f"{CLIENTS} clients with TLS", run.paired(samplers)
+    title, samples = f"{CLIENTS} clients with TLS", run.paired(samplers, at_full_load=True)
     yield Row(f"{title}: commits", "/s", samples["per_s"], higher_is_better=True)
     yield Row(f"{title}: commit latency, p99", "ms", samples["p99_ms"])

@@ -1,4 +1,4 @@
-"""A PostgreSQL server with default settings, alone or with two quorum-synchronous standbys."""
+"""A PostgreSQL server with lz4 compression, alone or with two quorum-synchronous standbys."""
 
 import os
 import shutil
@@ -54,7 +54,10 @@ class PostgresqlServer(Server):
         return self._run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statements, self.address)
 
     def _start(self) -> None:
-        settings = ["synchronous_standby_names=ANY 1 (n1, n2)"] if self._has_standbys else []
+        # The default, pglz, makes long conversations markedly slower.
+        settings = ["default_toast_compression=lz4"]
+        if self._has_standbys:
+            settings += ["synchronous_standby_names=ANY 1 (n1, n2)"]
         if self.certificates:
             shutil.copytree(self.certificates / "n0", self.directory, dirs_exist_ok=True)
             settings += ["ssl=on", "ssl_cert_file=../node.crt", "ssl_key_file=../node.key"]

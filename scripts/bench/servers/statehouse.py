@@ -7,7 +7,6 @@ from typing import Any, Final
 
 from statehouse.testing.processes import is_listening
 
-from scripts.bench import checkout
 from scripts.bench.run import ROOT
 from scripts.bench.servers.raft import RaftCluster
 from statehouse import Statehouse, StatehouseError
@@ -30,13 +29,11 @@ class StatehouseCluster(RaftCluster):
     def _start_node(self, number: int) -> None:
         peers = ",".join(f"n{peer}={address}" for peer, address in enumerate(self._peer_addresses))
         command = [
-            *(sys.executable, "-P", "-m", checkout.daemon_module(self._source)),
+            *(sys.executable, "-P", "-m", "statehouse_server.daemon"),
             *("--name", f"n{number}", "--data", self.directory / f"n{number}", "--peers", peers),
             *("--listen", self._addresses[number], "--peer-listen", self._peer_addresses[number]),
-            *("--disk-reserve-mib", 64),
+            *("--disk-reserve-mib", 64, "--parent-pid", os.getpid()),
         ]
-        if self._source == ROOT:  # Older commits lack the option.
-            command += ["--parent-pid", os.getpid()]
         if self.certificates:
             command += ["--certs-dir", self.certificates / f"n{number}", "--client-auth", "tokens"]
         self._spawn(number, command, self._source)

@@ -9,9 +9,10 @@ import pytest
 from scripts.bench.clients import etcd_wire as wire
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads import generators
-from scripts.bench.loads.generators import Window, closed_loop, open_loop, percentile
+from scripts.bench.loads.generators import Window, closed_loop, open_loop
 from scripts.bench.machine import cpu_clock
 from scripts.bench.sections.failover import check_guarantee
+from scripts.bench.timing import percentile
 
 
 class Clock:

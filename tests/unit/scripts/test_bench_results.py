@@ -1,11 +1,14 @@
 """How the benchmark pairs samples, compares them and generates the docs."""
 
 from argparse import Namespace
+from contextlib import nullcontext
 from functools import partial
 
+import psutil
 import pytest
 
 from scripts.bench import pages, tables
+from scripts.bench.errors import SaturatedError
 from scripts.bench.results import Report, Row, Target
 from scripts.bench.run import ROOT, Run
 
@@ -40,9 +43,21 @@ def test_every_system_goes_first_in_turn_and_keeps_its_column():
         return {"position": len(order)}
 
     run = Run(Namespace(quick=False, rounds=3))
-    samples = run.paired({system: partial(sample, system) for system in "abc"})["position"]
+    samplers = {system: partial(sample, system) for system in "abc"}
+    samples = run.paired(samplers, at_full_load=True)["position"]
     assert "".join(order) == "abcbcacab"
     assert list(samples.items()) == [("a", [1, 6, 8]), ("b", [2, 4, 9]), ("c", [3, 5, 7])]
+
+
+@pytest.mark.parametrize(("busy_percent", "is_published"), [(80, True), (99, False)])
+def test_latencies_of_a_saturated_machine_are_not_published(
+    monkeypatch, busy_percent, is_published
+):
+    monkeypatch.setattr(psutil, "cpu_percent", lambda: busy_percent)
+    run, samplers = Run(Namespace(quick=False, rounds=1)), {"a": lambda: {"ms": 1}}
+    assert run.paired(samplers, at_full_load=True) == {"ms": {"a": [1]}}
+    with nullcontext() if is_published else pytest.raises(SaturatedError, match="99% busy"):
+        assert run.paired(samplers) == {"ms": {"a": [1]}}
 
 
 def test_ratios_are_computed_within_rounds_and_losses_are_bold():

@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from statistics import median
 from typing import Final, NamedTuple
 
 import psutil
@@ -18,6 +17,7 @@ from scripts.bench.run import ROOT, Run
 from scripts.bench.sections.capacity.dataset import STATE_KEY, TURNS, WRITES_PER_TURN, Dataset
 from scripts.bench.sections.capacity.monitor import memory_mib, monitored
 from scripts.bench.sections.capacity.store import Progress, Store
+from scripts.bench.timing import p50_ms
 from statehouse import Statehouse
 
 _LATENCY_CALLS: Final = 200
@@ -70,7 +70,7 @@ def _median_latencies_ms(store: Store) -> dict[str, float]:
     rng = random.Random()
     with store.client() as client:
         return {
-            operation: median(_duration_ms(call) for _ in range(_LATENCY_CALLS))
+            operation: p50_ms(call, _LATENCY_CALLS)
             for operation, call in _operations(client, store.dataset, rng).items()
         }
 
@@ -87,12 +87,6 @@ def _operations(
         ),
         "Commit to a random agent": lambda: client.put(thread(), STATE_KEY, rng.randbytes(4000)),
     }
-
-
-def _duration_ms(call: Callable[[], object]) -> float:
-    started_s = time.perf_counter()
-    call()
-    return (time.perf_counter() - started_s) * 1000
 
 
 def readers(setup: Setup) -> Iterator[Row]:
