@@ -93,7 +93,7 @@ def test_clicks_lead_from_the_wrong_answer_to_its_cause_and_to_all_affected_thre
     expect(page.locator(".memory")).to_have_count(0)
 
     answer = page.locator(".step", has_text=WRONG_ANSWER)
-    answer.locator(".prose" if has_javascript else ".node").click()
+    answer.locator(".markdown" if has_javascript else ".node").click()
     expect(page.locator(".memory")).to_contain_text("limit 100 → 1000")
 
     page.locator(".origin").click()

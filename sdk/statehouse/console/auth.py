@@ -20,6 +20,8 @@ HEADERS: Final = {
     "img-src 'self' data:; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; "
     "base-uri 'none'",
     "X-Content-Type-Options": "nosniff",
+    # Browsers would otherwise look up the hosts of the links in a message.
+    "X-DNS-Prefetch-Control": "off",
     # With no-referrer, browsers send `Origin: null` and every form would be rejected.
     "Referrer-Policy": "same-origin",
 }

@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse
 
 from statehouse import ABSENT, AsyncStatehouse
-from statehouse.console import costs, formatting, memory, timeline, transcript
+from statehouse.console import costs, formatting, markdown, memory, timeline, transcript
 from statehouse.console.live import ChangeFeed
 from statehouse.console.nodes import Nodes
 from statehouse.console.queries import NamespaceView, before, open_view
@@ -43,6 +43,7 @@ def _templates() -> Environment:
     )
     environment.globals |= {
         "ABSENT": ABSENT,
+        "IMAGES_SHOWN": markdown.IMAGES_SHOWN,
         "KEYS_SHOWN": formatting.KEYS_SHOWN,
         "MESSAGES_SHOWN": formatting.MESSAGES_SHOWN,
         "TEXT_LENGTH_MAX": formatting.TEXT_LENGTH_MAX,
@@ -62,6 +63,10 @@ def _templates() -> Environment:
         formatting.text,
         formatting.trace_link,
         formatting.full_value,
+        markdown.excerpt,
+        markdown.image,
+        markdown.markdown,
+        markdown.without_image_markers,
         memory.memory_name,
         timeline.bars_path,
         transcript.has_content,

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from statehouse import NotFoundError
+from statehouse.console.markdown import excerpt
 from statehouse.console.queries import NamespaceView
 from statehouse.conversations import Conversation, Interrupt, Message, ResumePoint, Step
 
@@ -124,9 +125,12 @@ def own_interrupts(step: Step) -> list[Interrupt]:
 
 
 def last_text(steps: Iterable[Step], *roles: str) -> str:
-    """Return the text of the last message that has text and one of these roles."""
+    """Return an excerpt of the last message that has text and one of these roles."""
     messages = (message for step in steps for message in step.messages if message.role in roles)
-    return next((message.text for message in reversed(list(messages)) if message.text), "")
+    last = next((message for message in reversed(list(messages)) if message.text), None)
+    if last is None:
+        return ""
+    return last.text if last.role == "tool" else excerpt(last.text)
 
 
 async def read_transcript(view: NamespaceView, agent_id: str, position: Position) -> Transcript:

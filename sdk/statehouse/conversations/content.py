@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from statehouse.conversations.images import MARKER, image_url, images_of
 from statehouse.conversations.model import Message, Placeholder, Role, TokenUsage, ToolCall
 
 MALFORMED_ERRORS: Final = (
@@ -123,6 +124,7 @@ def tool_results_of(content: Any) -> list[Message]:
             text_of(block.get("content")),
             tool_call_id=as_text(block.get("tool_use_id")),
             is_error=bool(block.get("is_error")),
+            images=images_of(block.get("content")),
         )
         for block in map(as_dict, as_list(content))
         if block.get("type") == "tool_result"
@@ -137,6 +139,8 @@ def text_of(content: Any) -> str:
 
 
 def _block_text(block: Any) -> str:
+    if image_url(block):
+        return MARKER
     kind = as_dict(block).get("type") or as_dict(block).get("kind")
     if not isinstance(kind, str):
         return as_text(block)

@@ -133,6 +133,8 @@ class Message(_Part):
         usage: The tokens of that model call, if they were stored.
         commit_ts: The commit that added it to the conversation, or last edited it.
         step_id: The step that did so.
+        images: The URL of each `[image]` in the text; a `data:` URL if the image is embedded.
+            They are untrusted, and loading a remote one tells its host that the message was read.
     """
 
     role: Role
@@ -147,6 +149,7 @@ class Message(_Part):
     usage: TokenUsage | None = field(default=None, compare=False)
     commit_ts: int = field(default=0, compare=False)
     step_id: str = field(default="", compare=False)
+    images: tuple[str, ...] = field(default=(), repr=False)
 
     def __str__(self) -> str:
         author = self.role + (f" {self.name}" if self.name else "")

@@ -10,6 +10,7 @@ from statehouse.conversations.content import (
     tool_call,
     unreadable,
 )
+from statehouse.conversations.images import images_of
 from statehouse.conversations.model import Message, Placeholder
 
 _ARGUMENT_FIELDS: Final = (
@@ -31,7 +32,8 @@ def message_of(item: dict[str, Any]) -> Message:
     if "__enc__" in item:  # An item of an `EncryptedSession`.
         return unreadable(Placeholder.of("encrypted"))
     if kind == "message" and "content" in item:
-        return Message(role_of(item.get("role")), text_of(item.get("content")))
+        content = item["content"]
+        return Message(role_of(item.get("role")), text_of(content), images=images_of(content))
     if kind == "reasoning":
         return Message("assistant", reasoning=_reasoning_of(item))
     if kind == "compaction":
@@ -42,7 +44,8 @@ def message_of(item: dict[str, Any]) -> Message:
         )
     if kind.endswith("_output"):
         text, is_error = text_of(item.get("output")), item.get("status") == "failed"
-        return Message("tool", text, tool_call_id=call_id, is_error=is_error)
+        images = images_of(item.get("output"))
+        return Message("tool", text, tool_call_id=call_id, is_error=is_error, images=images)
     if kind.endswith(("_call", "_request")):
         arguments = next(
             (item[name] for name in _ARGUMENT_FIELDS if item.get(name) is not None), None

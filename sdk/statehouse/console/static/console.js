@@ -157,7 +157,7 @@ if (timeline) {
     const link = event.target.closest("a") ?? (step && step.firstElementChild);
     if (!link || event.metaKey || event.ctrlKey || event.shiftKey || event.button) return;
     const address = new URL(link.href.baseVal ?? link.href, location), { searchParams } = address;
-    if (address.pathname !== "/agent" || searchParams.get("id") !== agent || !searchParams.has("at") || link.matches(".zoom-reset")) return;
+    if (link.target === "_blank" || address.pathname !== "/agent" || searchParams.get("id") !== agent || !searchParams.has("at") || link.matches(".zoom-reset")) return;
     const current = new URLSearchParams(location.search);
     if (["raw", "ns"].some((name) => searchParams.get(name) !== current.get(name))) return;
     event.preventDefault();

@@ -16,6 +16,7 @@ from statehouse.conversations.content import (
     tool_results_of,
     usage_of,
 )
+from statehouse.conversations.images import images_of
 from statehouse.conversations.model import Conversation, Message, ResumePoint, Step
 from statehouse.conversations.sessions import Entry, SessionDecoder
 from statehouse.conversations.source import Source
@@ -143,6 +144,7 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
         tool_calls=tuple(tool_calls_of(content)),
         is_error=bool(entry.get("isApiErrorMessage")),
         reasoning=reasoning_of(content),
+        images=images_of(content),
         model=as_text(body.get("model")),
         usage=usage_of(
             count_of(usage.get("input_tokens")) + sum(cache_token_counts),

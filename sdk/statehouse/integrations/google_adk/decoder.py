@@ -14,6 +14,7 @@ from statehouse.conversations.content import (
     tool_call,
     usage_of,
 )
+from statehouse.conversations.images import MARKER, image_url, images_of
 from statehouse.conversations.model import (
     Conversation,
     Interrupt,
@@ -157,6 +158,7 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
         name="" if author == "user" else author,
         tool_calls=tuple(tool_call(*map(call.get, ("id", "name", "args"))) for call in calls),
         reasoning=reasoning,
+        images=images_of(parts),
         model=as_text(event.get("model_version")),
         usage=usage_of(
             usage.get("prompt_token_count"), output, usage.get("cached_content_token_count")
@@ -182,6 +184,8 @@ def _text_of(part: dict[str, Any]) -> str:
             | {"code_execution_result": {"output": text}}
         ) if text:
             return as_text(text)
+    if image_url(part):
+        return MARKER
     return " ".join(
         f"[{name}]"
         for name, value in part.items()

@@ -18,12 +18,14 @@ from statehouse.conversations.content import (
     tool_call,
     usage_of,
 )
+from statehouse.conversations.images import images_of
 from statehouse.conversations.model import (
     Conversation,
     Interrupt,
     Message,
     Placeholder,
     ResumePoint,
+    Role,
     Step,
 )
 from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
@@ -198,7 +200,8 @@ def _text_of(part: dict[str, Any]) -> str:
 def _request_part(part: dict[str, Any]) -> Message:
     kind, content = as_text(part.get("part_kind")), part.get("content")
     if kind in ("user-prompt", "system-prompt"):
-        return Message("user" if kind == "user-prompt" else "system", text_of(content))
+        role: Role = "user" if kind == "user-prompt" else "system"
+        return Message(role, text_of(content), images=images_of(content))
     if kind == "speech":
         return Message(role_of(part.get("speaker")), _text_of(part))
     if kind not in ("tool-return", _HOSTED_TOOL_RESULT, "retry-prompt", "retry-feedback"):

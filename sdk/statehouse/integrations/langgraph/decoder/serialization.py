@@ -25,6 +25,7 @@ from statehouse.conversations.content import (
     unreadable,
     usage_of,
 )
+from statehouse.conversations.images import images_of
 from statehouse.conversations.model import Message, Placeholder
 from statehouse.integrations.langgraph.layout import PLAIN_JSON, SERIALIZED_LIST, Serialized
 
@@ -174,7 +175,7 @@ def message_of(value: Any) -> Message:
         case str():
             return Message("user", value)
         case [str(role), content] if role_of(role) != "unknown":
-            return Message(role_of(role), text_of(content))
+            return Message(role_of(role), text_of(content), images=images_of(content))
         case {"content": content}:
             return _message_of_fields(value, content)
     return Message("unknown", as_text(value))
@@ -192,6 +193,7 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
     return Message(
         role=role_of(kind.removesuffix("MessageChunk").lower()),
         text=text_of(content) or as_text(extras.get("refusal")),
+        images=images_of(content),
         id=as_text(fields.get("id")),
         name=as_text(fields.get("name")),
         tool_calls=tuple(_tool_call(call) for call in map(as_dict, calls)),

@@ -1,0 +1,113 @@
+"""Renders the Markdown and images of untrusted messages. Nothing in the result loads by itself."""
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from markdown_it import MarkdownIt
+from markdown_it.token import Token
+from markupsafe import Markup
+
+from statehouse.console.formatting import TEXT_LENGTH_MAX
+from statehouse.conversations import Message
+from statehouse.conversations.images import MARKER
+
+IMAGES_SHOWN: Final = 10
+"""Maximum number of images shown for one message."""
+IMAGE_LENGTH_MAX: Final = 14_000_000
+"""Maximum characters of an embedded image, which is about 10 MB."""
+
+_EXCERPT_SOURCE_LENGTH: Final = 2000
+# SVG is left out, because it can contain scripts and links.
+_EMBEDDED_IMAGE: Final = re.compile(r"data:image/(png|jpe?g|gif|webp);base64,[A-Za-z0-9+/=]+")
+_LINK: Final = Markup('<a href="{}" rel="noopener noreferrer nofollow" target="_blank">')
+
+
+def markdown(text: str) -> Markup:
+    """Render CommonMark with tables, up to `TEXT_LENGTH_MAX` characters. HTML is shown as text."""
+    return Markup(_PARSER.render(text[:TEXT_LENGTH_MAX]))
+
+
+def excerpt(text: str) -> str:
+    """Return the start of a message as one line without Markdown's punctuation."""
+    pieces = []
+    for block in _PARSER.parse(text[:_EXCERPT_SOURCE_LENGTH]):
+        tokens = block.children or [block]
+        pieces += [" " if token.type.endswith("break") else token.content for token in tokens]
+        pieces.append(" ")
+    return " ".join("".join(pieces).split())
+
+
+def without_image_markers(message: Message) -> str:
+    """Return a message's text without the lines that stand for its images."""
+    if not message.images:
+        return message.text
+    return "\n".join(line for line in message.text.split("\n") if line != MARKER)
+
+
+def image(url: str, description: str = "") -> Markup:
+    """Show an embedded image. A remote one becomes a link, because loading it could leak data."""
+    if len(url) <= IMAGE_LENGTH_MAX and _EMBEDDED_IMAGE.fullmatch(url):
+        return Markup('<img src="{}" alt="{}">').format(url, description or "Image")
+    label = f"Image: {description}" if description else "Image"
+    if host := _host(url):
+        return _LINK.format(url) + Markup("{} (not loaded)</a> <i>{}</i>").format(label, host)
+    return Markup("<i>{} (cannot be shown)</i>").format(label)
+
+
+def _host(url: str) -> str:
+    """Return where a link leads, or "" unless it is an absolute web address."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        return ""
+    # Browsers read a backslash as a slash, and would then go to another host than is shown.
+    is_web = parts.scheme in ("http", "https") and "\\" not in parts.netloc
+    return (parts.hostname or "") if is_web else ""
+
+
+def _render_image(_renderer: Any, tokens: Sequence[Token], index: int, *_: Any) -> str:
+    return str(image(str(tokens[index].attrs["src"]), tokens[index].content))
+
+
+def _render_link_open(_renderer: Any, tokens: Sequence[Token], index: int, *_: Any) -> str:
+    url = str(tokens[index].attrs["href"])
+    return str(_LINK.format(url)) if _host(url) else ""
+
+
+def _render_link_close(_renderer: Any, tokens: Sequence[Token], index: int, *_: Any) -> str:
+    """End a link and name its host, which the link's text could misstate."""
+    while tokens[index].type != "link_open":
+        index -= 1
+    url = str(tokens[index].attrs["href"])
+    return str(
+        Markup("</a> <i>({})</i>" if _host(url) else " <i>({})</i>").format(_host(url) or url)
+    )
+
+
+def _render_cell(_renderer: Any, tokens: Sequence[Token], index: int, *_: Any) -> str:
+    """Align a cell with a class, because the content security policy forbids inline styles."""
+    alignment = str(tokens[index].attrs.get("style", "")).removeprefix("text-align:")
+    return f'<{tokens[index].tag} class="align-{alignment or "left"}">'
+
+
+def _parser() -> MarkdownIt:
+    parser = MarkdownIt("commonmark", {"html": False, "breaks": True})
+    # A reference can repeat one long URL thousands of times.
+    parser.enable(["table", "strikethrough"]).disable("reference")
+    for name, rule in {
+        "image": _render_image,
+        "link_open": _render_link_open,
+        "link_close": _render_link_close,
+        "th_open": _render_cell,
+        "td_open": _render_cell,
+        # A message's headings are not part of the page's outline.
+        "heading_open": lambda *_: '<p class="heading">',
+        "heading_close": lambda *_: "</p>",
+    }.items():
+        parser.add_render_rule(name, rule)
+    return parser
+
+
+_PARSER: Final = _parser()
