@@ -24,7 +24,6 @@ from statehouse_proto.services import (
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
-from statehouse._session.cache import Cache
 from statehouse._session.concurrency import ConcurrencyLimit
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
@@ -48,6 +47,7 @@ from statehouse._transport.framing import FIELDS
 from statehouse._transport.idle_timeouts import IdleTimeouts
 from statehouse._transport.local.transport import LocalTransport
 from statehouse._transport.shared_loop import SharedTransport
+from statehouse._values.cache import Cache
 from statehouse.config import ClientConfig
 from statehouse.errors import (
     HistoryReplacedError,

@@ -17,6 +17,12 @@ CHUNK_BYTES_MAX: Final = 960_000
 CHUNK_BYTES_MIN: Final = 2048
 """A shorter last chunk is merged with the data that follows it, to keep reads fast."""
 
+SHORT_CHUNKS_MAX: Final = 16
+"""This many short chunks at the end are merged into one, because a read costs by the chunk."""
+
+_SHORT_BYTES: Final = SHORT_CHUNKS_MAX * CHUNK_BYTES_MIN
+"""A merged chunk has at least this size, so no byte is merged twice."""
+
 _NUMBER_TYPE_BYTES: Final = frozenset(range(0xCA, 0xD4))
 """The first bytes of msgpack's multi-byte numbers."""
 
@@ -37,10 +43,18 @@ class Chunk(NamedTuple):
     """The suffix of its key, if it was written before the commit that references it."""
     size_bytes: int
     digest: bytes
+    data: bytes | None = None
+    """Its bytes, while they are cached. Comparing them is faster than hashing."""
+
+    def is_at(self, data: bytes, offset: int) -> bool:
+        """Return whether `data` contains this chunk at an offset."""
+        if self.data is not None:
+            return data.startswith(self.data, offset)
+        return _digest(memoryview(data)[offset : offset + self.size_bytes]) == self.digest
 
 
 class Layout(NamedTuple):
-    """The layout of a serialized value, without the bytes of its chunks."""
+    """The layout of a serialized value."""
 
     kind: str
     header: bytes
@@ -50,6 +64,10 @@ class Layout(NamedTuple):
     def keys(self, channel: str) -> list[str]:
         """Return the keys of its chunks, in order."""
         return [_chunk_key(channel, index, chunk.suffix) for index, chunk in enumerate(self.chunks)]
+
+    def without_data(self) -> "Layout":
+        """Return the same layout without the bytes of its chunks."""
+        return self._replace(chunks=tuple(Chunk(*chunk[:3]) for chunk in self.chunks))
 
     def descriptor(self) -> list[Any]:
         """Return the JSON form that is stored in the checkpoint's record."""
@@ -72,19 +90,27 @@ def split(
         # Numbers and empty values are inlined. Other values go in chunks, which can be erased.
         return Layout(kind, data, ()), []
     length_bytes = _HEADER_SIZES.get(data[0], 0) if kind == "msgpack" else 0
-    rest, offset = memoryview(data)[length_bytes:], 0
+    offset = length_bytes
     chunks: list[Chunk] = []
     for chunk in () if before is None else before.chunks:
-        if _digest(rest[offset : offset + chunk.size_bytes]) != chunk.digest:
+        if not chunk.is_at(data, offset):
             break
         chunks.append(chunk)
         offset += chunk.size_bytes
-    if chunks and offset < len(rest) and chunks[-1].size_bytes < CHUNK_BYTES_MIN:
-        offset -= chunks.pop().size_bytes
-    starts = range(offset, len(rest), CHUNK_BYTES_MAX)
-    new_chunks = [bytes(rest[start : start + CHUNK_BYTES_MAX]) for start in starts]
-    chunks += [Chunk(suffix, len(part), _digest(part)) for part in new_chunks]
+    if offset < len(data):
+        offset -= sum(chunks.pop().size_bytes for _ in range(_merge_count(chunks)))
+    starts = range(offset, len(data), CHUNK_BYTES_MAX)
+    new_chunks = [bytes(data[start : start + CHUNK_BYTES_MAX]) for start in starts]
+    chunks += [Chunk(suffix, len(part), _digest(part), part) for part in new_chunks]
     return Layout(kind, data[:length_bytes], tuple(chunks)), new_chunks
+
+
+def _merge_count(chunks: list[Chunk]) -> int:
+    """Return how many of the last chunks are rewritten together with the data that follows."""
+    if chunks and chunks[-1].size_bytes < CHUNK_BYTES_MIN:
+        return 1
+    short = sum(chunk.size_bytes < _SHORT_BYTES for chunk in chunks[-SHORT_CHUNKS_MAX:])
+    return short if short == SHORT_CHUNKS_MAX else 0
 
 
 def chunk_count(descriptor: list[Any]) -> int:
@@ -121,11 +147,17 @@ def _shortened_channel(channel: str) -> str:
     return f"{graph}/{fit_name(name, SUFFIX_BYTES)}"
 
 
-def join(descriptor: list[Any], keys: list[str], parts: list[bytes]) -> tuple[Layout, bytes]:
-    """Reverse `split`: return a value's layout and bytes, given its chunks."""
+def join(
+    descriptor: list[Any], keys: list[str], parts: list[bytes], before: Layout | None = None
+) -> tuple[Layout, bytes]:
+    """Reverse `split`: return a value's layout and bytes, given its chunks.
+
+    Chunks whose bytes are in `before` are not hashed again.
+    """
+    digests = {} if before is None else {chunk.data: chunk.digest for chunk in before.chunks}
     kind, header = descriptor[0], bytes.fromhex(descriptor[1])
     chunks = [
-        Chunk(key.rpartition("/")[2][6:], len(part), _digest(part))
+        Chunk(key.rpartition("/")[2][6:], len(part), digests.get(part) or _digest(part), part)
         for key, part in zip(keys, parts, strict=True)
     ]
     return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])

@@ -1,6 +1,6 @@
 """Finds checkpoints and loads their channel values."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -57,17 +57,27 @@ def read_channels(
     codec: Codec, graph: GraphKeys, record: Any, rows: Iterable[Any], names: Any = None
 ) -> Channels:
     """Decode a checkpoint's channels from the rows as of its commit."""
+    joined = join_channels(graph, record, rows, names)
+    return {name: (layout, codec.loads(layout.kind, data)) for name, layout, data in joined}
+
+
+def join_channels(
+    graph: GraphKeys,
+    record: Any,
+    rows: Iterable[Any],
+    names: Any = None,
+    before: Mapping[str, Layout] | None = None,
+) -> Iterator[tuple[str, Layout, bytes]]:
+    """Yield each channel's name, layout and serialized value. See `join` for `before`."""
     parts = {row.key: row.value for row in rows if row.exists}
-    channels = {}
     for name, descriptor in record.value["values"].items():
         if names is not None and name not in names:
             continue
         keys = chunk_keys(graph.channel(name), descriptor)
         if any(key not in parts for key in keys):
             raise _lost_value_error(graph, record, f"channel {name}")
-        layout, data = join(descriptor, keys, [parts[key] for key in keys])
-        channels[name] = layout, codec.loads(layout.kind, data)
-    return channels
+        previous = None if before is None else before.get(name)
+        yield name, *join(descriptor, keys, [parts[key] for key in keys], previous)
 
 
 async def load_channel(

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from os import PathLike
 from random import Random
-from typing import Any, Final, Self
+from typing import Any, Self
 
 from langgraph.checkpoint.base import (
     WRITES_IDX_MAP,
@@ -30,6 +30,7 @@ from statehouse import (
     ConflictError,
     Get,
     InvalidRequestError,
+    PermissionDeniedError,
     Scan,
 )
 from statehouse._values.names import fit_name
@@ -46,17 +47,19 @@ from statehouse.integrations.langgraph import (
     transcripts,
     writer,
 )
-from statehouse.integrations.langgraph.chunks import chunk_prefixes
+from statehouse.integrations.langgraph.cache import (
+    CACHE_BYTES_DEFAULT,
+    GraphCache,
+    decode_latest,
+    read_latest,
+)
 from statehouse.integrations.langgraph.group_commit import CheckpointCommit, GroupCommit, TaskResult
-from statehouse.integrations.langgraph.layout import CHECKPOINTS, GraphKeys, Packed, delta_channels
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, GraphKeys, Packed
 from statehouse.integrations.langgraph.listing import find
 from statehouse.integrations.langgraph.reader import (
-    checkpoint_of,
     delta_history,
     load,
     load_first,
-    ordered_writes,
-    read_channels,
 )
 from statehouse.integrations.langgraph.records import Codec, pack_records
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
@@ -65,8 +68,6 @@ from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
 
 Config = dict[str, Any]
-
-CACHED_GRAPHS_MAX: Final = 10_000
 
 
 class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
@@ -81,10 +82,13 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             to before it.
         erase_on_delete: Whether `delete_thread`, `delete_for_runs` and `prune` also erase from
             history what they delete. Erasing a thread also erases its copies.
+        cache_bytes: The approximate memory for recently used threads, 128 MiB by default. Every
+            load is still checked with the cluster. 0 turns the cache off.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
 
     Raises:
-        InvalidRequestError: `head_file` is corrupt, or options were combined with a client.
+        InvalidRequestError: `head_file` is corrupt, `cache_bytes` is not a number of bytes, or
+            options were combined with a client.
     """
 
     def __init__(
@@ -94,13 +98,16 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         serde: Any = None,
         head_file: str | PathLike[str] | None = None,
         erase_on_delete: bool = False,
+        cache_bytes: int = CACHE_BYTES_DEFAULT,
         **options: Any,
     ) -> None:
+        if not isinstance(cache_bytes, int) or cache_bytes < 0:
+            raise InvalidRequestError(f"cache_bytes is {cache_bytes!r}; use an int of at least 0")
         super().__init__(serde=serde)
         self._erase_on_delete = erase_on_delete
         self._head_file = None if head_file is None else HeadFile(head_file)
         self._clients = Clients(client, head_file=self._head_file, **options)
-        self._states: dict[GraphKeys, GraphState] = {}
+        self._cache = GraphCache(cache_bytes)
         self._claim: Claim | AsyncClaim | None = None
         self._indexes = Indexes()
         self._random = Random()
@@ -200,7 +207,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         async def attempt() -> tuple[Any, GraphState]:
             # Only a child of the latest checkpoint may reuse the stored chunks.
-            state = self._states.get(graph)
+            state = self._cache.get(graph)
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
             await checkpoint_ids.check_order(
@@ -218,11 +225,11 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                     begin_with_results,
                 )
             except ConflictError:
-                self._states.pop(graph, None)
+                self._cache.discard(graph)
                 raise
 
         tx, state = await retry_conflicts(client, attempt)
-        self._cache_state(graph, state)
+        self._cache.put(graph, state)
         await self._save_head(client, tx)
         return graph.config(checkpoint["id"])
 
@@ -264,11 +271,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             head = await client.head(tx.commit_ts)
             await run_blocking(client, partial(self._head_file.advance, head))
 
-    def _cache_state(self, graph: GraphKeys, state: GraphState) -> None:
-        if len(self._states) >= CACHED_GRAPHS_MAX:
-            self._states.clear()
-        self._states[graph] = state
-
     # -- reading --------------------------------------------------------------------------------
 
     async def _get_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
@@ -281,53 +283,44 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
     async def _read_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
         graph, checkpoint_id = GraphKeys.of(config), get_checkpoint_id(config)
-        latest = Scan(graph.thread, graph.checkpoints, limit=1, reverse=True)
-        if checkpoint_id:
-            record, records = await client.read(
-                Get(graph.thread, graph.checkpoint(checkpoint_id)), latest
-            )
-            if records:  # A branch from an old checkpoint must also sort after the latest one.
-                await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
-            return (await load(client, self.codec, graph, record)) if record.exists else None
-        records, newest, channels, last_writes = await client.read(
-            latest,
-            Get(graph.thread, graph.newest),
-            Scan(graph.thread, graph.channels),
-            Scan(graph.thread, graph.all_writes, limit=1, reverse=True),
+        if not checkpoint_id:
+            try:
+                return await self._read_latest(client, graph)
+            except (LostValueError, PermissionDeniedError):
+                self._cache.discard(graph)
+                raise
+        record, records = await client.read(
+            Get(graph.thread, graph.checkpoint(checkpoint_id)),
+            Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
         )
+        if records:  # A branch from an old checkpoint must also sort after the latest one.
+            await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
+        return (await load(client, self.codec, graph, record)) if record.exists else None
+
+    async def _read_latest(
+        self, client: AsyncStatehouse, graph: GraphKeys
+    ) -> CheckpointTuple | None:
+        cached = self._cache.get(graph)
+        latest = await read_latest(client, graph, cached)
+        records, newest = latest.records, latest.newest
         if newest.exists and (not records or newest.value > records[0].value["id"]):
             raise LostValueError(
                 f"thread {graph.thread}: its latest checkpoint, {newest.value}, was erased or"
                 " trimmed; continue from another checkpoint, or delete the thread"
             )
         if not records:
+            self._cache.discard(graph)
             return None
         await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
         if newest.commit_ts != records[0].commit_ts:  # Later checkpoints were deleted.
+            self._cache.discard(graph)
             return await load(client, self.codec, graph, records[0])
         # Only a run that did not finish has pending writes, and needs a second read.
-        prefix, rows = graph.writes(newest.value), []
-        if last_writes and last_writes[0].key >= prefix:
-            rows = await client.scan_prefix(graph.thread, prefix)
-        writes, orphaned = ordered_writes(self.codec, graph, rows)
-        values = read_channels(self.codec, graph, records[0], channels)
-        channel_layouts = {
-            name: (self.codec.plaintext_digest(value), layout)
-            for name, (layout, value) in values.items()
-        }
-        checkpoint = checkpoint_of(self.codec, graph, records[0], values, writes)
-        referenced = writer.keys_of(graph, channel_layouts)
-        deltas = set(delta_channels(checkpoint.metadata)).difference(values)
-        delta_prefixes = tuple(
-            prefix for name in deltas for prefix in chunk_prefixes(graph.channel(name))
-        )
-        keys = [row.key for row in channels if not row.key.startswith(delta_prefixes)]
-        orphaned += [key for key in keys if key not in referenced]
-        read_at = newest.served_at
-        state = GraphState(
-            newest.value, newest.version, read_at, channel_layouts, tuple(orphaned), read_at
-        )
-        self._cache_state(graph, state)
+        prefix, write_rows = graph.writes(newest.value), []
+        if latest.last_write_key >= prefix:
+            write_rows = await client.scan_prefix(graph.thread, prefix)
+        checkpoint, state = decode_latest(self.codec, graph, latest, write_rows, cached)
+        self._cache.put(graph, state)
         return checkpoint
 
     # -- deleting and copying -------------------------------------------------------------------
@@ -340,6 +333,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
         # Unlike an erasure, the deletion is rejected while another client holds a claim.
         await delete(client, self._begin, thread)
+        self._cache.discard_contents(thread)
         if self._erase_on_delete:
             await deletion.erase_thread(client, thread)
 

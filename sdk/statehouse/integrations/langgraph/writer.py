@@ -4,15 +4,16 @@ Data that does not fit is committed first, and the final commit references it. I
 happens, the data is orphaned and the next checkpoint deletes it.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from secrets import token_hex
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction
+from statehouse._values.codec import Encoded, decode, encode
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations._base.conflicts import retry_conflicts
-from statehouse.integrations.langgraph import transcripts
+from statehouse.integrations.langgraph import message_lists, transcripts
 from statehouse.integrations.langgraph.chunks import Layout, split
 from statehouse.integrations.langgraph.layout import (
     LARGE_METADATA,
@@ -50,6 +51,13 @@ DELETES_MAX: Final = 500
 """Per transaction, out of its 1,024 operations."""
 
 
+class Row(NamedTuple):
+    """One version of a key."""
+
+    commit_ts: int
+    value: Encoded
+
+
 @dataclass(frozen=True, slots=True)
 class GraphState:
     """What is stored for a graph as of its latest checkpoint."""
@@ -64,6 +72,20 @@ class GraphState:
     """Keys that the latest checkpoint does not reference. Older ones read them from history."""
     read_at: int = 0
     """A commit_ts at or before the read that found these keys orphaned."""
+    rows: Mapping[str, Row] = field(default_factory=dict)
+    """The checkpoint's record and some or all of its chunks, by key. May be empty."""
+    committed_at_us: int = 0
+    """The time of the record's commit."""
+    messages: Mapping[str, message_lists.Known] = field(default_factory=dict)
+    """The known messages of each channel."""
+
+    def without_contents(self) -> Self:
+        """Return only what the next checkpoint needs in order to reuse the stored chunks."""
+        channels = {
+            name: (digest, layout.without_data())
+            for name, (digest, layout) in self.channels.items()
+        }
+        return replace(self, channels=channels, rows={}, messages={})
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +140,12 @@ async def put(
     values, appends = await transcripts.prepare(
         client, codec, graph, new.parent_id, new.content, new.changed
     )
-    channels, chunks = _split_changed(codec, graph, state, values)
+    channels, chunks, messages = _split_changed(codec, graph, state, values)
     entries = [append.entries for append in appends if append.entries]
     records, parts = pack_records(entries, checkpoint_id[-12:])
     if sum(map(len, chunks.values())) > INLINE_BYTES_MAX:
-        channels, chunks = _split_changed(codec, graph, state, values, f"-{checkpoint_id}")
+        suffix = f"-{checkpoint_id}"
+        channels, chunks, messages = _split_changed(codec, graph, state, values, suffix)
         chunks, parts = {}, parts | chunks
     part_commits = await write_parts(begin, thread, parts)
     tx, results = (begin(), {}) if begin_with_results is None else begin_with_results()
@@ -134,7 +157,9 @@ async def put(
         tx.require(thread, graph.newest, version=state.version, unchanged_since=state.current_at)
     tx.write(thread, graph.newest, checkpoint_id)
     names = {"names": graph.shortened_names} if graph.shortened_names else {}
-    tx.write(thread, graph.checkpoint(checkpoint_id), names | new.record(codec, channels))
+    encoded_record = encode(names | new.record(codec, channels))
+    # A copy: another thread may change the metadata, and the cache must hold what is stored.
+    tx.write(thread, graph.checkpoint(checkpoint_id), decode(*encoded_record))
     for key, part in (chunks | records).items():
         tx.write(thread, key, part)
     for append in appends:
@@ -149,7 +174,8 @@ async def put(
         for name in delta_channels(new.metadata)
         if name in previous_channels
     } | channels
-    orphaned = _orphaned_keys(graph, state, retained)
+    referenced = keys_of(graph, retained)
+    orphaned = _orphaned_keys(graph, state, referenced)
     for key in orphaned[:DELETES_MAX]:
         tx.delete(thread, key)
         if state is not None and key.startswith(WRITES):
@@ -159,7 +185,13 @@ async def put(
     _require_parts(tx, thread, part_commits)
     commit_ts = await tx.commit()
     remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
-    return tx, GraphState(checkpoint_id, tx.versions[0], commit_ts, retained, remaining, read_at)
+    rows = {} if state is None else {key: state.rows[key] for key in referenced & state.rows.keys()}
+    rows[graph.checkpoint(checkpoint_id)] = Row(commit_ts, encoded_record)
+    for key, part in (parts | chunks).items():
+        if key in referenced:
+            rows[key] = Row(part_commits.get(key, commit_ts), Encoded(part, is_json=False))
+    stored = checkpoint_id, tx.versions[0], commit_ts, retained, remaining, read_at
+    return tx, GraphState(*stored, rows, tx.committed_at_us or 0, messages)
 
 
 async def put_writes(
@@ -193,25 +225,26 @@ def _split_changed(
     state: GraphState | None,
     values: dict[str, Any],
     suffix: str = "",
-) -> tuple[StoredChannels, dict[str, bytes]]:
-    """Return the new layout of all channels, and the chunks to write by key.
+) -> tuple[StoredChannels, dict[str, bytes], dict[str, message_lists.Known]]:
+    """Return the new layout of all channels, the chunks to write by key, and the known messages.
 
     Values are compared, not their versions: an application may edit one and keep its version.
     """
     before = {} if state is None else state.channels
-    channels, chunks = {}, dict[str, bytes]()
+    known = {} if state is None else state.messages
+    channels, chunks, messages = {}, dict[str, bytes](), {}
     for name, content in values.items():
         digest, previous = codec.plaintext_digest(content), before.get(name)
         if previous and digest is not None and digest == previous[0]:
             channels[name] = previous
             continue
-        kind, data = codec.serde.dumps_typed(content)
+        kind, data, messages[name] = message_lists.dumps(codec, content, known.get(name, {}))
         layout, parts = split(kind, data, previous and previous[1], suffix)
         channels[name] = digest, layout
         if parts:
             keys = layout.keys(graph.channel(name))[-len(parts) :]
             chunks |= zip(keys, parts, strict=True)
-    return channels, chunks
+    return channels, chunks, messages
 
 
 def keys_of(graph: GraphKeys, channels: StoredChannels) -> set[str]:
@@ -221,14 +254,12 @@ def keys_of(graph: GraphKeys, channels: StoredChannels) -> set[str]:
     }
 
 
-def _orphaned_keys(
-    graph: GraphKeys, state: GraphState | None, channels: StoredChannels
-) -> list[str]:
+def _orphaned_keys(graph: GraphKeys, state: GraphState | None, referenced: set[str]) -> list[str]:
     """Return the keys that are no longer referenced."""
     if state is None:
         return []
     before = keys_of(graph, state.channels).union(state.orphaned)
-    return sorted(before - keys_of(graph, channels))
+    return sorted(before - referenced)
 
 
 def pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) -> list[Packed]:

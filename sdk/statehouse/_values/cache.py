@@ -22,6 +22,11 @@ class Cache:
         with self._lock:
             return self._entries.get(key, (None, 0))[0]
 
+    def keys(self) -> list[Any]:
+        """Return the keys that have an object."""
+        with self._lock:
+            return list(self._entries)
+
     def put(self, key: Hashable, item: Any, size_bytes: int, generation: int) -> None:
         """Store an object, unless it is too large or the cache was cleared since `generation`."""
         with self._lock:
