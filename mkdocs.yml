@@ -86,6 +86,7 @@ nav:
           - sdk/history.md
           - sdk/conversations.md
           - sdk/search.md
+          - sdk/attributes.md
           - sdk/provenance.md
           - sdk/watches.md
           - sdk/forks.md

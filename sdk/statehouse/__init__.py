@@ -103,6 +103,7 @@ if TYPE_CHECKING:
         RecentRun,
         RecentRuns,
     )
+    from statehouse.models.attributes import FoundAgent
     from statehouse.models.auth import Access, AccessCheck, AccessToken, Grant, Quota, Role, User
     from statehouse.models.cluster import AddProgress, Leader, Member, NodeStatus
     from statehouse.models.diff import ABSENT, Diff, FieldChange, KeyChange, json_diff
@@ -203,6 +204,7 @@ __all__ = [
     "FieldChange",
     "ForkPoint",
     "ForkedProcessError",
+    "FoundAgent",
     "Get",
     "Grant",
     "Head",
@@ -309,6 +311,7 @@ if not TYPE_CHECKING:
         "models.state",
         "models.leases",
         "models.activity",
+        "models.attributes",
         "models.history",
         "models.auth",
         "models.cluster",

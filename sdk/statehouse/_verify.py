@@ -317,6 +317,9 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
                 system_change.commit_ts,
                 not system_change.commit_ts,
             )
+        case "attributes":
+            key, is_absent = "\0attributes", not system_change.attributes
+            value = [system_change.attributes, system_change.sort_key]
         case "fork":
             key, value = "\0fork", [system_change.parent_id, system_change.commit_ts]
         case "removal":

@@ -35,6 +35,18 @@ PROVENANCE_ENTRIES_MAX: Final = 1024
 PROVENANCE_BYTES_MAX: Final = 256 * 1024
 """UTF-8 bytes of the names in those entries."""
 
+ATTRIBUTES_MAX: Final = 32
+"""(name, value) pairs in the attributes of one agent, or in one search for agents."""
+
+ATTRIBUTE_NAME_BYTES_MAX: Final = 128
+"""UTF-8 bytes of the name of an attribute."""
+
+ATTRIBUTE_VALUE_BYTES_MAX: Final = 256
+"""UTF-8 bytes of one value of an attribute."""
+
+TRANSACTION_ATTRIBUTE_UPDATES_MAX: Final = 128
+"""Operations that set or update attributes in one transaction."""
+
 JSON_DEPTH_MAX: Final = 512
 """Levels of nesting of a JSON value."""
 

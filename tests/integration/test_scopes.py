@@ -143,6 +143,7 @@ READS_AT_A_POINT = {
     "diff": lambda c: [change.key for change in c.diff("a", 0).keys],
     "explain": lambda c: c.explain("a", "k").root.commit_ts,
     "get": lambda c: c.get("a", "k"),
+    "get_attributes": lambda c: c.get_attributes("a"),
     "get_many": lambda c: values(c.get_many("a", ["k"]).values()),
     "get_state": lambda c: c.get_state("a", "k").value,
     "head": lambda c: c.head(),
@@ -172,6 +173,7 @@ READS_OF_THE_PRESENT = {
     "cluster.stream_backup": lambda c: c.cluster.stream_backup("127.0.0.1:1"),
     "cursors.list": lambda c: c.cursors.list(),
     "effects.list_unknown": lambda c: c.effects.list_unknown("a"),
+    "find_agents": lambda c: c.find_agents(),
     "get_state_at_version": lambda c: c.get_state_at_version("a", "k", 1),
     "impact": lambda c: c.impact("a", "k"),
     "integrity.verify": lambda c: c.integrity.verify(),
@@ -194,6 +196,7 @@ WRITES = {
     "append": lambda c, _: c.append("a", "log/", 0),
     "create": lambda c, _: c.create("a", "created", 0),
     "increment": lambda c, _: c.increment("a", "count"),
+    "set_attributes": lambda c, _: c.set_attributes("a", {"user": "ann"}),
     "begin_transaction": lambda c, _: commit(c.begin_transaction(namespace=c.namespace)),
     "transact": lambda c, _: transact(c, lambda tx: tx.put("a", "k", 0)),
     "rollback": lambda c, given: c.rollback("a", given.second - 1, prefix="k"),
@@ -316,6 +319,7 @@ def test_pinned_client_reads_its_point_and_rejects_everything_else(client, given
     expected = {name: read(client) for name, read in READS_AT_A_POINT.items()}
     client.put("a", "k", "no water")
     client.put("a", "later", 1)
+    client.set_attributes("a", {"user": "ann"})
     client.labels.set("a", "old")
     fail_a_task(client)
     head = client.head()

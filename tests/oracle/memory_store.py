@@ -49,6 +49,10 @@ class MemoryRows:
         keys = sorted(self.tables[table])
         return self._while_prefix(table, reversed(keys[: bisect_right(keys, start)]), prefix)
 
+    def snapshot(self, table):
+        rows = sorted(self.tables[table].items())
+        return lambda key: next(iter(rows[bisect_left(rows, (key,)) :]), None)
+
     def _while_prefix(self, table, keys, prefix):
         # Like a RocksDB iterator, a scan sees the rows as of its start.
         matching = takewhile(lambda key: key.startswith(prefix), keys)

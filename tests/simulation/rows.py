@@ -7,7 +7,7 @@ rolled back newest first, as a power loss does to a write-ahead log. The rows ar
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from statehouse_server.core.keys import Table
 from statehouse_server.core.view import Delete, Put
@@ -108,6 +108,10 @@ class MemoryRows:
                 return
             if key in rows.rows:
                 yield key, rows.rows[key]
+
+    def snapshot(self, table: Table) -> Callable[[bytes], Row | None]:
+        rows = sorted(self._tables[table].rows.items())
+        return lambda key: next(iter(rows[bisect_left(rows, (key,)) :]), None)
 
 
 class _Table:

@@ -66,6 +66,7 @@ from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._values import callbacks
 from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Embedded
+from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import commits, requests
 from statehouse._wire.requests import (
     checked_name,
@@ -80,6 +81,7 @@ from statehouse.errors import (
     PermissionDeniedError,
 )
 from statehouse.limits import METADATA_CAUSES_MAX
+from statehouse.models.attributes import Attributes, FoundAgent, SortKey
 from statehouse.models.diff import Diff
 from statehouse.models.effects import Effect
 from statehouse.models.events import (
@@ -592,6 +594,7 @@ class AsyncStatehouse:
         *,
         namespace: str | None = None,
         prefix: str = "",
+        delimiter: str = "",
         at: At | None = None,
         limit: int | None = None,
         reverse: bool = False,
@@ -604,6 +607,8 @@ class AsyncStatehouse:
             agent_id: The agent.
             namespace: The v1 form of `with_options(namespace=...)`.
             prefix: Only keys with this prefix.
+            delimiter: Cut keys off after the first occurrence of this text, such as "/", that
+                follows the prefix, and list each result once, as a directory listing does.
             at: The point to read. Defaults to now.
             limit: Return at most this many.
             reverse: Use descending order.
@@ -621,7 +626,8 @@ class AsyncStatehouse:
         """
         page = requests.page(prefix, limit, after, reverse)
         fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
-        request = self._scope_in(namespace).request(state.ListKeysRequest, options, **fields)
+        scope = self._scope_in(namespace)
+        request = scope.request(state.ListKeysRequest, options, delimiter=delimiter, **fields)
         return await self._session.run(reads.items, request, "keys")
 
     async def scan_prefix(
@@ -808,6 +814,113 @@ class AsyncStatehouse:
         """
         request = self._scope.request(state.ListNamespacesRequest, options)
         return await self._session.run(reads.items, request, "namespaces")
+
+    # -- Agent attributes -------------------------------------------------------------------------
+
+    async def set_attributes(
+        self,
+        agent_id: str,
+        attributes: Attributes,
+        *,
+        sort_key: SortKey | None = None,
+        **metadata: Unpack[WriteFields],
+    ) -> int:
+        """Replace the attributes of an agent, by which `find_agents` finds it.
+
+        Args:
+            agent_id: The agent. Its first write creates it.
+            attributes: One value or several for each name; see `Transaction.set_attributes`.
+            sort_key: `find_agents` lists the highest first. Defaults to the time of the commit.
+            **metadata: The commit's metadata and `idempotency_key`; see `begin_transaction`.
+
+        Returns:
+            The commit_ts.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+            TransactionError: The commit failed for another reason. Nothing was written.
+        """
+        async with self._begin(metadata) as tx:
+            tx.set_attributes(agent_id, attributes, sort_key=sort_key)
+        return tx.commit_ts
+
+    async def get_attributes(
+        self, agent_id: str, *, at: At | None = None, **options: Unpack[ReadOptions]
+    ) -> dict[str, list[str]]:
+        """Read the attributes of an agent.
+
+        Args:
+            agent_id: The agent.
+            at: The point to read. Defaults to now.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The values of each attribute. Empty if the agent has none, or does not exist.
+
+        Raises:
+            PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+            LabelNotFoundError: The agent has no such label.
+            TrimmedError: Retention has removed the data.
+        """
+        request = self._scope.request(state.GetAttributesRequest, options, agent_id=agent_id, at=at)
+        response = await self._session.run(reads.read_one, request)
+        return wire_attributes.values_by_name(response.attributes)
+
+    async def find_agents(
+        self,
+        where: Attributes | None = None,
+        *,
+        prefix: str = "",
+        sort_key_from: SortKey | None = None,
+        sort_key_before: SortKey | None = None,
+        updated_from: datetime | None = None,
+        updated_before: datetime | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> list[FoundAgent]:
+        """Find agents by their attributes, newest first, in one snapshot of an index.
+
+        Only agents that have attributes, and that the user may read, are found.
+
+        Args:
+            where: An agent must have every one of these values.
+            prefix: Only agent ids with this prefix.
+            sort_key_from: Only agents with this sort key or a higher one.
+            sort_key_before: Only agents with a lower sort key.
+            updated_from: Only agents whose attributes were last written at or after this time.
+                Unlike sort keys, these times are not indexed.
+            updated_before: Only agents whose attributes were last written before this time.
+            limit: Return at most this many.
+            cursor: Start after this agent: `cursor` of the last result of the previous page. An
+                agent that has since moved ahead of it is not on any later page.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The agents by descending sort key, then by descending commit_ts.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large.
+
+        Example:
+            ```python
+            await client.set_attributes("chat-7", {"user_id": "u217", "status": "waiting"})
+            (agent,) = await client.find_agents({"user_id": "u217"}, limit=10)
+            assert agent.attributes["status"] == ["waiting"]
+            ```
+        """
+        request = self._scope.request(
+            state.FindAgentsRequest,
+            options,
+            where=wire_attributes.pairs(where, "where"),
+            prefix=prefix,
+            sort_keys=wire_attributes.interval(sort_key_from, sort_key_before, "sort_key"),
+            times_us=wire_attributes.interval(updated_from, updated_before, "updated"),
+            limit=limit,
+            cursor=wire_attributes.cursor(cursor),
+        )
+        return [] if limit == 0 else await self._session.run(reads.items, request, "agents")
 
     # -- Search -----------------------------------------------------------------------------------
 

@@ -23,7 +23,9 @@ from statehouse._calls.provenance import Provenance
 from statehouse._session.session import Session
 from statehouse._values import codec
 from statehouse._values.codec import Encoded
+from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import commits, requests
+from statehouse.models.attributes import Attributes, SortKey
 from statehouse.models.events import (
     CursorChange,
     LabelChange,
@@ -105,6 +107,7 @@ class BaseTransaction:
     _results: dict[int, OperationResult] | None = None
     """By operation index, for the operations that have a result."""
     _pending: PendingCommit | None = None
+    _attribute_updates = 0
     _skips_queue = False
     """Whether the commit must not wait behind the client's other commits."""
     _acknowledged: tuple[tuple[int, Subscriber, CursorChange], ...] = ()
@@ -446,6 +449,86 @@ class BaseTransaction:
             )
         change = LabelChange(requests.checked_own_label(name), requests.checked_number(at, "at"))
         self._buffer_system_change(agent_id, change, namespace=namespace)
+
+    def set_attributes(
+        self,
+        agent_id: str,
+        attributes: Attributes,
+        *,
+        sort_key: SortKey | None = None,
+        namespace: str | None = None,
+    ) -> None:
+        """Buffer the replacement of an agent's attributes, by which `find_agents` finds it.
+
+        Args:
+            agent_id: The agent. Its first write creates it.
+            attributes: One value or several for each name, at most 32 in total. A name has at most
+                128 bytes and a value 256. An empty mapping removes the attributes.
+            sort_key: `find_agents` lists the highest first. Defaults to the time of the commit.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large, or the transaction is full. It
+                stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
+        update = state.AttributesUpdate(
+            set=wire_attributes.pairs(attributes, "attributes"),
+            sort_key=wire_attributes.sort_key(sort_key),
+            replace=True,
+        )
+        self._buffer_attributes(agent_id, update, namespace)
+
+    def update_attributes(
+        self,
+        agent_id: str,
+        *,
+        set: Attributes | None = None,
+        add: Attributes | None = None,
+        remove: str | Iterable[str] = (),
+        sort_key: SortKey | None = None,
+        namespace: str | None = None,
+    ) -> None:
+        """Buffer a change to some attributes of an agent. Concurrent updates do not conflict.
+
+        The commit never fails because the agent would have more than 32 values. It keeps the first
+        31 of those set, the old ones and those added, and adds `"overflow": "true"`.
+
+        Args:
+            agent_id: The agent. Its first write creates it.
+            set: Attributes whose values replace the old ones.
+            add: Attributes whose values are added to the old ones.
+            remove: The names of the attributes to remove first.
+            sort_key: As in `set_attributes`, but a higher old sort key stays.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or exceeds the limits of `set_attributes`,
+                or the transaction is full. It stays usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
+        update = state.AttributesUpdate(
+            set=wire_attributes.pairs(set, "set"),
+            add=wire_attributes.pairs(add, "add"),
+            remove=wire_attributes.names(remove),
+            sort_key=wire_attributes.sort_key(sort_key),
+        )
+        # A name that is set to no values has no pair that would replace the old ones.
+        emptied = [name for name, values in (set or {}).items() if values != "" and not values]
+        update.remove[:] = wire_attributes.names([*update.remove, *emptied])
+        self._buffer_attributes(agent_id, update, namespace)
+
+    def _buffer_attributes(
+        self, agent_id: str, update: state.AttributesUpdate, namespace: str | None
+    ) -> None:
+        self._check_usable()
+        self._check_operation_limit()
+        if self._attribute_updates == limits.TRANSACTION_ATTRIBUTE_UPDATES_MAX:
+            raise _too_many("attribute_updates", limits.TRANSACTION_ATTRIBUTE_UPDATES_MAX)
+        change = state.SystemChange(update_attributes=update)
+        message = self._request(state.Operation, namespace, agent_id=agent_id, system_change=change)
+        self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
+        self._attribute_updates += 1
 
     def remove_agent(self, agent_id: str) -> None:
         """Buffer the removal of an agent, conditional on this transaction's reads.

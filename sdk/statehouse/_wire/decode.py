@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2, state_pb2
 
 from statehouse._values import codec, embedding
+from statehouse._wire import attributes
 from statehouse.errors import ProtocolError
 from statehouse.models import (
     activity,
@@ -144,6 +145,7 @@ def operation_of(operation: state_pb2.EventOperation) -> Operation:
         value = value_of(operation.value)
     elif operation.HasField("system_change"):
         key, system_change = "", system_change_of(operation.system_change)
+        erased, trimmed = operation.erased, operation.trimmed
     else:
         erased, trimmed = operation.erased, operation.trimmed
         deleted = not (erased or trimmed)
@@ -250,6 +252,8 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
         )
     },
     "Agent": lambda message: message.agent_id,
+    "Attribute": lambda message: (message.name, message.value),
+    "FoundAgent": attributes.found_agent,
     "AccessRole": lambda message: to_model(auth.Role, message, message.role),
     "AccessUser": lambda message: to_model(auth.User, message, message.user),
     "RevocationChange": partial(to_model, RevocationChange),

@@ -195,6 +195,7 @@ def _operation_from_dict(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
     if "system_change" in row:
         fields = dict(row["system_change"])
         system_change = CHANGE_TYPES[fields.pop("kind")](**fields)
+        scope |= {name: bool(row.get(name)) for name in ("erased", "trimmed")}
         return Operation("", None, version, system_change=system_change, **scope), None
     key, raw, erased = _field(row, "key", str), row.get("value_base64"), bool(row.get("erased"))
     if row["value"] is not None and (raw is not None or row["deleted"] or erased):

@@ -2,6 +2,7 @@
 
 from statehouse.models.auth import RevocationChange, RoleChange, UserChange
 from statehouse.models.events import (
+    AttributesChange,
     CursorChange,
     ErasureChange,
     ForkChange,
@@ -13,6 +14,7 @@ from statehouse.models.events import (
 )
 
 __all__ = [
+    "AttributesChange",
     "CursorChange",
     "ErasureChange",
     "ForkChange",

@@ -222,6 +222,25 @@ class RuleChange(Model):
         return f"rule for {self.agent_prefix}*/{self.key_prefix}*: {policy}"
 
 
+@dataclass(frozen=True, slots=True)
+class AttributesChange(Model):
+    """The agent's attributes were set or updated.
+
+    Attributes:
+        attributes: All its (name, value) pairs from this commit on. Empty if they were removed,
+            and if the operation is erased or trimmed.
+        sort_key: Its place in the order of `find_agents`.
+    """
+
+    kind: ClassVar = "attributes"
+    attributes: tuple[tuple[str, str], ...] = ()
+    sort_key: int = 0
+
+    def __str__(self) -> str:
+        pairs = " ".join(f"{name}={value}" for name, value in self.attributes)
+        return f"attributes {pairs or '(none)'}"
+
+
 SystemChange = (
     LabelChange
     | ForkChange
@@ -230,6 +249,7 @@ SystemChange = (
     | ErasureChange
     | LeaseChange
     | RuleChange
+    | AttributesChange
     | UserChange
     | RoleChange
     | RevocationChange
@@ -288,7 +308,8 @@ class Operation:
             result = {"namespace": self.namespace, "agent_id": self.agent_id}
         if self.system_change is not None:
             system_change = {"kind": self.system_change.kind, **self.system_change.to_dict()}
-            return result | {"system_change": system_change, "version": self.version}
+            flags = {name: True for name in ("erased", "trimmed") if getattr(self, name)}
+            return result | {"system_change": system_change, "version": self.version} | flags
         result |= {"key": self.key, **value_to_dict(self.value)}
         if self.before is not None:
             result["before"] = self.before.to_dict()

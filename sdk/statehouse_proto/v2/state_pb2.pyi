@@ -38,6 +38,8 @@ class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Action.ValueTy
     """Sets the key only if it has no value. The response reports whether it was skipped."""
     ACTION_EXPIRE: _Action.ValueType  # 5
     """Only in events: the key's TTL expired."""
+    ACTION_UPDATE_ATTRIBUTES: _Action.ValueType  # 12
+    """Only in events: the attributes are the result of an AttributesUpdate."""
 
 class Action(_Action, metaclass=_ActionEnumTypeWrapper):
     """What an operation does with its value."""
@@ -54,6 +56,8 @@ ACTION_CREATE: Action.ValueType  # 3
 """Sets the key only if it has no value. The response reports whether it was skipped."""
 ACTION_EXPIRE: Action.ValueType  # 5
 """Only in events: the key's TTL expired."""
+ACTION_UPDATE_ATTRIBUTES: Action.ValueType  # 12
+"""Only in events: the attributes are the result of an AttributesUpdate."""
 Global___Action: _TypeAlias = Action  # noqa: Y015
 
 @_typing.final
@@ -149,6 +153,8 @@ class SystemChange(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     REVOCATION_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    UPDATE_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
     IF_VERSION_GIVEN_FIELD_NUMBER: _builtins.int
     if_version: _builtins.int
@@ -174,6 +180,14 @@ class SystemChange(_message.Message):
     def role(self) -> Global___RoleChange: ...
     @_builtins.property
     def revocation(self) -> Global___RevocationChange: ...
+    @_builtins.property
+    def attributes(self) -> Global___AttributesChange:
+        """Only in events."""
+
+    @_builtins.property
+    def update_attributes(self) -> Global___AttributesUpdate:
+        """Only in requests."""
+
     def __init__(
         self,
         *,
@@ -187,18 +201,116 @@ class SystemChange(_message.Message):
         user: Global___UserChange | None = ...,
         role: Global___RoleChange | None = ...,
         revocation: Global___RevocationChange | None = ...,
+        attributes: Global___AttributesChange | None = ...,
+        update_attributes: Global___AttributesUpdate | None = ...,
         if_version: _builtins.int = ...,
         if_version_given: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "update_attributes", b"update_attributes", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "if_version", b"if_version", "if_version_given", b"if_version_given", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "if_version", b"if_version", "if_version_given", b"if_version_given", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "update_attributes", b"update_attributes", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["label", "fork", "cursor", "lease", "removal", "erasure", "rule", "user", "role", "revocation"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["label", "fork", "cursor", "lease", "removal", "erasure", "rule", "user", "role", "revocation", "attributes", "update_attributes"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___SystemChange: _TypeAlias = SystemChange  # noqa: Y015
+
+@_typing.final
+class Attribute(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    value: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Attribute: _TypeAlias = Attribute  # noqa: Y015
+
+@_typing.final
+class AttributesChange(_message.Message):
+    """The attributes that the agent has from this commit on. Empty if they were removed, and if the
+    operation is marked as erased or trimmed.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    SORT_KEY_FIELD_NUMBER: _builtins.int
+    sort_key: _builtins.int
+    @_builtins.property
+    def attributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]: ...
+    def __init__(
+        self,
+        *,
+        attributes: _abc.Iterable[Global___Attribute] | None = ...,
+        sort_key: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "sort_key", b"sort_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttributesChange: _TypeAlias = AttributesChange  # noqa: Y015
+
+@_typing.final
+class AttributesUpdate(_message.Message):
+    """Changes the agent's attributes without reading them. A name may have several values. If the
+    result has more than 32 pairs, it keeps the first 31 of those set, the old ones and those added,
+    and gets the pair ("overflow", "true").
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REMOVE_FIELD_NUMBER: _builtins.int
+    SET_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    SORT_KEY_FIELD_NUMBER: _builtins.int
+    REPLACE_FIELD_NUMBER: _builtins.int
+    sort_key: _builtins.int
+    """Below 2^63. Unset: the time of the commit, in microseconds. A higher old sort key stays."""
+    replace: _builtins.bool
+    """Discards the old attributes and their sort key first."""
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names that lose all their values."""
+
+    @_builtins.property
+    def set(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]:
+        """These replace all values of their names."""
+
+    @_builtins.property
+    def add(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]: ...
+    def __init__(
+        self,
+        *,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
+        set: _abc.Iterable[Global___Attribute] | None = ...,
+        add: _abc.Iterable[Global___Attribute] | None = ...,
+        sort_key: _builtins.int | None = ...,
+        replace: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_sort_key", b"_sort_key", "sort_key", b"sort_key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sort_key", b"_sort_key", "add", b"add", "remove", b"remove", "replace", b"replace", "set", b"set", "sort_key", b"sort_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__sort_key: _TypeAlias = _typing.Literal["sort_key"]  # noqa: Y015
+    _WhichOneofArgType__sort_key: _TypeAlias = _typing.Literal["_sort_key", b"_sort_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sort_key) -> _WhichOneofReturnType__sort_key | None: ...
+
+Global___AttributesUpdate: _TypeAlias = AttributesUpdate  # noqa: Y015
 
 @_typing.final
 class LabelChange(_message.Message):
@@ -1437,6 +1549,7 @@ class ListKeysRequest(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     PAGE_FIELD_NUMBER: _builtins.int
+    DELIMITER_FIELD_NUMBER: _builtins.int
     AT_LEAST_FIELD_NUMBER: _builtins.int
     ALLOW_FOLLOWER_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
@@ -1444,6 +1557,10 @@ class ListKeysRequest(_message.Message):
     agent_id: _builtins.str
     prefix: _builtins.str
     consistency: _common_pb2.Consistency.ValueType
+    delimiter: _builtins.str
+    """Keys that contain it after the prefix are cut off after its first occurrence there, and each
+    result is listed once, as in S3. page.after skips all keys that are cut off to the same result.
+    """
     at_least: _builtins.int
     allow_follower: _builtins.bool
     @_builtins.property
@@ -1461,13 +1578,14 @@ class ListKeysRequest(_message.Message):
         at: _common_pb2.Point | None = ...,
         consistency: _common_pb2.Consistency.ValueType = ...,
         page: Global___Page | None = ...,
+        delimiter: _builtins.str = ...,
         at_least: _builtins.int = ...,
         allow_follower: _builtins.bool = ...,
         verified: _common_pb2.Verified | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "page", b"page", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allow_follower", b"allow_follower", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "delimiter", b"delimiter", "namespace", b"namespace", "page", b"page", "prefix", b"prefix", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1805,6 +1923,200 @@ class ListAgentsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListAgentsResponse: _TypeAlias = ListAgentsResponse  # noqa: Y015
+
+@_typing.final
+class GetAttributesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    agent_id: _builtins.str
+    consistency: _common_pb2.Consistency.ValueType
+    at_least: _builtins.int
+    @_builtins.property
+    def at(self) -> _common_pb2.Point: ...
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        at: _common_pb2.Point | None = ...,
+        consistency: _common_pb2.Consistency.ValueType = ...,
+        at_least: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetAttributesRequest: _TypeAlias = GetAttributesRequest  # noqa: Y015
+
+@_typing.final
+class GetAttributesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    SERVED_AT_FIELD_NUMBER: _builtins.int
+    served_at: _builtins.int
+    @_builtins.property
+    def attributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]: ...
+    def __init__(
+        self,
+        *,
+        attributes: _abc.Iterable[Global___Attribute] | None = ...,
+        served_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "served_at", b"served_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetAttributesResponse: _TypeAlias = GetAttributesResponse  # noqa: Y015
+
+@_typing.final
+class Interval(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """Inclusive."""
+    end: _builtins.int
+    """Exclusive. Unset: there is no end."""
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        end: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_end", b"_end", "end", b"end"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end", b"_end", "end", b"end", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__end: _TypeAlias = _typing.Literal["end"]  # noqa: Y015
+    _WhichOneofArgType__end: _TypeAlias = _typing.Literal["_end", b"_end"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end) -> _WhichOneofReturnType__end | None: ...
+
+Global___Interval: _TypeAlias = Interval  # noqa: Y015
+
+@_typing.final
+class FindAgentsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    WHERE_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    SORT_KEYS_FIELD_NUMBER: _builtins.int
+    TIMES_US_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    prefix: _builtins.str
+    limit: _builtins.int
+    """The maximum number of agents. 0: no limit."""
+    consistency: _common_pb2.Consistency.ValueType
+    at_least: _builtins.int
+    @_builtins.property
+    def where(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]:
+        """An agent must have all of these."""
+
+    @_builtins.property
+    def sort_keys(self) -> Global___Interval: ...
+    @_builtins.property
+    def times_us(self) -> Global___Interval:
+        """Limits committed_at_us."""
+
+    @_builtins.property
+    def cursor(self) -> Global___FoundAgent:
+        """Starts after this result. Only its sort_key, commit_ts and agent_id are used."""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        where: _abc.Iterable[Global___Attribute] | None = ...,
+        prefix: _builtins.str = ...,
+        sort_keys: Global___Interval | None = ...,
+        times_us: Global___Interval | None = ...,
+        limit: _builtins.int = ...,
+        cursor: Global___FoundAgent | None = ...,
+        consistency: _common_pb2.Consistency.ValueType = ...,
+        at_least: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "sort_keys", b"sort_keys", "times_us", b"times_us"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_least", b"at_least", "consistency", b"consistency", "cursor", b"cursor", "limit", b"limit", "namespace", b"namespace", "prefix", b"prefix", "sort_keys", b"sort_keys", "times_us", b"times_us", "where", b"where"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindAgentsRequest: _TypeAlias = FindAgentsRequest  # noqa: Y015
+
+@_typing.final
+class FoundAgent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_FIELD_NUMBER: _builtins.int
+    SORT_KEY_FIELD_NUMBER: _builtins.int
+    COMMIT_TS_FIELD_NUMBER: _builtins.int
+    COMMITTED_AT_US_FIELD_NUMBER: _builtins.int
+    agent_id: _builtins.str
+    sort_key: _builtins.int
+    commit_ts: _builtins.int
+    """The commit that wrote the attributes."""
+    committed_at_us: _builtins.int
+    @_builtins.property
+    def attributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]: ...
+    def __init__(
+        self,
+        *,
+        agent_id: _builtins.str = ...,
+        attributes: _abc.Iterable[Global___Attribute] | None = ...,
+        sort_key: _builtins.int = ...,
+        commit_ts: _builtins.int = ...,
+        committed_at_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "attributes", b"attributes", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "sort_key", b"sort_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FoundAgent: _TypeAlias = FoundAgent  # noqa: Y015
+
+@_typing.final
+class FindAgentsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGENTS_FIELD_NUMBER: _builtins.int
+    SERVED_AT_FIELD_NUMBER: _builtins.int
+    served_at: _builtins.int
+    """The state that was searched includes this commit, and possibly later ones."""
+    @_builtins.property
+    def agents(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundAgent]:
+        """By descending sort_key, then by descending commit_ts, then by agent_id."""
+
+    def __init__(
+        self,
+        *,
+        agents: _abc.Iterable[Global___FoundAgent] | None = ...,
+        served_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "served_at", b"served_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindAgentsResponse: _TypeAlias = FindAgentsResponse  # noqa: Y015
 
 @_typing.final
 class ListLeasesRequest(_message.Message):

@@ -24,7 +24,7 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.core.model import Kind
-from statehouse_server.core.view import Put, StoredRows
+from statehouse_server.core.view import StoredRows
 
 LATEST_COMMIT_TS = 2**64 - 1
 """Later than any commit."""
@@ -79,7 +79,7 @@ class Mask:
     def covers(self, name: bytes, commit_ts: int) -> bool:
         """Whether the version at `commit_ts` of a key (encoded, without the agent) is masked."""
         if name.startswith(_SYSTEM_PREFIX):
-            return False
+            return name == system_records.ATTRIBUTES_KEY and commit_ts < self._before.get(b"", 0)
         return any(
             commit_ts < self._before.get(name[:length], 0) for length in self._prefix_lengths
         )
@@ -113,7 +113,7 @@ class Job(Struct, frozen=True, array_like=True, gc=False):
     prefix: bytes
     """The prefix of the keys to erase, encoded as in row keys."""
     depth: int = 0
-    """0: the agent's own records; n: the keys inherited from its nth ancestor."""
+    """0: the agent's records; n: the keys inherited from its nth ancestor; last: indexed forks."""
     start: bytes = b""
     """The row key at which to resume; empty for the first row at this depth."""
 
@@ -122,13 +122,9 @@ encode_job = msgpack.Encoder().encode
 decode_job = msgpack.Decoder(Job).decode
 
 
-def new_job(
-    agent: bytes, erasure: system_records.Erasure, commit_ts: int, committed_at_us: int
-) -> Put:
-    """Returns the row that starts an erasure."""
-    before = erasure.before or commit_ts
-    job = Job(commit_ts, committed_at_us, before, erasure.stored_prefix)
-    return Table.ERASURES, agent, encode_job(job)
+def new_job(erasure: system_records.Erasure, commit_ts: int, committed_at_us: int) -> Job:
+    """Returns the job that starts an erasure."""
+    return Job(commit_ts, committed_at_us, erasure.before or commit_ts, erasure.stored_prefix)
 
 
 def done_key(commit_ts: int) -> bytes:

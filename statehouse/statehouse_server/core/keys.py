@@ -79,6 +79,8 @@ class Table(IntEnum):
 
     The agent's state at that point is retained until the label or fork changes.
     """
+    ATTRIBUTE_INDEX = 21
+    """Lists the agents that have each attribute; see attribute_index.py."""
 
 
 META_FORMAT = b"format"

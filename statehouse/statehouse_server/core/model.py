@@ -47,6 +47,8 @@ class Action(IntEnum):
     """Renews a lease; the value is the commit_ts that acquired it. Creates no event."""
     EXPIRE = 5
     """The key's TTL expired. Occurs only in events."""
+    UPDATE_ATTRIBUTES = 12
+    """Applies the value, an `AttributesUpdate`, to the agent's attributes."""
 
 
 class Operation(Struct, frozen=True, array_like=True, gc=False):
@@ -297,7 +299,7 @@ class ActionRow(Struct, frozen=True, array_like=True, gc=False):
     action: int
     ttl_us: int = 0
     digest: bytes = b""
-    """For an increment: SHA-256 of the new value's salt + the amount."""
+    """For an increment or attribute update: SHA-256 of the new value's salt + the request."""
     skipped: EventOperationRow | None = None
     """For a skipped create: the existing version. Such an operation has no row of its own."""
 

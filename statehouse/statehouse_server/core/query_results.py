@@ -13,6 +13,16 @@ class AgentRow(Struct, frozen=True, gc=False):
     first_commit_ts: int
 
 
+class FoundAgent(Struct, frozen=True, gc=False):
+    """An agent that matched a search, and the commit that wrote its attributes."""
+
+    agent_id: str
+    pairs: tuple[tuple[str, str], ...]
+    sort_key: int
+    commit_ts: int
+    committed_at_us: int
+
+
 class ActiveAgent(Struct, frozen=True, gc=False):
     """An agent with its last event, or a group: a name prefix shared by several agents."""
 

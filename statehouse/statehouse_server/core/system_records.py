@@ -11,6 +11,7 @@ removal  removes an agent and its keys         null
 lease    a lock on a name, or the whole agent  [holder, ttl_us]
 cursor   a named consumer's position             [position, agent or "", prefix]
 rule     retention for agent and key prefixes  [versions, duration_us]
+attributes  the pairs by which an agent is found  [[[name, value], ...], sort_key]
 
 Cursors and rules belong to a namespace. For users, roles and revocations, see access.py.
 """
@@ -22,6 +23,7 @@ from msgspec import Struct, structs
 
 from statehouse_server.core import access, limits
 from statehouse_server.core.access import AccessRecord
+from statehouse_server.core.attributes import SORT_KEY_MAX, Attributes, AttributesUpdate
 from statehouse_server.core.keys import escaped, terminated
 from statehouse_server.core.model import Action, EventOperation, Kind, Operation, Transaction
 
@@ -35,6 +37,10 @@ REMOVED: Final = "\x00removed"
 """The key of a removal."""
 ERASED: Final = "\x00erased"
 """The key of an erasure."""
+ATTRIBUTES: Final = "\x00attributes"
+"""The key of an agent's attributes: the only system record that an erasure covers."""
+ATTRIBUTES_KEY: Final = terminated(ATTRIBUTES)
+"""The same, encoded as in row keys."""
 LEASE: Final = "\x00lease\x00"
 """Key prefix of leases; the name follows. The lease with an empty name claims the agent."""
 CURSORS: Final = "\x00cursors"
@@ -44,6 +50,8 @@ RULES: Final = "\x00rules"
 """The agent whose keys are the scopes of the retention rules, as JSON."""
 OWN_COMMIT: Final = 2**64 - 1
 """A label value that means the commit of the label's own transaction."""
+CHANGING_ATTRIBUTES: Final = (ATTRIBUTES, FORK, REMOVED)
+"""The system records that change an agent's attributes within their commit."""
 NEVER_TRIMMED: Final = (FORK, REMOVED, ERASED)
 """The system records needed to interpret all other records."""
 
@@ -58,6 +66,8 @@ _decode_erasure = msgspec.json.Decoder(tuple[str, str, int]).decode
 _decode_lease = msgspec.json.Decoder(tuple[str, int]).decode
 _decode_cursor = msgspec.json.Decoder(tuple[int, str, str]).decode
 _decode_scope = msgspec.json.Decoder(tuple[str, str]).decode
+_decode_attributes = msgspec.json.Decoder(Attributes).decode
+_decode_attributes_update = msgspec.json.Decoder(AttributesUpdate).decode
 _decode_rule = msgspec.json.Decoder(tuple[int, int]).decode
 
 
@@ -134,7 +144,18 @@ class Rule(Struct, frozen=True, gc=False):
         return agent_id.startswith(self.agent_prefix) and key.startswith(self.key_prefix)
 
 
-SystemRecord = Label | Fork | Removal | Erasure | Lease | Cursor | Rule | AccessRecord
+SystemRecord = (
+    Label
+    | Fork
+    | Removal
+    | Erasure
+    | Lease
+    | Cursor
+    | Rule
+    | AccessRecord
+    | Attributes
+    | AttributesUpdate
+)
 
 _SOLE_OPERATION_RECORDS = Fork | Removal | Erasure | Rule | AccessRecord
 """These must be the only operation of a transaction, except as in `erases_and_removes`."""
@@ -144,6 +165,8 @@ def operation_of(namespace: str, agent_id: str, system_record: SystemRecord) -> 
     """Returns the operation that stores a system record; not all kinds use both names."""
     if isinstance(system_record, AccessRecord):
         return access.operation_of(system_record)
+    if isinstance(system_record, Attributes | AttributesUpdate):
+        return _attributes_operation(namespace, agent_id, system_record)
     if isinstance(system_record, Label):
         key = LABEL + system_record.name
         if system_record.commit_ts == 0:
@@ -174,6 +197,17 @@ def operation_of(namespace: str, agent_id: str, system_record: SystemRecord) -> 
         return Operation(namespace, CURSORS, system_record.name, _TOMBSTONE, b"")
     value = _encode((system_record.position, system_record.agent_id, system_record.prefix))
     return Operation(namespace, CURSORS, system_record.name, _JSON, value)
+
+
+def _attributes_operation(
+    namespace: str, agent_id: str, record: Attributes | AttributesUpdate
+) -> Operation:
+    if isinstance(record, AttributesUpdate):
+        action = Action.UPDATE_ATTRIBUTES.value
+        return Operation(namespace, agent_id, ATTRIBUTES, _JSON, _encode(record), action)
+    if not record.pairs:
+        return Operation(namespace, agent_id, ATTRIBUTES, _TOMBSTONE, b"")
+    return Operation(namespace, agent_id, ATTRIBUTES, _JSON, _encode(record))
 
 
 def names_own_commit(transaction: Transaction) -> bool:
@@ -235,6 +269,11 @@ def validation_error(transaction: Transaction) -> str | None:
             return str(error)
         if (operation.namespace == access.NAMESPACE) != isinstance(system_record, AccessRecord):
             return f"{display_name(operation.agent_id, operation.key)} is in the wrong namespace"
+        is_update = operation.action == Action.UPDATE_ATTRIBUTES
+        if operation.key == ATTRIBUTES and not (
+            is_update and isinstance(system_record, AttributesUpdate)
+        ):
+            return f"the attributes of agent {operation.agent_id!r} change only by an update"
         is_only_operation = len(transaction.operations) == 1 or erases_and_removes(transaction)
         if isinstance(system_record, _SOLE_OPERATION_RECORDS) and not is_only_operation:
             subject = display_name(operation.agent_id, operation.key)
@@ -263,6 +302,8 @@ def decode_system_record(agent_id: str, key: str, kind: int, value: bytes) -> Sy
             return Cursor(key, 0, deleted=True)
         position, watched_agent, prefix = _decoded(_decode_cursor, kind, value, f"cursor {key!r}")
         return Cursor(key, _number(position, f"cursor {key!r}", 0), watched_agent, prefix)
+    if key == ATTRIBUTES:
+        return attributes_update_of(value) if value[:1] == b"{" else attributes_of(value)
     if key == FORK:
         subject = f"the fork of agent {agent_id!r}"
         parent_id, commit_ts = _decoded(_decode_fork, kind, value, subject)
@@ -284,6 +325,19 @@ def decode_system_record(agent_id: str, key: str, kind: int, value: bytes) -> Sy
         return Label(name, 0)
     subject = f"label {name!r}"
     return Label(name, _number(_decoded(_decode_point, kind, value, subject), subject, 1))
+
+
+def attributes_of(value: bytes) -> Attributes:
+    """Decodes the value of an attributes record, which is empty in a tombstone."""
+    return _decoded(_decode_attributes, _JSON, value, "the attributes") if value else Attributes()
+
+
+def attributes_update_of(value: bytes) -> AttributesUpdate:
+    """Decodes the value of an operation that updates attributes."""
+    update: AttributesUpdate = _decoded(_decode_attributes_update, _JSON, value, "the update")
+    if not 0 <= (update.sort_key or 0) <= SORT_KEY_MAX:
+        raise ValueError(f"the sort key is {update.sort_key}; it must be from 0 to {SORT_KEY_MAX}")
+    return update
 
 
 def erasure_of(value: bytes) -> Erasure:
@@ -328,6 +382,8 @@ def display_name(agent_id: str, key: str) -> str:
         return f"rule {key}"
     if agent_id == access.AGENT:
         return key.replace("/", " ", 1)
+    if key == ATTRIBUTES:
+        return "attributes"
     if key == FORK:
         return "fork"
     if key == REMOVED:

@@ -11,6 +11,7 @@ from functools import lru_cache
 import msgspec
 
 from statehouse_server.core import access, codec, limits, system_records
+from statehouse_server.core.attributes import AttributesUpdate, Pair
 from statehouse_server.core.errors import RequestError, invalid_argument, too_large
 from statehouse_server.core.model import (
     Action,
@@ -93,6 +94,8 @@ def check_transaction(
             _check_system_record(operation, field)
         else:
             check_operation(operation, field)
+    if len(system_indexes) > limits.TRANSACTION_ATTRIBUTE_UPDATES_MAX:
+        _check_attribute_updates(transaction)
     if transaction.ranges:
         _check_ranges(transaction.ranges)
     if transaction.preconditions:
@@ -221,6 +224,9 @@ def action_error(operation: Operation, operations: int) -> str | None:
         if not is_lease or operations > 1 or ttl_us or not operation.value.isdigit():
             return "is not a valid lease renewal"
         return None
+    if action == Action.UPDATE_ATTRIBUTES:
+        is_valid = operation.key == system_records.ATTRIBUTES and kind == _JSON and not ttl_us
+        return None if is_valid else "is not a valid update of attributes"
     if action not in _ACTIONS:
         return f"has the unknown action {action}"
     if system_records.is_system_record(operation.agent_id, operation.key):
@@ -277,6 +283,11 @@ def _check_system_record(operation: Operation, field: str) -> None:
         check_name(system_record.parent_id, field, "system_change.fork.parent_id")
     elif isinstance(system_record, system_records.Label):
         check_name(system_record.name, field, "system_change.label.name")
+    elif isinstance(system_record, AttributesUpdate):
+        path = f"{field}system_change.update_attributes."
+        check_attributes([(name, "") for name in system_record.remove], f"{path}remove")
+        check_attributes(system_record.set, f"{path}set")
+        check_attributes(system_record.add, f"{path}add")
     elif isinstance(system_record, system_records.Erasure):
         check_erasure(system_record, f"{field}system_change.")
     elif isinstance(system_record, system_records.Lease):
@@ -290,6 +301,26 @@ def _check_system_record(operation: Operation, field: str) -> None:
             check_name(system_record.agent_id, field, "system_change.cursor.agent_id")
         if system_record.prefix:
             check_name(system_record.prefix, field, "system_change.cursor.prefix")
+
+
+def check_attributes(pairs: Sequence[Pair], field: str) -> None:
+    """Checks the number of attributes, and their names and values."""
+    if len(pairs) > limits.ATTRIBUTES_MAX:
+        raise _too_large(f"the length of {field}", "attributes_max", len(pairs))
+    for name, value in pairs:
+        check_name(name, "a name in ", field)
+        if (size_bytes := len(name.encode())) > limits.ATTRIBUTE_NAME_BYTES_MAX:
+            raise _too_large(f"a name in {field}", "attribute_name_bytes_max", size_bytes)
+        if (size_bytes := _text_bytes(value, field)) > limits.ATTRIBUTE_VALUE_BYTES_MAX:
+            raise _too_large(f"a value in {field}", "attribute_value_bytes_max", size_bytes)
+
+
+def _check_attribute_updates(transaction: Transaction) -> None:
+    """Bounds the index rows of one commit: a short update may rewrite dozens of them."""
+    count = sum(operation.key == system_records.ATTRIBUTES for operation in transaction.operations)
+    if count > limits.TRANSACTION_ATTRIBUTE_UPDATES_MAX:
+        subject = "the number of attribute updates"
+        raise _too_large(subject, "transaction_attribute_updates_max", count)
 
 
 def check_erasure(erasure: system_records.Erasure, field: str) -> None:

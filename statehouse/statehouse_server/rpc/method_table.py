@@ -95,6 +95,20 @@ def state_methods(state: StateService, replays: Replays) -> list[MethodSpec]:
             pass_caller=True,
         ),
         MethodSpec(
+            method["GetAttributes"],
+            state.attributes.get_attributes,
+            validators.check_agent,
+            requirements.read_agent,
+            large_response=True,
+        ),
+        MethodSpec(
+            method["FindAgents"],
+            state.attributes.find_agents,
+            validators.check_find_agents,
+            requirements.BY_ROW,
+            pass_caller=True,
+        ),
+        MethodSpec(
             method["ListNamespaces"],
             state.list_namespaces,
             None,

@@ -7,9 +7,11 @@ from statehouse_proto.v2 import access_pb2, cluster_pb2, history_pb2, state_pb2
 
 from statehouse_server.core import limits, validation
 from statehouse_server.core.access import VERBS
+from statehouse_server.core.attributes import SORT_KEY_MAX
 from statehouse_server.core.codec import HASH_BYTES
 from statehouse_server.core.errors import invalid_argument, too_large
 from statehouse_server.core.system_records import Erasure
+from statehouse_server.rpc.wire.system_records import pairs_from_wire
 
 _COLUMNS_MAX = 1000
 _MEMBER_NAME_CHARACTERS_MAX = 256
@@ -70,6 +72,8 @@ def check_range(request: state_pb2.ListKeysRequest | state_pb2.ScanRequest) -> N
     """Reject invalid names and pages."""
     validation.check_scope(request.namespace, request.agent_id, request.prefix)
     validation.check_page(request.prefix, request.page.after)
+    if isinstance(request, state_pb2.ListKeysRequest) and request.delimiter:
+        validation.check_name(request.delimiter, "delimiter")
     if isinstance(request, state_pb2.ScanRequest) and request.recent:
         page, maximum = request.page, limits.GET_MANY_KEYS_MAX
         # The node sorts that many keys in memory.
@@ -99,6 +103,15 @@ def check_read_many(request: state_pb2.ReadManyRequest) -> None:
 def check_list_agents(request: state_pb2.ListAgentsRequest) -> None:
     check_agent_prefix(request)
     validation.check_page(request.prefix, request.page.after)
+
+
+def check_find_agents(request: state_pb2.FindAgentsRequest) -> None:
+    check_agent_prefix(request)
+    validation.check_attributes(pairs_from_wire(request.where), "where")
+    if request.HasField("cursor"):
+        validation.check_name(request.cursor.agent_id, "cursor.agent_id")
+        if request.cursor.sort_key > SORT_KEY_MAX:
+            raise invalid_argument("cursor.sort_key is too large; give an earlier result as cursor")
 
 
 def check_wait_for_lease(request: state_pb2.WaitForLeaseRequest) -> None:

@@ -333,6 +333,23 @@ class Database:
     def backward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
         return self._walk(table, start, prefix, backward=True)
 
+    def snapshot(self, table: Table) -> Callable[[bytes], Row | None]:
+        # An iterator keeps its files. A RocksDB snapshot would keep erased values in new ones.
+        with self._wrap_errors("read"):
+            rows = self._tables[table].iter()
+
+        def first(key: bytes) -> Row | None:
+            try:
+                rows.seek(key)
+                if (row_key := rows.key()) is None:
+                    rows.status()
+                    return None
+                return row_key, rows.value()
+            except Exception as error:
+                raise self._failed("read", error) from error
+
+        return first
+
     def _seek(self, table: Table, key: bytes, *, backward: bool) -> Row | None:
         try:
             rows = self._iterator_at(table, key, backward=backward)

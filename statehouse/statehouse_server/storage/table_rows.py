@@ -1,7 +1,7 @@
 """The read interface to tables, the store's errors, and caches for applying log entries."""
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, Protocol
 
@@ -94,6 +94,9 @@ class Rows(Protocol):
 
     def backward(self, table: Table, start: bytes, prefix: bytes) -> Iterator[Row]:
         """Yields rows from `start` down while their keys start with `prefix`."""
+
+    def snapshot(self, table: Table) -> Callable[[bytes], Row | None]:
+        """Returns a function like `first`, for the table as it is now."""
 
 
 VERSIONS_MAX: Final = 16 * 1024

@@ -61,7 +61,15 @@ INVALID_FIELDS = {
     "CheckAccess": {"verb": BAD},
 }
 """Other requests are made invalid through their namespace, if they have one."""
-OPEN_TO_ALL = {"Status", "CheckAccess", "ListAgents", "ListNamespaces", "GetCursor", "ListCursors"}
+OPEN_TO_ALL = {
+    "Status",
+    "FindAgents",
+    "CheckAccess",
+    "ListAgents",
+    "ListNamespaces",
+    "GetCursor",
+    "ListCursors",
+}
 
 _sequences = itertools.count(1000)
 

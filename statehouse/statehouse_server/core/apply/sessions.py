@@ -334,7 +334,9 @@ def _matches(
         return False
     if action.skipped:
         return True
-    digest = action.digest if action.action == Action.ADD else row.digest
+    if action.action == Action.UPDATE_ATTRIBUTES and row.kind == Kind.TOMBSTONE:
+        return True  # It left no attributes, and so no salt.
+    digest = action.digest or row.digest
     if row.kind != operation.kind or row.kind == Kind.TOMBSTONE or is_erased(record):
         return row.kind == operation.kind
     return digest == value_digest(record_salt(record) + operation.value)

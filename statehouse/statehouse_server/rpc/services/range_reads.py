@@ -81,7 +81,7 @@ def list_keys(reads: Reads, view: StateView, request: state_pb2.ListKeysRequest)
     def build(keys: list[str]) -> state_pb2.ListKeysResponse:
         return state_pb2.ListKeysResponse(keys=keys, served_at=at)
 
-    matches = view.keys(*names, request.prefix, at, page.after, page.reverse)
+    matches = view.keys(*names, request.prefix, at, page.after, page.reverse, request.delimiter)
     return Rows(page_of(matches, page), len, build)
 
 

@@ -112,6 +112,12 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
     """Fill an empty message with an operation or a system record."""
     message.namespace = operation.namespace
     message.version = operation.version
+    is_gone = operation.value is ERASED or operation.value is TRIMMED_VALUE
+    if is_gone and operation.key == system_records.ATTRIBUTES:
+        message.agent_id = operation.agent_id
+        message.system_change.attributes.SetInParent()
+        message.erased, message.trimmed = operation.value is ERASED, operation.value is not ERASED
+        return
     if operation.value is TRIMMED_VALUE:
         message.trimmed = True
         message.agent_id, message.key = names_to_wire(operation.agent_id, operation.key)

@@ -1,5 +1,6 @@
 """Converts system records, which the protocol calls marks, to and from messages."""
 
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec import structs, to_builtins
@@ -16,6 +17,7 @@ from statehouse_server.core.access import (
     Token,
     User,
 )
+from statehouse_server.core.attributes import Attributes, AttributesUpdate, Pair
 from statehouse_server.core.errors import invalid_argument
 from statehouse_server.core.model import (
     Action,
@@ -110,6 +112,15 @@ def _record_from_wire(message: state_pb2.SystemChange) -> SystemRecord:
         raise invalid_argument(
             "system_change.erasure.through is only set in replays; use before instead"
         )
+    if message.HasField("attributes"):
+        raise invalid_argument(
+            "system_change.attributes is only set in replays; use update_attributes instead"
+        )
+    if message.HasField("update_attributes"):
+        update = message.update_attributes
+        sort_key = update.sort_key if update.HasField("sort_key") else None
+        pairs = pairs_from_wire(update.set), pairs_from_wire(update.add)
+        return AttributesUpdate(tuple(update.remove), *pairs, sort_key, update.replace)
     for kind, name in _FLAT_RECORDS.items():
         if message.HasField(name):
             fields = getattr(message, name)
@@ -154,6 +165,10 @@ def names_to_wire(agent_id: str, key: str) -> tuple[str, str]:
 
 
 def _record_to_wire(record: SystemRecord) -> state_pb2.SystemChange:
+    if isinstance(record, Attributes):
+        pairs = pairs_to_wire(record.pairs)
+        change = state_pb2.AttributesChange(attributes=pairs, sort_key=record.sort_key)
+        return state_pb2.SystemChange(attributes=change)
     if isinstance(record, User):
         return state_pb2.SystemChange(user=user_to_wire(record))
     if isinstance(record, Role):
@@ -162,6 +177,14 @@ def _record_to_wire(record: SystemRecord) -> state_pb2.SystemChange:
         return state_pb2.SystemChange(revocation=revocation_to_wire(record))
     fields: dict[str, Any] = {_FLAT_RECORDS[type(record)]: structs.asdict(record)}
     return state_pb2.SystemChange(**fields)
+
+
+def pairs_from_wire(attributes: Iterable[state_pb2.Attribute]) -> tuple[Pair, ...]:
+    return tuple([(attribute.name, attribute.value) for attribute in attributes])
+
+
+def pairs_to_wire(pairs: Iterable[Pair]) -> list[state_pb2.Attribute]:
+    return [state_pb2.Attribute(name=name, value=value) for name, value in pairs]
 
 
 def rule_from_wire(rule: state_pb2.RuleChange) -> Rule:

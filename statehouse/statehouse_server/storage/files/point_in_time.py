@@ -17,6 +17,8 @@ import msgspec
 
 from statehouse_server.core import access, codec, generations, system_records
 from statehouse_server.core.apply.agents import Agents
+from statehouse_server.core.apply.attribute_indexer import AttributeIndexer
+from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.records import Records
 from statehouse_server.core.apply.retention import pins
 from statehouse_server.core.apply.retention.watermarks import (
@@ -55,7 +57,12 @@ from statehouse_server.core.system_records import Rule
 from statehouse_server.core.view import Delete, Put
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.mvcc.trims import last_commit_at
-from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError, missing_event
+from statehouse_server.storage.table_rows import (
+    EngineView,
+    StoreFailedError,
+    StoreOpenError,
+    missing_event,
+)
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _LEASE_PREFIX: Final = escaped(system_records.LEASE)
@@ -104,6 +111,8 @@ class _Rollback:
         """The keys of the labels and forks that changed or were removed after `last`."""
         self._removed_at: dict[bytes, int] = {}
         """The first removal after `last`, by agent."""
+        self._reindexed: set[bytes] = set()
+        """The agents whose attributes may have changed after `last`."""
 
     def run(self) -> list[tuple[str, Rule]]:
         state = codec.decode_state(self._database.get(Table.META, META_STATE) or b"")
@@ -132,6 +141,7 @@ class _Rollback:
         self._set_watermark()
         self._set_head(state)
         self._write()
+        self._index_attributes(state)
         return self._dropped_rules()
 
     def _check(self, state: State) -> None:
@@ -191,6 +201,15 @@ class _Rollback:
         self._puts.append((Table.TIMES, u64(time_us), last))
         self._puts.append((Table.META, META_STATE, codec.encode_state(state)))
         self._deletes.append((Table.TRIMMED, SWEEP))
+
+    def _index_attributes(self, state: State) -> None:
+        """Rebuilds index rows from the rolled-back records."""
+        view = EngineView(self._database, state.head)
+        for agent in sorted(self._reindexed):
+            indexer = AttributeIndexer(view, Commits(view))
+            indexer.refresh(agent)
+            indexer.add_rows(self._puts, self._deletes)
+            self._write()
 
     def _count_claims(self) -> int:
         """Counts the claimed agents, ignoring the lease rows that removed agents left behind."""
@@ -343,6 +362,8 @@ class _Rollback:
                 self._removed_at[agent] = event.commit_ts
             elif row.agent_id == system_records.RULES:
                 self._rules.add(key)
+            if row.key in system_records.CHANGING_ATTRIBUTES:
+                self._reindexed.add(agent)
             deletes.append((Table.RECORDS, record_key(key, *record)))
             deletes.append((Table.AGENT_EVENTS, agent + encoded_ts))
             self._set_key(agent, key)

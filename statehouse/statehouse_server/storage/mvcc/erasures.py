@@ -9,7 +9,7 @@ that it may not read.
 
 import heapq
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Final
 
 from msgspec import structs
@@ -220,7 +220,9 @@ def _covers_any(
         last = min(segment.through, erasure.before - 1) if erasure.before else segment.through
         key_prefix = segment.agent + erasure.stored_prefix
         start = key_prefix if erasure.stored_prefix else key_prefix + b"\x01"
-        for key, _ in rows.forward(Table.LATEST, start, key_prefix):
+        keys = (key for key, _ in rows.forward(Table.LATEST, start, key_prefix))
+        attributes = [] if erasure.stored_prefix else [key_prefix + system_records.ATTRIBUTES_KEY]
+        for key in chain(attributes, keys):
             entry = rows.first(Table.RECORDS, record_key(key, last))
             if (
                 entry

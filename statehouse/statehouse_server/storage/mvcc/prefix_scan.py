@@ -1,9 +1,10 @@
 """Prefix scan over one table, forward or reverse, from a start key."""
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple, TypeVar
 
 from statehouse_server.core.keys import Table, escaped, terminated
+from statehouse_server.core.limits import NAME_BYTES_MAX
 from statehouse_server.storage.table_rows import Row, Rows
 
 Item = TypeVar("Item")
@@ -12,6 +13,8 @@ Item = TypeVar("Item")
 _AFTER_SYSTEM_RECORDS = b"\x01"
 # 0xFF never occurs in UTF-8, so prefix + 0xFF sorts after every name with that prefix.
 _AFTER_ALL = b"\xff"
+# Longer than any name, so prefix + this sorts after every name with that prefix.
+_LAST_SUFFIX = chr(0x10FFFF) * (NAME_BYTES_MAX // 4 + 1)
 
 
 class PrefixScan(NamedTuple):
@@ -51,6 +54,31 @@ class PrefixScan(NamedTuple):
         if not encoded.startswith(escaped(self.prefix) or (b"" if name[:1] > "\x00" else b"\xff")):
             return False
         return not after or (encoded < after if self.reverse else encoded > after)
+
+
+def common_prefixes(
+    names: Callable[[PrefixScan], Iterator[str | None]], scan: PrefixScan, delimiter: str
+) -> Iterator[str | None]:
+    """Cuts the names of a scan off after the first delimiter that follows the prefix, as S3 does.
+
+    Each result is yielded once, and the scan seeks past the other names that begin with it.
+    """
+
+    def group_of(name: str) -> str:
+        end = name.find(delimiter, len(scan.prefix))
+        return "" if end < 0 else name[: end + len(delimiter)]
+
+    group = group_of(scan.after)
+    while True:
+        if group:
+            scan = scan._replace(after=group if scan.reverse else group + _LAST_SUFFIX)
+        for name in names(scan):
+            group = "" if name is None else group_of(name)
+            yield group or name
+            if group:
+                break
+        else:
+            return
 
 
 def join_by_key(

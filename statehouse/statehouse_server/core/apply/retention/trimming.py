@@ -228,7 +228,8 @@ class Trimming:
 
     def _trim_value(self, row: EventOperationRow, commit_ts: int, replacement: Replacement) -> None:
         """Removes the value of a version whose event stays."""
-        if row.kind == _TOMBSTONE or system_records.is_system_record(row.agent_id, row.key):
+        is_system = system_records.is_system_record(row.agent_id, row.key)
+        if row.kind == _TOMBSTONE or (is_system and row.key != system_records.ATTRIBUTES):
             return
         agent = agent_key(row.namespace, row.agent_id)
         key = agent + terminated(row.key)

@@ -1,0 +1,34 @@
+"""The attributes of agents, and the agents that are found by them."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from statehouse.models.state import Model
+
+Attributes = Mapping[str, str | Sequence[str]]
+"""Attribute names, each with one value or several."""
+
+SortKey = int | datetime
+"""An integer from 0 to 2**63 - 1. An aware datetime stands for its microseconds since 1970."""
+
+
+@dataclass(frozen=True, slots=True)
+class FoundAgent(Model):
+    """A result of `find_agents`.
+
+    Attributes:
+        agent_id: The agent.
+        attributes: The values of each of its attributes.
+        sort_key: Its place in the order; by default the time of `commit_ts`, in microseconds.
+        commit_ts: The commit that last set or updated its attributes.
+        committed_at: The time of that commit.
+        cursor: Pass it to `find_agents` to continue after this agent.
+    """
+
+    agent_id: str
+    attributes: dict[str, list[str]]
+    sort_key: int
+    commit_ts: int
+    committed_at: datetime
+    cursor: str

@@ -1,0 +1,80 @@
+"""Serves the methods of StateService that read agent attributes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from functools import partial
+
+from statehouse_proto.v2 import state_pb2
+
+from statehouse_server.core.attributes import SORT_KEY_MAX
+from statehouse_server.core.query_results import FoundAgent
+from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
+from statehouse_server.rpc.backend import AgentQuery
+from statehouse_server.rpc.backpressure.streaming import limit_rows
+from statehouse_server.rpc.services.point_resolution import LabelScope
+from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.wire.system_records import pairs_from_wire, pairs_to_wire
+
+
+class AgentAttributes:
+    """The attribute methods of StateService."""
+
+    def __init__(self, reads: Reads) -> None:
+        self._reads = reads
+
+    async def get_attributes(
+        self, request: state_pb2.GetAttributesRequest
+    ) -> state_pb2.GetAttributesResponse:
+        names = request.namespace, request.agent_id
+        async with self._reads.view(request, request.at) as view:
+            at = self._reads.resolve(view, request, "at", LabelScope(*names))
+            pairs = pairs_to_wire(view.attributes(*names, at).pairs)
+            return state_pb2.GetAttributesResponse(attributes=pairs, served_at=at)
+
+    async def find_agents(
+        self, request: state_pb2.FindAgentsRequest, caller: Caller = UNRESTRICTED
+    ) -> AsyncGenerator[bytes, None]:
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[FoundAgent]) -> state_pb2.FindAgentsResponse:
+                served_at = max([view.commit_ts, *[row.commit_ts for row in rows]])
+                agents = map(_agent_to_wire, rows)
+                return state_pb2.FindAgentsResponse(agents=agents, served_at=served_at)
+
+            matches = view.find_agents(_query(request), partial(caller.may_read, request.namespace))
+            may_match = caller.may_read_any_of(request.namespace)
+            rows = limit_rows(matches if may_match else (), request.limit)
+            async for message in self._reads.stream(rows, _agent_bytes, build):
+                yield message
+
+
+def _query(request: state_pb2.FindAgentsRequest) -> AgentQuery:
+    last = request.cursor
+    return AgentQuery(
+        request.namespace,
+        pairs_from_wire(request.where),
+        request.prefix,
+        _range(request.sort_keys),
+        _range(request.times_us),
+        (last.sort_key, last.commit_ts, last.agent_id) if request.HasField("cursor") else None,
+    )
+
+
+def _range(interval: state_pb2.Interval) -> range:
+    end = SORT_KEY_MAX + 1
+    return range(interval.start, min(interval.end, end) if interval.HasField("end") else end)
+
+
+def _agent_to_wire(row: FoundAgent) -> state_pb2.FoundAgent:
+    return state_pb2.FoundAgent(
+        agent_id=row.agent_id,
+        attributes=pairs_to_wire(row.pairs),
+        sort_key=row.sort_key,
+        commit_ts=row.commit_ts,
+        committed_at_us=row.committed_at_us,
+    )
+
+
+def _agent_bytes(row: FoundAgent) -> int:
+    return len(row.agent_id) + sum([len(name) + len(value) for name, value in row.pairs])
