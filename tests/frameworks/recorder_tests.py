@@ -435,6 +435,6 @@ def test_the_tutorial_works_as_shown(reader, tmp_path):
     with subprocess.Popen([sys.executable, "model_here.py"], cwd=tmp_path) as model:
         try:
             eventually(lambda: is_listening(int(port)))
-            assert reader(page, f"http://127.0.0.1:{port}") == 5
+            assert reader(page, f"http://127.0.0.1:{port}") == 8
         finally:
             model.kill()

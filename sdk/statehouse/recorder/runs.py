@@ -15,7 +15,7 @@ from statehouse import Get, InvalidRequestError, NotFoundError, Scan, Statehouse
 from statehouse._shared.extras import requires_extra
 from statehouse._values.formatting import Printable
 from statehouse.recorder.calls import FORMAT, MODEL, Call
-from statehouse.recorder.connection import connect
+from statehouse.recorder.connection import ClientOrUrl, connect
 from statehouse.recorder.prices import Prices, billing_of, check, cost_of, totals_with
 from statehouse.recorder.requests import DeltaEncoder, restore
 from statehouse.recorder.writer import Rows, RunWriter
@@ -79,9 +79,7 @@ class Run(Printable):
     """The last commit that changed its totals; 0 for a run from a file."""
 
     @classmethod
-    def load(
-        cls, agent_id: str, run_id: str, client: Statehouse | str | Path | None = None
-    ) -> Self:
+    def load(cls, agent_id: str, run_id: str, client: ClientOrUrl = None) -> Self:
         """Read a run from the cluster.
 
         Args:
@@ -101,9 +99,7 @@ class Run(Printable):
         return run
 
     @classmethod
-    def find(
-        cls, agent_id: str, run_id: str, client: Statehouse | str | Path | None = None
-    ) -> Self | None:
+    def find(cls, agent_id: str, run_id: str, client: ClientOrUrl = None) -> Self | None:
         """Read a run from the cluster, if it exists.
 
         Args:
@@ -192,9 +188,7 @@ class Run(Printable):
         costs = [call.info.get("cost") for call in calls if "tokens" in call.info]
         return None if None in costs else round(sum(cost for cost in costs if cost), 9)
 
-    def reprice(
-        self, prices: Prices | None = None, client: Statehouse | str | Path | None = None
-    ) -> Run:
+    def reprice(self, prices: Prices | None = None, client: ClientOrUrl = None) -> Run:
         """Recompute and store the run's tokens and costs.
 
         Args:

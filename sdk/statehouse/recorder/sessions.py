@@ -24,7 +24,7 @@ from statehouse import (
 )
 from statehouse.integrations._base.bridge import without_root_spans
 from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, Call
-from statehouse.recorder.connection import connect
+from statehouse.recorder.connection import ClientOrUrl, connect
 from statehouse.recorder.digests import new_salt
 from statehouse.recorder.prices import Prices, check, totals_with
 from statehouse.recorder.recording import (
@@ -199,7 +199,7 @@ def record(
     agent_id: str,
     run_id: str | None = None,
     *,
-    client: Statehouse | str | Path | None = None,
+    client: ClientOrUrl = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
 ) -> Session:
@@ -213,8 +213,8 @@ def record(
         agent_id: The agent that stores the run.
         run_id: Defaults to a new id that starts with the time. If this run failed or was
             interrupted, it is resumed: calls that succeeded are served from the recording.
-        client: A blocking client, which is never closed, or a URL. Defaults to `Statehouse()`.
-            If the agent is claimed, pass the claim's `client`.
+        client: A client of either kind, which is never closed, or a URL. Defaults to
+            `Statehouse()`. If the agent is claimed, pass the claim's `client`.
         prices: Per model, the price of a million tokens, such as
             `{"gpt-5": {"input": 1.25, "output": 10, "cache_read": 0.125}}`. Defaults to list prices
             in US dollars, if the `prices` extra is installed.
@@ -239,6 +239,8 @@ def replay(
     redact: Redact | None = None,
 ) -> Session:
     """Run a block against a recording, without calling models or tools.
+
+    By default no tool's code is executed, so a bug in a tool goes unnoticed: see `serve`.
 
     Args:
         run: A `Run`, or a file that `Run.save` wrote.
@@ -282,7 +284,7 @@ def fork(
     *,
     model: str | None = None,
     state: Literal["start", "call"] | None = None,
-    client: Statehouse | str | Path | None = None,
+    client: ClientOrUrl = None,
     prices: Prices | None = None,
     redact: Redact | None = None,
 ) -> Session:
@@ -299,7 +301,7 @@ def fork(
             for a block that runs the whole application again. With "call", it is as before the
             call, for a block that continues from there. Defaults to "start" if the agent holds a
             framework's conversation, and otherwise to "call".
-        client: A blocking client, which is never closed, or a URL. Defaults to `Statehouse()`.
+        client: A client of either kind, which is never closed, or a URL, as for `record`.
         prices: A price list as for `record`.
         redact: A function as for `record`.
 
@@ -317,16 +319,14 @@ def fork(
     return Session(lambda: _start_with_client(client, start))
 
 
-def _start_with_client(
-    client: Statehouse | str | Path | None, start: Callable[[Statehouse], Recorder]
-) -> Recorder:
+def _start_with_client(client: ClientOrUrl, start: Callable[[Statehouse], Recorder]) -> Recorder:
     """Start a recorder. A client that is created here is closed when the run ends."""
+    # A run that is resumed from a stale read would repeat calls.
     if isinstance(client, Statehouse):
-        # A run that is resumed from a stale read would repeat calls.
         return start(without_root_spans(client.with_options(stale=False)))
     own_client = connect(client)
     try:
-        recorder = start(without_root_spans(own_client))
+        recorder = start(without_root_spans(own_client.with_options(stale=False)))
     except BaseException:
         own_client.close()
         raise

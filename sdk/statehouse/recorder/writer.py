@@ -28,7 +28,7 @@ from statehouse import (
 )
 from statehouse._shared.deadline import Deadline
 from statehouse.integrations._base.batching import OPERATIONS_MAX
-from statehouse.recorder.connection import connect
+from statehouse.recorder.connection import ClientOrUrl, connect
 
 LOG: Final = logging.getLogger("statehouse.recorder")
 
@@ -302,7 +302,7 @@ class RunWriter:
         return f"run {run_id!r} of agent {agent_id!r}"
 
 
-def recover(path: Path | str, client: Statehouse | str | Path | None = None) -> None:
+def recover(path: Path | str, client: ClientOrUrl = None) -> None:
     """Commit the rows that a run saved to a file during an outage, then delete the file.
 
     Args:

@@ -347,9 +347,18 @@ def test_self_recording_application_can_be_replayed_and_forked(client, agent_id,
     assert Run.load(agent_id, "trip", client) == run
 
 
-def test_asyncio_client_is_rejected(agent_id):
-    with pytest.raises(InvalidRequestError, match="takes a Statehouse"):
-        record(agent_id, client=AsyncStatehouse()).__enter__()
+def test_an_asyncio_client_records_in_its_namespace_and_stays_open(server, client, agent_id):
+    async def main():
+        async with AsyncStatehouse(server.url) as root:
+            scoped = root.with_options(namespace="other")
+            async with record(agent_id, "trip", client=scoped):
+                await slow(1)
+            assert await scoped.get(agent_id, "runs/trip") is not None
+            return Run.load(agent_id, "trip", scoped)
+
+    run = asyncio.run(main())
+    assert [call.info["name"] for call in run.calls] == ["slow"]
+    assert Run.find(agent_id, "trip", client) is None
 
 
 @tool
