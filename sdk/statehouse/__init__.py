@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from statehouse.errors import (
         AgentExistsError,
         AgentNotFoundError,
+        AlreadyCommittedError,
         Conflict,
         ConflictError,
         ConnectionError,
@@ -156,6 +157,7 @@ __all__ = [
     "AddProgress",
     "AgentExistsError",
     "AgentNotFoundError",
+    "AlreadyCommittedError",
     "AsyncActivityLog",
     "AsyncAuth",
     "AsyncClaim",

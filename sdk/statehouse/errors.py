@@ -110,10 +110,22 @@ class NotAnIntegerError(TransactionError):
         self.kind = kind
 
 
-class IdempotencyKeyError(TransactionError):
-    """The idempotency key has already committed, and this call is not a valid retry of it.
+class AlreadyCommittedError(TransactionError):
+    """An earlier call with this idempotency key committed, and its result cannot be returned.
 
-    Its operations were different, or its results can no longer be read. This call wrote nothing.
+    This call wrote nothing. Treat the request as done.
+
+    Attributes:
+        commit_ts: The commit that used the key.
+    """
+
+    def __init__(self, message: str = "", commit_ts: int = 0) -> None:
+        super().__init__(message)
+        self.commit_ts = commit_ts
+
+
+class IdempotencyKeyError(TransactionError):
+    """The idempotency key has already committed, with different writes. This call wrote nothing.
 
     Attributes:
         commit_ts: The commit that used the key.

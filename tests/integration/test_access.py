@@ -639,14 +639,20 @@ def test_console_conversation_hides_memory_and_readers_that_the_user_may_not_rea
             assert ("hello ada" in page, "hello ben" in page) == (True, False), page
 
 
-def test_idempotency_key_needs_access_to_its_records(secure):
-    grants = Grant.on("keyed/a", "write"), Grant.on("keyed/.idempotency-keys", "read", "write")
-    secure.create_user("webhook", *grants)
-    with secure.client("clerk") as clerk, secure.client("webhook") as webhook:
-        error = denied(clerk.put, "bill-keyed", "k", 1, idempotency_key="k")
-        assert error.endswith("default/.idempotency-keys")
-        put = partial(webhook.with_options(namespace="keyed").put, "a", "k", 1, idempotency_key="k")
-        assert put() == put()
+def test_idempotency_keys_belong_to_their_user(secure):
+    for user in ("eve", "bob"):
+        secure.create_user(user, Grant.on(f"keyed/{user}", "write"))
+    with (
+        secure.client("eve", namespace="keyed") as eve,
+        secure.client("bob", namespace="keyed") as bob,
+        secure.client(namespace="keyed") as admin,
+    ):
+        eve.put("eve", "order/7", "paid", idempotency_key="order-7")
+        eve.put("eve", "order/8", "paid", idempotency_key="order-8")
+        pay = partial(bob.put, "bob", "order/7", "paid", idempotency_key="order-7")
+        assert pay() == pay() == admin.get_state("bob", "order/7").commit_ts
+        bob.transact(lambda tx: tx.put("bob", "order/8", "paid"), idempotency_key="order-8")
+        assert admin.get("bob", "order/8") == "paid"
 
 
 def test_provenance_neither_discloses_nor_probes_hidden_agents(secure):

@@ -3,20 +3,17 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from hashlib import sha256
 from uuid import uuid4
 
 import pytest
-from statehouse._calls.idempotency import IdempotencyKey
 
 from statehouse import (
+    AlreadyCommittedError,
     AsyncStatehouse,
     ConflictError,
     IdempotencyKeyError,
     InvalidRequestError,
-    NoLeaderError,
     Statehouse,
-    TransactionAbortedError,
 )
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
@@ -59,9 +56,8 @@ def test_repeat_gets_the_original_results_and_writes_nothing(client, other):
     last_ts = client.put("a", "count", 0)
     second = commit(other)
     assert (first.is_duplicate, second.is_duplicate) == (False, True)
-    for name in ("commit_ts", "committed_at_us", "results"):
+    for name in ("commit_ts", "committed_at_us", "results", "versions"):
         assert getattr(second, name) == getattr(first, name)
-    assert second.versions == [0, *first.versions[1:-1], 0]
     assert [event.commit_ts for event in client.replay("a")][-1] == last_ts
 
 
@@ -78,27 +74,30 @@ def test_different_writes_are_rejected_and_namespaces_are_separate(client):
     )
 
 
-def test_repeat_reads_what_the_original_read(client, other):
+def test_repeated_function_does_not_run_even_after_its_inputs_were_erased(client, other):
     client.put("bank", "balance", 100)
     assert client.transact(withdraw, idempotency_key="k") == 40
-    assert other.transact(withdraw, idempotency_key="k") == 40
-    with other.begin_transaction(idempotency_key="k") as tx:
-        assert [record.value for record in tx.scan_prefix("bank", "")] == [100]
-        tx.abort()
+    commit_ts = client.get_state("bank", "balance").commit_ts
+    client.erase("bank", key="balance", before=commit_ts)
+    with pytest.raises(AlreadyCommittedError) as caught:
+        other.transact(lambda _: pytest.fail("it ran again"), idempotency_key="k")
+    assert caught.value.commit_ts == commit_ts
+    with pytest.raises(AlreadyCommittedError), other.begin_transaction(idempotency_key="k") as tx:
+        tx.scan_prefix("bank", "")
     assert client.get("bank", "balance") == 40
 
 
-def test_original_that_commits_during_the_repeat_causes_a_rerun(client, other):
-    def withdraw_with_concurrent_commit(tx):
-        remaining = withdraw(tx)
-        if remaining == 40:
-            other.put("bank", "balance", 200)
-            other.transact(withdraw, idempotency_key="k")
-        return remaining
+@pytest.mark.parametrize("deposit", [0, 100])
+def test_overlapping_repeat_does_not_return_its_own_result(client, other, deposit):
+    def withdraw_after_the_other(tx):
+        other.increment("bank", "balance", deposit)
+        other.transact(withdraw, idempotency_key="k")
+        return withdraw(tx)
 
     client.put("bank", "balance", 100)
-    assert client.transact(withdraw_with_concurrent_commit, idempotency_key="k") == 140
-    assert client.get("bank", "balance") == 140
+    with pytest.raises(AlreadyCommittedError):
+        client.transact(withdraw_after_the_other, idempotency_key="k")
+    assert client.get("bank", "balance") == 40 + deposit
 
 
 def test_concurrent_clients_commit_once(cluster, client):
@@ -129,23 +128,23 @@ def test_key_stays_used_after_rollback_erasure_and_removal(client):
     assert client.list_keys("a") == []
 
 
-def test_erasing_the_record_removes_its_digest_and_frees_the_key(client):
-    commit_ts = client.put("a", "pin", 1234, idempotency_key="k")
-    name = sha256(b"k").hexdigest()
-    client.erase(".idempotency-keys", key=name)
-    assert client.get_state(".idempotency-keys", name, at=commit_ts).erased
-    assert client.put("a", "pin", 1, idempotency_key="k") > commit_ts
+def test_erased_value_cannot_be_guessed_and_an_erased_sum_is_not_invented(client):
+    commit_ts = client.put("a", "pin", 1234, idempotency_key="put")
+    client.increment("a", "count", idempotency_key="add")
+    client.erase("a", everything=True)
+    assert {client.put("a", "pin", pin, idempotency_key="put") for pin in (1, 1234)} == {commit_ts}
+    with pytest.raises(AlreadyCommittedError, match="erased") as caught:
+        client.increment("a", "count", idempotency_key="add")
+    assert caught.value.commit_ts == commit_ts + 1
+    assert (client.list_agents(), client.list_keys("a")) == (["a"], [])
 
 
-def test_results_that_cannot_be_read_are_never_guessed(client):
+def test_results_survive_the_reuse_of_the_name_by_a_fork(client):
     client.put("parent", "k", 0)
     assert client.create("a", "k", 1, idempotency_key="create")
-    commit_ts = client.put("a", "k", 2, idempotency_key="put")
     client.remove_agent("a")
     client.fork("parent", "a")
-    assert client.put("a", "k", 2, idempotency_key="put") == commit_ts
-    with pytest.raises(IdempotencyKeyError, match="results"):
-        client.create("a", "k", 1, idempotency_key="create")
+    assert client.create("a", "k", 1, idempotency_key="create")
     assert client.get("a", "k") == 0
 
 
@@ -153,20 +152,6 @@ def test_inbox_of_a_claimed_agent_accepts_a_keyed_write(client, other):
     with client.claim("a"):
         keys = {other.append("a", "inbox/", "hi", idempotency_key="k") for _ in range(2)}
     assert client.list_keys("a") == list(keys)
-
-
-def test_commit_can_be_retried_if_the_lookup_fails(client, monkeypatch):
-    async def fail(*_):
-        raise NoLeaderError("an election")
-
-    commit_ts = client.put("a", "k", 1, idempotency_key="k")
-    tx = client.begin_transaction(idempotency_key="k")
-    tx.put("a", "k", 1)
-    with monkeypatch.context() as patch:
-        patch.setattr(IdempotencyKey, "read", fail)
-        with pytest.raises(TransactionAbortedError, match="election"):
-            tx.commit()
-    assert tx.commit() == commit_ts
 
 
 def test_invalid_uses_are_rejected(client):
@@ -201,6 +186,6 @@ def test_keys_after_a_restore_and_after_trimming(tmp_path):
 
             eventually(is_trimmed, timeout_s=60)
             assert client.put("a", "count", 10, idempotency_key="put") == commit_ts
-            with pytest.raises(IdempotencyKeyError, match="results"):
+            with pytest.raises(AlreadyCommittedError, match="results"):
                 client.increment("a", "count", idempotency_key="kept")
             assert client.get("a", "count") == 13

@@ -14,7 +14,6 @@ from statehouse import (
     AsyncStatehouse,
     Embedder,
     EmbeddingError,
-    IdempotencyKeyError,
     InvalidRequestError,
     ManagedKeyError,
     Statehouse,
@@ -252,16 +251,6 @@ def test_a_preview_that_ends_just_after_the_text_is_the_value(client, agent_id):
     client.put(agent_id, "pet", EMBEDDER.embed("dog"))
     previews = [client.get_state(agent_id, "pet", preview_bytes=size) for size in range(6, 16)]
     assert [preview.value for preview in previews] == ["dog"] * 10
-
-
-def test_a_retry_is_a_duplicate_even_if_the_model_returns_another_vector(client, agent_id):
-    def put(text, vector):
-        embedder = Embedder(lambda _: [vector], model="hosted", dims=2)
-        return client.put(agent_id, "pet", embedder.embed(text), idempotency_key=agent_id)
-
-    assert put("dog", [1, 0.5]) == put("dog", [1, 0.501])
-    with pytest.raises(IdempotencyKeyError):
-        put("cat", [1, 0.5])
 
 
 def test_the_error_for_a_large_value_gives_the_size_of_its_vectors(client, agent_id):

@@ -78,9 +78,11 @@ def transaction(
     )
 
 
-def submission(txn, *, born_at=0, acknowledged=0, user=""):
+def submission(txn, *, born_at=0, acknowledged=0, user="", idempotency_key=None):
     encoded = codec.encode_transaction(txn)
-    return codec.encode_submission(Submission(born_at, acknowledged, encoded, user))
+    return codec.encode_submission(
+        Submission(born_at, acknowledged, encoded, user, idempotency_key=idempotency_key)
+    )
 
 
 def entry_body(*submissions, at_us=START_US, erases=False, trims=False):

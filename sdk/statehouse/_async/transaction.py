@@ -278,6 +278,8 @@ class AsyncTransaction(BaseTransaction):
         Raises:
             ConflictError: A precondition failed, or something that was read has changed. Nothing
                 was written; begin a new transaction.
+            AlreadyCommittedError: Its idempotency key has committed, and it read something, or the
+                first results were erased or trimmed. Nothing was written.
             IdempotencyKeyError: Its idempotency key was used by a commit with different writes.
                 Nothing was written.
             TransactionAbortedError: Nothing was written; `cause` is the reason. If that is an

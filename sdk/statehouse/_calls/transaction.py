@@ -93,8 +93,6 @@ class BaseTransaction:
     is_duplicate = False
     """Whether this repeated an earlier commit with its idempotency key, and so wrote nothing."""
     _idempotency_key: IdempotencyKey | None = None
-    _original: StateResult | None = None
-    """The record of the idempotency key, if it had already committed before the first read."""
     _state = _OPEN
     _commit_attempted = False
     _expires_s: float | None = None
@@ -627,49 +625,27 @@ class BaseTransaction:
 
     async def _send_once(self, session: Session, key: IdempotencyKey) -> state.CommitResponse:
         """Commit, or return the response of an earlier commit with the same idempotency key."""
-        rejection = None
-        if self._original is None:
-            try:
-                response = await self._send(session)
-            except errors.TransactionError as error:
-                if isinstance(error, errors.OutcomeUnknownError | errors.TransactionAbortedError):
-                    raise
-                # A duplicate may be rejected for any reason: the original may have changed state.
-                rejection = error
-            else:
-                # Drop the version of the key's record. Concurrent calls may share the response.
-                del response.versions[len(self._operations) :]
-                return response
+        # After a read, the writes and the caller's result depend on state that the first commit
+        # may not have seen, so they say nothing about whether the request is the same.
+        has_read = self._read_at is not None
         try:
-            return await self._find_original(session, key, rejection)
-        except errors.TransactionError:
-            self._end(_ABORTED)
+            response = await self._send(session)
+        except errors.IdempotencyKeyError as error:
+            if has_read:
+                raise key.committed_error(error.commit_ts) from None
             raise
-        except errors.StatehouseError as error:
-            self._state = _OPEN  # This transaction has not committed, so it may be sent again.
-            message = f"this call wrote nothing, and the idempotency key was not checked: {error}"
-            raise errors.TransactionAbortedError(message, error) from None
-
-    async def _find_original(
-        self, session: Session, key: IdempotencyKey, rejection: errors.TransactionError | None
-    ) -> state.CommitResponse:
-        record = self._original or await key.read(session)
-        # If the original committed after our first read, its snapshot may differ from ours. Raise
-        # the conflict, so that the caller retries with the original's snapshot.
-        if rejection is not None and (not record.exists or self._read_at is not None):
-            raise rejection
-        if not key.matches(record, self._operations):
-            raise key.used_error(record, "with different writes")
-        response = await key.original_response(session, record, self._operations)
-        self.is_duplicate = True
+        if response.duplicate and has_read:
+            self._end(_ABORTED)
+            raise key.committed_error(response.commit_ts)
+        self.is_duplicate = response.duplicate
         return response
 
-    async def _choose_snapshot(self, session: Session, key: IdempotencyKey) -> None:
-        """Pin a retry to the original transaction's snapshot, so it computes the same writes."""
-        record = await key.read(session)
-        if self._read_at is None:
-            self._original = record if record.exists else None
-            self._read_at = record.commit_ts - 1 if record.exists else record.served_at
+    async def _choose_snapshot(self, session: Session) -> None:
+        """With an idempotency key, read from before its commit, or raise AlreadyCommittedError."""
+        if self._idempotency_key is not None and self._read_at is None:
+            unused_at = await self._idempotency_key.unused_at(session)
+            if self._read_at is None:
+                self._read_at = unused_at
 
     def _check_no_idempotency_key(self, method: str) -> None:
         if self._idempotency_key is not None:
@@ -787,8 +763,7 @@ class BaseTransaction:
         self._acknowledged += ((len(self._operations) - 1, subscription, change),)
 
     def _check_operation_limit(self) -> None:
-        reserved_operations = self._idempotency_key is not None
-        if len(self._operations) + reserved_operations >= limits.TRANSACTION_OPERATIONS_MAX:
+        if len(self._operations) >= limits.TRANSACTION_OPERATIONS_MAX:
             raise _too_many("operations", limits.TRANSACTION_OPERATIONS_MAX)
 
     def _add_conditions(
@@ -815,7 +790,7 @@ class BaseTransaction:
         txn_id = commits.TXN_ID + self.txn_id.encode()
         fields = [*self._operations, *self._preconditions, txn_id, *self._ranges]
         if self._idempotency_key is not None:
-            fields += self._idempotency_key.fields(self._operations)
+            fields.append(self._idempotency_key.field())
         if self._read:
             fields.append(
                 commits.earliest_read(min(read.served_at for read in self._read.values()))
@@ -872,8 +847,7 @@ class BaseTransaction:
             return self._own_write(address, key)
         if address in self._read:
             return self._read[address]
-        if self._idempotency_key is not None and self._read_at is None:
-            await self._choose_snapshot(session, self._idempotency_key)
+        await self._choose_snapshot(session)
         read = partial(reads.get_by_address, session, address, key, verified=self._verified)
         result = await read(self._read_at)
         if self._read_at is None:
@@ -937,8 +911,7 @@ class BaseTransaction:
 
     async def _search(self, session: Session, query: search.Search) -> list[SearchHit]:
         self._check_usable()
-        if self._idempotency_key is not None and self._read_at is None:
-            await self._choose_snapshot(session, self._idempotency_key)
+        await self._choose_snapshot(session)
         query = query.repeatable()
         hits, served_at = await search.search(session, query, self._read_at)
         if self._read_at is None:
@@ -1058,8 +1031,7 @@ class BaseTransaction:
         return own_writes
 
     async def _read_at_snapshot(self, session: Session, read: ReadCall, request: Any) -> list[Any]:
-        if self._idempotency_key is not None and self._read_at is None:
-            await self._choose_snapshot(session, self._idempotency_key)
+        await self._choose_snapshot(session)
         if self._read_at is not None:
             request.at.commit_ts = self._read_at
         results, served_at = await read(session, request)

@@ -1227,10 +1227,10 @@ class Statehouse:
             extra: Arbitrary string pairs. All metadata together is limited to 16 KiB.
             verified: Check everything that the transaction reads against the hash chain, as in
                 `ReadOptions`. Defaults to the client's option.
-            idempotency_key: Commit at most once with this key in the namespace, from any process.
-                A retry sees the original transaction's snapshot, writes nothing, and gets its
-                commit_ts and results. With different writes, `commit` raises an
-                IdempotencyKeyError.
+            idempotency_key: Commit at most once with this key, from any process of this user in
+                this namespace. A repeat writes nothing. If it reads, it raises an
+                AlreadyCommittedError. Otherwise it gets the first commit_ts and results, or an
+                IdempotencyKeyError if its writes differ.
 
         Returns:
             The open transaction.
@@ -1287,6 +1287,8 @@ class Statehouse:
             What `fn` returned in the attempt that committed.
 
         Raises:
+            AlreadyCommittedError: Another call with its `idempotency_key` has committed. `fn` did
+                not run, unless the two calls overlapped.
             ConflictError: The attempts or the time ran out. A CursorMovedError is never retried.
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
             TransactionError: The commit failed for another reason. Nothing was written.
@@ -1307,6 +1309,8 @@ class Statehouse:
         while True:
             try:
                 with self._begin(metadata) as tx:
+                    if metadata.get("idempotency_key") is not None:
+                        self._session.run(tx._choose_snapshot)
                     result = self._session.result_of(fn(tx))
                     callbacks.checked_result(result, "fn")
                 return result

@@ -73,6 +73,12 @@ REASONS: Final[dict[int, ErrorMapping]] = {
         errors.NotAuthenticatedError, False, _NOT_APPLIED
     ),
     common.REASON_NOT_PERMITTED: ErrorMapping(errors.PermissionDeniedError, False, _NOT_APPLIED),
+    common.REASON_IDEMPOTENCY_KEY_REUSED: ErrorMapping(
+        errors.IdempotencyKeyError, False, _NEVER_APPLIED
+    ),
+    common.REASON_ALREADY_COMMITTED: ErrorMapping(
+        errors.AlreadyCommittedError, False, _NEVER_APPLIED
+    ),
 }
 
 _NEEDS_NEW_OP_ID: Final = (common.REASON_OP_ID_EXPIRED, common.REASON_OP_ID_REUSED)
@@ -279,8 +285,10 @@ def _error_from_details(
     if error_type is errors.PermissionDeniedError:
         denied = details.denied
         return errors.PermissionDeniedError(message, denied.user, denied.verb, denied.scope)
-    if error_type is errors.TrimmedError:
-        return errors.TrimmedError(message, details.earliest)
+    if issubclass(
+        error_type, errors.TrimmedError | errors.IdempotencyKeyError | errors.AlreadyCommittedError
+    ):
+        return error_type(message, details.earliest)
     if error_type is errors.HistoryRewrittenError:
         return errors.HistoryRewrittenError(f"{address}: {message}", details.earliest)
     if error_type is errors.NotAnIntegerError and details.conflicts:

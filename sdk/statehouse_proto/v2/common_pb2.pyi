@@ -116,6 +116,10 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """Nothing was done. The client is not authenticated."""
     REASON_NOT_PERMITTED: _Reason.ValueType  # 34
     """Nothing was done. The user lacks the permission."""
+    REASON_IDEMPOTENCY_KEY_REUSED: _Reason.ValueType  # 35
+    """Nothing was written. The user's idempotency key has committed with different operations."""
+    REASON_ALREADY_COMMITTED: _Reason.ValueType  # 36
+    """Nothing was written. The idempotency key has committed, but its results no longer exist."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
 
@@ -177,6 +181,10 @@ REASON_NOT_AUTHENTICATED: Reason.ValueType  # 33
 """Nothing was done. The client is not authenticated."""
 REASON_NOT_PERMITTED: Reason.ValueType  # 34
 """Nothing was done. The user lacks the permission."""
+REASON_IDEMPOTENCY_KEY_REUSED: Reason.ValueType  # 35
+"""Nothing was written. The user's idempotency key has committed with different operations."""
+REASON_ALREADY_COMMITTED: Reason.ValueType  # 36
+"""Nothing was written. The idempotency key has committed, but its results no longer exist."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
@@ -317,7 +325,9 @@ class ErrorDetails(_message.Message):
     reason: Global___Reason.ValueType
     message: _builtins.str
     earliest: _builtins.int
-    """TRIMMED: the first commit_ts from which history is complete. REWRITTEN: the modified commit."""
+    """TRIMMED: the first commit_ts from which history is complete. REWRITTEN: the modified commit.
+    IDEMPOTENCY_KEY_REUSED and ALREADY_COMMITTED: the commit that used the key.
+    """
     retry_after_ms: _builtins.int
     """OVERLOADED by the quota named in `limit`: how long until it allows another request. 0: unknown."""
     @_builtins.property

@@ -62,7 +62,7 @@ Global___Action: _TypeAlias = Action  # noqa: Y015
 
 @_typing.final
 class OpId(_message.Message):
-    """The idempotency key of a commit."""
+    """Identifies a commit among the retries of one client."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -997,6 +997,7 @@ class CommitRequest(_message.Message):
     READ_AT_FIELD_NUMBER: _builtins.int
     OBSERVATIONS_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     txn_id: _builtins.str
     """Shown in replays. If empty, it is derived from the op id."""
     read_at: _builtins.int
@@ -1022,6 +1023,12 @@ class CommitRequest(_message.Message):
 
     @_builtins.property
     def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Link]: ...
+    @_builtins.property
+    def idempotency_key(self) -> Global___IdempotencyKey:
+        """If the caller has committed with this key before, nothing is written, and no condition is
+        checked. The same operations get the first commit's response, others IDEMPOTENCY_KEY_REUSED.
+        """
+
     def __init__(
         self,
         *,
@@ -1034,14 +1041,82 @@ class CommitRequest(_message.Message):
         read_at: _builtins.int = ...,
         observations: _abc.Iterable[Global___Observation] | None = ...,
         links: _abc.Iterable[Global___Link] | None = ...,
+        idempotency_key: Global___IdempotencyKey | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "op_id", b"op_id"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "metadata", b"metadata", "op_id", b"op_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links", "metadata", b"metadata", "observations", b"observations", "op_id", b"op_id", "operations", b"operations", "preconditions", b"preconditions", "ranges", b"ranges", "read_at", b"read_at", "txn_id", b"txn_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "links", b"links", "metadata", b"metadata", "observations", b"observations", "op_id", b"op_id", "operations", b"operations", "preconditions", b"preconditions", "ranges", b"ranges", "read_at", b"read_at", "txn_id", b"txn_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CommitRequest: _TypeAlias = CommitRequest  # noqa: Y015
+
+@_typing.final
+class IdempotencyKey(_message.Message):
+    """Identifies a request across clients. Each user has their own keys in each namespace."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    key: _builtins.str
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IdempotencyKey: _TypeAlias = IdempotencyKey  # noqa: Y015
+
+@_typing.final
+class GetIdempotencyKeyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def idempotency_key(self) -> Global___IdempotencyKey: ...
+    def __init__(
+        self,
+        *,
+        idempotency_key: Global___IdempotencyKey | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetIdempotencyKeyRequest: _TypeAlias = GetIdempotencyKeyRequest  # noqa: Y015
+
+@_typing.final
+class GetIdempotencyKeyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMIT_TS_FIELD_NUMBER: _builtins.int
+    SERVED_AT_FIELD_NUMBER: _builtins.int
+    commit_ts: _builtins.int
+    """0: the key was unused at served_at."""
+    served_at: _builtins.int
+    def __init__(
+        self,
+        *,
+        commit_ts: _builtins.int = ...,
+        served_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_ts", b"commit_ts", "served_at", b"served_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetIdempotencyKeyResponse: _TypeAlias = GetIdempotencyKeyResponse  # noqa: Y015
 
 @_typing.final
 class OperationResult(_message.Message):
@@ -1086,8 +1161,13 @@ class CommitResponse(_message.Message):
     COMMITTED_AT_US_FIELD_NUMBER: _builtins.int
     VERSIONS_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
     commit_ts: _builtins.int
     committed_at_us: _builtins.int
+    duplicate: _builtins.bool
+    """Nothing was written: this is the response of the commit that used the idempotency key. Its
+    versions are 0 if retention has trimmed that commit.
+    """
     @_builtins.property
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """One for each operation, in order."""
@@ -1101,10 +1181,11 @@ class CommitResponse(_message.Message):
         committed_at_us: _builtins.int = ...,
         versions: _abc.Iterable[_builtins.int] | None = ...,
         results: _abc.Iterable[Global___OperationResult] | None = ...,
+        duplicate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "results", b"results", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "duplicate", b"duplicate", "results", b"results", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -194,10 +194,10 @@ def decode_transaction(data: bytes) -> Transaction:
 
 def encode_submission(submission: Submission) -> bytes:
     """Encodes the command that a node proposes."""
-    if submission.provenance is not None:
+    if submission.provenance is not None or submission.idempotency_key is not None:
         return _encode(submission)
     # Omit the unset trailing fields, to keep the log small.
-    return _encode(msgspec.structs.astuple(submission)[: -1 if submission.read_at else -2])
+    return _encode(msgspec.structs.astuple(submission)[: -2 if submission.read_at else -3])
 
 
 def decode_submission(data: bytes) -> Submission:

@@ -46,6 +46,8 @@ class Reason(IntEnum):
     REWRITTEN = 32
     NOT_AUTHENTICATED = 33
     NOT_PERMITTED = 34
+    IDEMPOTENCY_KEY_REUSED = 35
+    ALREADY_COMMITTED = 36
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +100,8 @@ class RequestError(Exception):
         self.conflicts = conflicts
         """For CONFLICT: the `core.model.Conflict`s."""
         self.earliest = earliest
-        """For TRIMMED: where complete history starts. For REWRITTEN: the altered commit."""
+        """For TRIMMED: where complete history starts. For REWRITTEN: the altered commit. For
+        a used idempotency key: its commit."""
         self.denied = denied
         self.retry_after_ms = retry_after_ms
         """For OVERLOADED: when to retry, if known."""

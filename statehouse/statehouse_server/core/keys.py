@@ -81,6 +81,8 @@ class Table(IntEnum):
     """
     ATTRIBUTE_INDEX = 21
     """Lists the agents that have each attribute; see attribute_index.py."""
+    IDEMPOTENCY_KEYS = 22
+    """user, digest of a key -> the commit that used it; see apply/idempotency.py."""
 
 
 META_FORMAT = b"format"

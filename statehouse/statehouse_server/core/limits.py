@@ -135,6 +135,9 @@ ENTRY_BYTES_MAX: Final = 4 * 1024 * 1024
 DEDUP_WINDOW_US: Final = 60 * 60 * 1_000_000
 """Microseconds of commit time for which a commit's result is kept to deduplicate retries."""
 
+IDEMPOTENCY_WINDOW_US: Final = 24 * 60 * 60 * 1_000_000
+"""Microseconds of commit time for which an idempotency key is kept at least."""
+
 OPEN_TRANSACTIONS_MAX: Final = 4096
 """Transactions of the v1 protocol staged on one node."""
 
@@ -179,6 +182,10 @@ USER_STAGED_BYTES_MAX: Final = 16 * 1024 * 1024
 
 USER_LEASES_MAX: Final = 10_000
 """Leases and claims that one user holds."""
+
+USER_IDEMPOTENCY_KEYS_MAX: Final = 1_000_000
+"""Idempotency keys that are kept for one user; a new one replaces the oldest, and is rejected if
+that is still within its window."""
 
 USER_EXPIRY_BACKLOG_MAX: Final = 4096
 """Values of one user that are past their TTL but not yet deleted; beyond it, that user's

@@ -156,6 +156,14 @@ class Expiration(Struct, frozen=True, array_like=True, gc=False):
     """For a value, its expiry time in microseconds; for a lease, its last renewal's log index."""
 
 
+class IdempotencyKey(Struct, frozen=True, array_like=True, gc=False):
+    """A key with which the submission's user commits at most once; see apply/idempotency.py."""
+
+    digest: bytes
+    is_limited: bool = False
+    """Whether the user's number of keys is limited."""
+
+
 class Submission(Struct, frozen=True, array_like=True, gc=False):
     """One attempt to commit a transaction; only these fields may differ between retries."""
 
@@ -175,6 +183,7 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     """The earliest commit_ts at which a version in a precondition was read; 0 if unknown."""
     provenance: Provenance | None = None
     """The leader filters it by the user's permissions."""
+    idempotency_key: IdempotencyKey | None = None
 
 
 class Ancestor(Struct, frozen=True, array_like=True, gc=False):
@@ -221,6 +230,8 @@ class Committed(Struct, frozen=True, array_like=True, gc=False):
     """One per operation, in order; the existing version for a skipped create."""
     results: tuple[OperationResult, ...] = ()
     """Only for operations that return more than a version."""
+    is_duplicate: bool = False
+    """Nothing was written: this is the result of the commit that used the idempotency key."""
 
 
 class Conflict(Struct, frozen=True, array_like=True, gc=False):

@@ -66,6 +66,15 @@ def state_methods(state: StateService, replays: Replays) -> list[MethodSpec]:
             pass_caller=True,
             large_request=True,
         ),
+        # A user finds only their own keys.
+        MethodSpec(
+            method["GetIdempotencyKey"],
+            state.get_idempotency_key,
+            validators.check_idempotency_key,
+            requirements.BY_ROW,
+            leader_only=True,
+            pass_caller=True,
+        ),
         MethodSpec(
             method["Get"],
             state.get,

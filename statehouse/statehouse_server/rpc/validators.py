@@ -48,6 +48,13 @@ def check_key_prefix(request: Any) -> None:
 # -- StateService
 
 
+def check_idempotency_key(
+    request: state_pb2.CommitRequest | state_pb2.GetIdempotencyKeyRequest,
+) -> None:
+    validation.check_name(request.idempotency_key.namespace, "idempotency_key.namespace")
+    validation.check_name(request.idempotency_key.key, "idempotency_key.key")
+
+
 def check_get(request: state_pb2.GetRequest | history_pb2.ExplainRequest) -> None:
     """Reject invalid names, and a request with both `version` and `at`."""
     validation.check_names(request.namespace, request.agent_id, request.key)

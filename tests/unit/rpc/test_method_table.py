@@ -49,6 +49,7 @@ VALID_FIELDS = {
     "AddMember": {"peer_address": "127.0.0.1:1"},
     "UpdateMember": {"peer_address": "127.0.0.1:1"},
     "CheckAccess": {"verb": "read"},
+    "GetIdempotencyKey": {"idempotency_key": {"namespace": "ns", "key": "k"}},
 }
 INVALID_FIELDS = {
     "ReadMany": {"queries": [{"namespace": BAD, "agent_id": "a", "key": "k"}]},
@@ -59,11 +60,13 @@ INVALID_FIELDS = {
     "TransferLeadership": {"name": BAD},
     "CopyState": {"known": [b"short"]},
     "CheckAccess": {"verb": BAD},
+    "GetIdempotencyKey": {"idempotency_key": {"namespace": "ns", "key": BAD}},
 }
 """Other requests are made invalid through their namespace, if they have one."""
 OPEN_TO_ALL = {
     "Status",
     "FindAgents",
+    "GetIdempotencyKey",
     "CheckAccess",
     "ListAgents",
     "ListNamespaces",

@@ -1,6 +1,6 @@
 """Exactly-once commits: stores the first result of each op id, and expires old results.
 
-An op id is an idempotency key: a client id and a sequence number. Its first result, a commit or a
+An op id is a client id and a sequence number. Its first result, a commit or a
 rejection, is stored atomically with its effects (compare client sessions in section 6.3 of Ongaro's
 Raft dissertation). One client's results from one log entry share a row, keyed by their highest
 sequence. Each client has a session row:
@@ -35,7 +35,6 @@ from statehouse_server.core.codec import (
     Session,
     StoredResult,
     StoredResults,
-    is_erased,
     record_salt,
     record_value,
     value_digest,
@@ -280,11 +279,7 @@ def _too_old(sequence: int) -> Rejected:
 def original_result(
     event: EventBody, transaction: Transaction, user: str, records: Records
 ) -> Committed | None:
-    """Returns the original result, or None if `transaction` differs from the event's.
-
-    Values are compared by digest, which needs the salt in the record. If the record was erased,
-    the rest of the request is compared without it.
-    """
+    """Returns the original result, or None if `transaction` differs from the event's."""
     if (
         event.txn_id != transaction.txn_id
         or event.user != user
@@ -293,6 +288,17 @@ def original_result(
         or event.ranges != transaction.ranges
     ):
         return None
+    return result_of_writes(event, transaction, records)
+
+
+def result_of_writes(
+    event: EventBody, transaction: Transaction, records: Records
+) -> Committed | None:
+    """Returns an event's result, or None if `transaction` has other operations.
+
+    Values are compared by digest, which needs the salt in the record. If the record was erased or
+    trimmed, the rest of the operation is compared without it.
+    """
     actions = {action.index: action for action in event.actions}
     skipped = sum(action.skipped is not None for action in event.actions)
     if len(event.operations) + skipped != len(transaction.operations):
@@ -314,7 +320,7 @@ def original_result(
         elif action.action == Action.APPEND:
             results.append(OperationResult(index, key=row.key))
         elif action.action == Action.ADD:
-            number = None if is_erased(record) else int(record_value(record))
+            number = int(record_value(record)) if record_salt(record) else None
             results.append(OperationResult(index, number=number))
     return Committed(event.commit_ts, event.committed_at_us, tuple(versions), tuple(results))
 
@@ -337,6 +343,6 @@ def _matches(
     if action.action == Action.UPDATE_ATTRIBUTES and row.kind == Kind.TOMBSTONE:
         return True  # It left no attributes, and so no salt.
     digest = action.digest or row.digest
-    if row.kind != operation.kind or row.kind == Kind.TOMBSTONE or is_erased(record):
+    if row.kind != operation.kind or row.kind == Kind.TOMBSTONE or not record_salt(record):
         return row.kind == operation.kind
     return digest == value_digest(record_salt(record) + operation.value)

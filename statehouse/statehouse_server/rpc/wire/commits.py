@@ -200,6 +200,8 @@ def fill_committed(response: state_pb2.CommitResponse, committed: Committed) -> 
     response.commit_ts = committed.commit_ts
     response.committed_at_us = committed.committed_at_us
     response.versions.extend(committed.versions)
+    if committed.is_duplicate:
+        response.duplicate = True
     for result in committed.results:
         if result.key:
             response.results.add(operation=result.index, key=result.key)

@@ -55,6 +55,8 @@ CODES: Mapping[Reason, grpc.StatusCode] = {
     Reason.REWRITTEN: _Code.DATA_LOSS,
     Reason.NOT_AUTHENTICATED: _Code.UNAUTHENTICATED,
     Reason.NOT_PERMITTED: _Code.PERMISSION_DENIED,
+    Reason.IDEMPOTENCY_KEY_REUSED: _Code.FAILED_PRECONDITION,
+    Reason.ALREADY_COMMITTED: _Code.ALREADY_EXISTS,
 }
 """Each reason's gRPC code; never UNKNOWN."""
 

@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from statehouse_server.core import access, codec, generations, system_records
+from statehouse_server.core.apply import idempotency
 from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.attribute_indexer import AttributeIndexer
 from statehouse_server.core.apply.commits import Commits
@@ -137,6 +138,7 @@ class _Rollback:
         self._write()
         for table in _SESSION_TABLES:
             self._deletes += [(table, key) for key, _ in self._database.forward(table, b"", b"")]
+        self._free_idempotency_keys()
         self._set_pins()
         self._set_watermark()
         self._set_head(state)
@@ -223,6 +225,12 @@ class _Rollback:
                     codec.decode_latest(latest)[1] > generations.decode_agent(generation).removed_at
                 )
         return count
+
+    def _free_idempotency_keys(self) -> None:
+        keys, users = idempotency.IdempotencyKeys(self._database), idempotency.USERS
+        for row_key, _ in self._database.forward(Table.IDEMPOTENCY_KEYS, users, users):
+            keys.roll_back(last_name(row_key, len(users)), self._last)
+        keys.add_rows(self._puts, self._deletes)
 
     def _set_pins(self) -> None:
         """Restores the pins, which protect labels and forks from retention, as of `last`.
