@@ -6,13 +6,20 @@ site_dir: build/site
 theme:
   name: material
   font: false
+  logo: images/icon.svg
+  favicon: images/icon.svg
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
+      primary: custom
+      accent: custom
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
+      primary: custom
+      accent: custom
   features: [content.code.copy, navigation.footer, navigation.tabs, navigation.top]
 
+extra_css: [stylesheets/console.css]
 hooks: [scripts/tools/mkdocs_hooks.py]
 watch: [README.md, sdk/statehouse]
 
@@ -69,6 +76,7 @@ nav:
   - Frameworks:
       - integrations/README.md
       - integrations/langgraph.md
+      - integrations/fastapi.md
       - integrations/openai-agents.md
       - integrations/google-adk.md
       - integrations/claude.md

@@ -23,14 +23,16 @@ EXTRA_PAGES = {
     "examples/agent_research/README.md": "examples/research-agent.md",
     "examples/langgraph_refunds/README.md": "examples/langgraph-refunds.md",
 }
+ICON = "sdk/statehouse/console/static/icon.svg"
 SOURCES = {site_path: source for source, site_path in EXTRA_PAGES.items()}
 RELATIVE_LINK = re.compile(r"\[(?P<text>[^\[\]]*)\]\((?P<path>[\w./-]+)(?P<anchor>#[\w-]+)?\)")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the pages that live outside docs/."""
+    """Add the pages that live outside docs/, and the console's icon."""
     for source, site_path in EXTRA_PAGES.items():
         files.append(File.generated(config, site_path, abs_src_path=str(ROOT / source)))
+    files.append(File.generated(config, "images/icon.svg", abs_src_path=str(ROOT / ICON)))
     return files
 
 

@@ -15,11 +15,13 @@ from pathlib import Path
 from typing import NamedTuple
 from uuid import uuid4
 
+import httpx
 import pytest
 from celery import Celery
-from statehouse.testing.processes import is_listening
+from statehouse.testing.processes import free_base_port, is_listening
 
-from statehouse import AsyncStatehouse, Statehouse
+from statehouse import AsyncStatehouse, Statehouse, conversations
+from tests.helpers import markdown
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
@@ -262,3 +264,25 @@ def test_abandoned_event_loops_leak_nothing(client, kind):
         eventually(lambda: resources() <= before, description="descriptors and threads to be freed")
         asyncio.run(shared.aclose())
     asyncio.run(aio.close())
+
+
+def test_the_fastapi_guide_serves_one_thread_from_three_workers(client, tmp_path):
+    page = "docs/integrations/fastapi.md"
+    snippets = markdown.snippets(page, (HOSTS.parents[2] / page).read_text("utf-8"))
+    (tmp_path / "app.py").write_text(snippets[0].code)
+    port = free_base_port(1)
+    command = ["-m", "uvicorn", "app:app", "--workers=3", f"--port={port}", f"--app-dir={tmp_path}"]
+
+    def post(path, **body):
+        url = f"http://127.0.0.1:{port}/users/ada/threads/t1/{path}"
+        return httpx.post(url, json=body, timeout=120, trust_env=False)
+
+    with running(sys.executable, *command), ThreadPoolExecutor(6) as threads:
+        eventually(lambda: is_listening(f"127.0.0.1:{port}"), timeout_s=120)
+        answers = threads.map(lambda n: post("messages", text=str(n)).json(), range(6))
+        assert list(answers) == [{"answer": f"You said: {n}"} for n in range(6)]
+        assert post("messages", text="refund").json() == {"waiting": {"approve": "refund"}}
+        decisions = threads.map(lambda _: post("decision", is_approved=True).status_code, range(3))
+        assert sorted(decisions) == [200, 409, 409]
+    messages = conversations.read(client, "t1").messages
+    assert (len(messages), messages[-1].text) == (14, "Refunded.")
