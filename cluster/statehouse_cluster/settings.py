@@ -21,7 +21,14 @@ class Timing:
     heartbeat_s: float = 0.1
     """Interval between the heartbeats of an idle leader."""
     commit_notice_s: float = 0.01
-    """Delay before an idle leader announces a new commit index."""
+    """Delay before an idle leader announces a commit index that cannot wait for a heartbeat."""
+    batch_apply_s: float = 0.005
+    """Commits are announced once they took the leader this long to apply. A follower acknowledges
+    nothing while it applies them."""
+    hedge_s: float = 0.01
+    """How long a leader waits for its fastest followers before it sends to the others too."""
+    follower_read_s: float = 2.0
+    """For this long after a follower has served a read, followers get every commit promptly."""
     election_min_s: float = 1.0
     """The election timeout is chosen at random between this and `election_max_s`. A leader that
     was heard from within this time cannot be deposed."""
@@ -90,6 +97,9 @@ class Bounds:
     """Entries proposed but not yet committed. Further commands wait in the queue."""
     bytes_in_flight_max: int = 16 * 1024 * 1024
     """Total size of the entries in flight, excluding the last. Heartbeats queue after them."""
+    batch_bytes_max: int = 256 * 1024
+    """Bytes of new entries at which the followers outside the quorum get them without waiting for
+    a heartbeat. With 0, followers do not work in batches."""
     queue_commands_max: int = 8192
     """Commands queued or in flight. Further commands are rejected."""
     apply_entries_max: int = 64

@@ -34,6 +34,9 @@ class NodeMonitor:
             checker.voted(disk, message["term"], link.name)
         elif kind == "next_node_idx" and message["success"] and link.route is not None:
             self._check_acknowledgement(link.route.receiver, message["next_node_idx"] - 1)
+        elif kind == "append_entries" and self._node.raft is not None:
+            if message["commit_index"] < self._node.raft.commit_index():
+                self._world.cover("commit left for a heartbeat")
         self._world.kinds_sent[kind] += 1
 
     def _check_acknowledgement(self, leader: Node, index: int) -> None:

@@ -1,4 +1,4 @@
-"""Mutation tests: each mutant disables one safety check, which the simulation must then detect.
+"""Mutation tests: each mutant disables one safeguard, which the simulation must then detect.
 
 A mutant names a production function, a piece of its source, and a replacement. The function is
 recompiled with the change and restored afterwards. The piece must occur exactly once, so a mutant
@@ -19,6 +19,7 @@ from unittest import mock
 from statehouse_cluster import startup
 from statehouse_cluster.membership import admission, rollback_detection
 from statehouse_cluster.raft import rules
+from statehouse_cluster.raft.batching import Batching
 from statehouse_cluster.raft.follower_reads import FollowerReads
 from statehouse_cluster.raft.log import RaftLog
 from statehouse_cluster.raft.node import RaftNode
@@ -244,6 +245,48 @@ _ALL = (
         "_await_disk",
         "self._links.hold(self._peek)",
         "pass",
+    ),
+    _mutant(
+        "uncommitted entries announced",
+        RaftNode,
+        "_SyncObj__sendAppendEntries",
+        "start_batch(self.commit_index())",
+        "start_batch(self.log.last_index)",
+    ),
+    _mutant(
+        "no hedge for a late follower",
+        RaftNode,
+        "next_deadline",
+        "self._batching.hedge_at()",
+        "math.inf",
+    ),
+    _mutant(
+        "a slow follower stays in the quorum",
+        Batching,
+        "record_response",
+        "if request.has_entries:",
+        "if False:",
+    ),
+    _mutant(
+        "appends postpone the heartbeat",
+        RaftNode,
+        "_send_entries",
+        "self._SyncObj__newAppendEntriesTime = heartbeat_at",
+        "pass",
+    ),
+    _mutant(
+        "commits withheld from a reading follower",
+        RaftNode,
+        "_on_read_index_request",
+        "self._batching.record_follower_read(self._now())",
+        "pass",
+    ),
+    _mutant(
+        "a transfer waits for the heartbeat",
+        RaftNode,
+        "transfer",
+        "if self._batching.has_deferred():",
+        "if False:",
     ),
     _mutant(
         "stored results not checked",

@@ -68,6 +68,8 @@ FAULTS = (*_COMMON_FAULTS, "reattach a removed disk", "move a member")
 WORKLOADS = {
     # Users also append, increment and create.
     "atomic-operations": 0.5,
+    # Followers work in batches, as in production. Otherwise every batch is full at once.
+    "batching": 0.85,
     # Clients compete to book the same slots.
     "bookings": 0.25,
     # Clients erase values, remove agents and change roles.
@@ -92,6 +94,8 @@ OPERATION_BYTES = 180
 
 HELD_LOG_FACTOR = 12
 """The log may grow by this factor while a follower needs it."""
+
+_BATCH_BYTES = (1_000, Bounds().batch_bytes_max, Bounds().batch_bytes_max)
 
 _FAULTS_PER_SECOND_MAX = 5.0
 """At a higher rate the cluster would never recover enough for a fault to matter."""
@@ -181,7 +185,10 @@ def draw(seed: int, workloads: Iterable[str] | None = None) -> Options:
         )
     options = replace(_draw(Random(f"options {seed}"), seed), workloads=_validated(workloads))
     held_bytes = HELD_LOG_FACTOR * options.bounds.journal_bytes_retained_max
-    bounds = replace(options.bounds, journal_bytes_held_max=held_bytes)
+    batch_bytes = Random(f"batch {seed}").choice(_BATCH_BYTES) if options.has("batching") else 0
+    bounds = replace(options.bounds, journal_bytes_held_max=held_bytes, batch_bytes_max=batch_bytes)
+    if options.has("batching"):
+        options = _with_batch_timing(options, Random(f"batch timing {seed}"))
     if options.has("reattached-disks"):
         options = _with_reattached_disks(options)
     if options.has("retention"):
@@ -352,6 +359,16 @@ def _with_leader_churn(options: Options, random: Random) -> Options:
         read_fraction=0.4,
         users=1,
     )
+
+
+def _with_batch_timing(options: Options, random: Random) -> Options:
+    """Vary how soon batching ends, so that it also happens on slow links and between reads."""
+    timing = replace(
+        options.timing,
+        hedge_s=random.choice((PRODUCTION.hedge_s, options.timing.heartbeat_s)),
+        follower_read_s=random.choice((0.0, 0.05, PRODUCTION.follower_read_s)),
+    )
+    return replace(options, timing=timing)
 
 
 def _with_reattached_disks(options: Options) -> Options:

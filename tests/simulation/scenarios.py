@@ -2,9 +2,10 @@
 
 Each needs one particular interleaving, which only one seed in hundreds or thousands produces. A
 scenario does only what Raft's fault model allows. It returns the violations that it observed: none
-with the unmodified code, and a lost write, stale read or second leader with its mutant.
+with the unmodified code, and a lost write, stale read, second leader or delay with its mutant.
 """
 
+import math
 from collections.abc import Callable, Iterable
 
 from statehouse_cluster.interfaces import Member
@@ -14,6 +15,7 @@ from statehouse_cluster.raft.log import SafetyViolationError
 
 from tests.simulation.checker import Violation
 from tests.simulation.scripted_cluster import RaftCluster, ScriptedCluster
+from tests.simulation.timed_cluster import PROMPT_S, TIMING, TimedCluster
 
 
 def write_all(cluster: ScriptedCluster, name: str, values: Iterable[str]) -> None:
@@ -343,6 +345,73 @@ def removed_disk_at_successor_address(cluster: RaftCluster) -> list[str]:
     return ["new"] if cluster.is_leader("D") and "new" in cluster.lost("D") else []
 
 
+def entry_announced_by_a_minority(cluster: RaftCluster) -> list[str]:
+    """Only B gets A's entry, followed by a heartbeat. Then the other three elect C."""
+    cluster.campaign("A")
+    cluster.settle("ABCDE")
+    cluster.write("A", "lost")
+    cluster.tick("A")
+    cluster.heartbeat("A")
+    cluster.deliver("A", "B")
+    cluster.tick("B")
+    cluster.isolate("A")
+    cluster.isolate("B")
+    cluster.campaign("C")
+    cluster.settle("CDE")
+    assert cluster.is_leader("C")
+    return [value for value in cluster.data("B") if value not in cluster.data("C")]
+
+
+def _late(what: str, elapsed_s: float, limit_s: float) -> list[str]:
+    return [f"{what} took {elapsed_s * 1000:.0f} ms"] if elapsed_s > limit_s else []
+
+
+def follower_hangs(cluster: RaftCluster) -> list[str]:
+    """The follower that makes the quorum hangs. It may delay one commit briefly, and no other."""
+    timed = TimedCluster(cluster)
+    timed.delays_s["B"] = math.inf
+    first_s, *others_s = [timed.commit() for _ in range(4)]
+    violations = _late("the first commit", first_s, TIMING.hedge_s + PROMPT_S)
+    return violations + _late("a later commit", max(others_s), PROMPT_S)
+
+
+def follower_slows_down(cluster: RaftCluster) -> list[str]:
+    """That follower becomes slow, but not slow enough for a hedge. The other must take over."""
+    timed = TimedCluster(cluster)
+    timed.delays_s["B"] = 0.7 * TIMING.hedge_s
+    return _late("a commit", max([timed.commit() for _ in range(8)][4:]), PROMPT_S)
+
+
+def steady_commits(cluster: RaftCluster) -> list[str]:
+    """Commits never pause. Every follower must still apply each one within a heartbeat."""
+    timed = TimedCluster(cluster)
+    timed.commit()
+    (value,), end = cluster.acked, cluster.now + TIMING.heartbeat_s + PROMPT_S
+    while cluster.now < end:
+        timed.commit()
+    return [f"{name} lacks a commit" for name in "BC" if value not in cluster.data(name)]
+
+
+def commit_after_a_follower_read(cluster: RaftCluster) -> list[str]:
+    """C has watchers, and so passes read barriers. It must not wait for heartbeats."""
+    timed = TimedCluster(cluster)
+    timed.read("C")
+    timed.commit()
+    elapsed_s = timed.run_until(lambda: bool(cluster.data("C")))
+    return _late("applying on C", elapsed_s, TIMING.commit_notice_s + PROMPT_S)
+
+
+def transfer_to_a_deferred_follower(cluster: RaftCluster) -> list[str]:
+    """The target lacks an entry that the leader has deferred."""
+    timed = TimedCluster(cluster)
+    timed.commit()
+    assert timed.up_to_date_followers() == ["B"]
+    timed.request("A", lambda raft: raft.transfer("C", "transfer"))
+    return _late("the transfer", timed.run_until(lambda: cluster.is_leader("C")), 3 * PROMPT_S)
+
+
+_BATCHING = {"batching": True}
+
 SCENARIOS: dict[str, tuple[Callable[[RaftCluster], list[str]], str, dict[str, int]]] = {
     "stale acknowledgements accepted": (delayed_acknowledgement, "ABCDE", {}),
     "votes counted twice": (duplicated_vote, "ABCDE", {}),
@@ -362,6 +431,12 @@ SCENARIOS: dict[str, tuple[Callable[[RaftCluster], list[str]], str, dict[str, in
         "ABCDE",
         {},
     ),
+    "uncommitted entries announced": (entry_announced_by_a_minority, "ABCDE", _BATCHING),
+    "no hedge for a late follower": (follower_hangs, "ABC", _BATCHING),
+    "a slow follower stays in the quorum": (follower_slows_down, "ABC", _BATCHING),
+    "appends postpone the heartbeat": (steady_commits, "ABC", _BATCHING),
+    "commits withheld from a reading follower": (commit_after_a_follower_read, "ABC", _BATCHING),
+    "a transfer waits for the heartbeat": (transfer_to_a_deferred_follower, "ABC", _BATCHING),
 }
 """By mutant name: the scenario, the node names, and the cluster's options."""
 

@@ -224,11 +224,22 @@ class _NullPoller:
 
 
 class RaftCluster(ScriptedCluster):
-    """A cluster of RaftNodes on the real journal. The checker raises any safety violation."""
+    """A cluster of RaftNodes on the real journal. The checker raises any safety violation.
+
+    Unless `batching` is set, a leader sends to all followers, so that the script alone decides
+    which of them gets an entry.
+    """
 
     def __init__(
-        self, names: str, *, apply_entries_max: int = 64, segment_bytes: int = 100, **sizes: int
+        self,
+        names: str,
+        *,
+        apply_entries_max: int = 64,
+        segment_bytes: int = 100,
+        batching: bool = False,
+        **sizes: int,
     ) -> None:
+        self.batching = batching
         self.checker = Checker(commands_of)
         self.apply_entries_max = apply_entries_max
         self.segment_bytes = segment_bytes
@@ -271,6 +282,7 @@ class RaftCluster(ScriptedCluster):
                 entry_commands_max=1,
                 entry_bytes_max=self.batch_bytes // 2,
                 apply_entries_max=self.apply_entries_max,
+                batch_bytes_max=Bounds().batch_bytes_max if self.batching else 0,
             ),
             randomness=Random(1),
         )
@@ -291,13 +303,13 @@ class RaftCluster(ScriptedCluster):
 
     def tick(self, name: str) -> None:
         self.nodes[name]._SyncObj__raftElectionDeadline = NEVER
-        self._step(name)
+        self.step(name)
 
     def campaign(self, name: str) -> None:
         raft = self.nodes[name]
         raft._transfer_term = raft.term() + 1
         raft._SyncObj__raftElectionDeadline = -NEVER
-        self._step(name)
+        self.step(name)
 
     def write(self, name: str, value: str) -> None:
         self.nodes[name].propose_all([(value.encode(), value)])
@@ -341,7 +353,8 @@ class RaftCluster(ScriptedCluster):
     def data(self, name: str) -> list[str]:
         return [command.decode() for command in self.machines[name].commands]
 
-    def _step(self, name: str) -> None:
+    def step(self, name: str) -> None:
+        """Run a tick, in which the node may start an election by itself."""
         raft, snapshots = self.nodes[name], self.snapshots[name]
         raft.step(0.0)
         if snapshots.incoming is not None and not snapshots.is_broken:

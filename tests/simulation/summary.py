@@ -47,6 +47,7 @@ FAULT_EFFECTS = {
 _WORKLOAD_EFFECTS = (
     "booking: done",
     "booking: rejected",
+    "commit left for a heartbeat",
     "eraser erase: done",
     "eraser remove: done",
     "history trimmed",

@@ -55,6 +55,11 @@ Invariants
 A message that no correct peer could have sent raises `WireError`, which closes that connection. A
 broken local invariant raises `SafetyViolationError`, which stops the node.
 
+Batching
+--------
+Step 4 sends new entries only to the fastest followers that make a quorum. The others get them with
+the next heartbeat, and only heartbeats announce commits. batching.py has the rules.
+
 Slow disks
 ----------
 A long disk write runs on another thread while the Raft thread keeps sending heartbeats and serving
@@ -101,6 +106,7 @@ from statehouse_cluster.interfaces import (
 )
 from statehouse_cluster.network.wire import WireError
 from statehouse_cluster.raft import configuration, rules
+from statehouse_cluster.raft.batching import Batching
 from statehouse_cluster.raft.configuration import Change, Configuration, quorum_size
 from statehouse_cluster.raft.follower_reads import FollowerReads
 from statehouse_cluster.raft.log import (
@@ -344,6 +350,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _init_replication(self) -> None:
         self._progress = ProgressTable()
+        self._batching = Batching(self._timing, self._bounds)
         self._slow_leader = SlowLeaderDetector(self._timing)
         self.leader_commit_index = 0
         """The commit index that a leader last reported. Used only to measure lag."""
@@ -546,7 +553,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return math.inf
         if self.is_leader():
             # All of a leader's periodic work happens with its heartbeats.
-            return self._SyncObj__newAppendEntriesTime
+            return min(self._SyncObj__newAppendEntriesTime, self._batching.hedge_at())
         if self.name not in self._configuration.names:
             return math.inf
         now = self._now()
@@ -603,6 +610,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
         self._may_poll, self._has_held_messages, self.awaits_disk = False, True, True
         self._links.hold(self._peek)
+        if self.is_leader() and self._batching.has_deferred():
+            # Responses are held from now on, so a late follower would go unnoticed.
+            self._broadcast()
         for leader, round_number in self._transport.held_rounds(self.term()).items():
             self._confirm_round(leader, round_number)
         try:
@@ -639,6 +649,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         stamped["x_term"] = self.term()
         if stamped["type"] == "append_entries" or stamped["type"] == "x_snap_offer":
             stamped["x_round"] = self._reads.round
+            if stamped["type"] == "append_entries":
+                stamped["commit_index"] = self._batching.announced_index
         elif stamped["type"] == "request_vote":
             stamped["x_transfer"] = self._transfer_term == self.term()
         return stamped
@@ -805,6 +817,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     def _SyncObj__onBecomeLeader(self) -> None:
         self._fail_leader_requests()
         self._reads = ReadIndex()
+        self._batching = Batching(self._timing, self._bounds)
         self._slow_leader.reset()
         super()._SyncObj__onBecomeLeader()
         self.log.flush()
@@ -865,6 +878,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         target = target or max(sorted(connected), key=self.match_index)
         self._debug("transferring leadership to %s", target)
         self._transfer = _Transfer(target, waiter, self._now() + self._timing.transfer_s)
+        if self._batching.has_deferred():
+            # The target needs the whole log.
+            self._SyncObj__newAppendEntriesTime = 0.0
         return None
 
     def take_faster_successor(self) -> str | None:
@@ -970,6 +986,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if not self.is_leader():
             self._serve_reads()
             return
+        if self._now() >= self._batching.hedge_at():
+            self._broadcast()
         previous_last_index = self.log.last_index
         self._append_change()
         if self._configuration.level < self._level:
@@ -978,7 +996,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._append_proposals()
         if self.log.last_index > previous_last_index:
             # Send first, so that followers write in parallel. Nothing commits before our own sync.
-            self._SyncObj__sendAppendEntries()
+            self._replicate()
             # The outcomes of earlier entries need not wait for this sync.
             self.before_flush()
             self._flush_own_entries()
@@ -1012,22 +1030,58 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._pending[index] = _PendingEntry(self.term(), waiters, len(payload))
         self._pending_waiters += len(waiters)
         self._pending_bytes += len(payload)
+        self._batching.record_append(len(payload), is_urgent=payload[:1] != APPLICATION)
 
     # -- Replication: the leader (paper §5.3)
 
     def _SyncObj__sendAppendEntries(self) -> None:
+        """Send a heartbeat: the commit index and all unsent entries, to all followers."""
+        self._SyncObj__newAppendEntriesTime = self._now() + self._timing.heartbeat_s
+        self._batching.start_batch(self.commit_index())
+        self._broadcast()
+
+    def _replicate(self) -> None:
+        """Send new entries or a new read round, to as few followers as possible."""
+        batching, now = self._batching, self._now()
+        # On a slow disk, the leader compares itself with all followers.
+        if batching.is_due(now) or self.awaits_disk or self.log.journal.is_slow:
+            self._SyncObj__sendAppendEntries()
+            return
+        voters = self._SyncObj__otherNodes
+        connected = voters & self._SyncObj__connectedNodes
+        chosen = batching.choose_quorum(connected, quorum_size(len(voters) + 1) - 1, now)
+        # A follower that is catching up needs every opportunity to refill its send buffer.
+        deferred = {
+            node
+            for node in connected.difference(chosen)
+            if self._progress[node].next_index > batching.broadcast_index
+        }
+        if deferred:
+            self._send_entries(deferred)
+        else:
+            self._broadcast()
+
+    def _broadcast(self) -> None:
+        self._batching.record_broadcast(self.log.last_index)
+        self._send_entries(set())
+
+    def _send_entries(self, deferred: set[NamedNode]) -> None:
         """Send entries where the send buffer has space, or a snapshot offer if they are gone."""
-        connected = self._SyncObj__connectedNodes
+        connected, heartbeat_at = self._SyncObj__connectedNodes, self._SyncObj__newAppendEntriesTime
         first_index = self.log.first_index
-        followers = self._SyncObj__otherNodes | self._SyncObj__readonlyNodes
+        voters = self._SyncObj__otherNodes - deferred
+        self._batching.record_request(voters, self.log.last_index, self._reads.round, self._now())
+        followers = voters | self._SyncObj__readonlyNodes
         need_snapshot = {n for n in followers if self._progress[n].next_index <= first_index}
         congested = {n for n in followers if self._links.is_full(n.id)}
         # The library skips followers that it believes to be disconnected.
-        self._SyncObj__connectedNodes = connected - need_snapshot - congested
+        self._SyncObj__connectedNodes = connected - deferred - need_snapshot - congested
         try:
             super()._SyncObj__sendAppendEntries()
         finally:
             self._SyncObj__connectedNodes = connected
+            # The library takes every append for a heartbeat.
+            self._SyncObj__newAppendEntriesTime = heartbeat_at
         for node in sorted(need_snapshot & connected - congested):
             offer = self._snapshots.offer_for(node.id, first_index)
             if offer is not None:
@@ -1064,6 +1118,9 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             progress.next_index = next_index
             if progress.match_index > previous_match_index:
                 progress.advanced_at = self._now()
+            self._batching.record_response(
+                node, progress.match_index, message["x_round"], self._now()
+            )
             return
         hint = rules.clamp_hint(message["next_node_idx"], progress.match_index, self.log.last_index)
         # Only move backwards: a delayed rejection must not skip entries.
@@ -1192,6 +1249,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         is_first_batch = not self.machine.configuration()
         encoded = configuration.encode_configuration(updated) if changes or is_first_batch else None
         position = Position(entries[-1].index, entries[-1].term)
+        started_at = self._now()
         results = self.machine.apply(commands, position, encoded)
         self._SyncObj__raftLastApplied = position.index
         self._applied_configuration = updated
@@ -1199,7 +1257,10 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if changes:
             self._on_changes_applied(changes)
         if self.is_leader():
-            self._announce_commit_soon()
+            now = self._now()
+            self._batching.record_apply(now - started_at, is_urgent=len(commands) < len(entries))
+            if self._batching.is_due(now):
+                self._announce_commit_soon()
         return False
 
     def _announce_commit_soon(self) -> None:
@@ -1246,7 +1307,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if not self._reads or not self.is_leader():
             return
         if self.is_ready() and self._reads.start_round(self.commit_index()):
-            self._SyncObj__sendAppendEntries()
+            self._replicate()
         others = [node.id for node in self._SyncObj__otherNodes]
         applied = self.applied_index()
         for waiter in self._reads.take_ready(others, applied):
@@ -1259,6 +1320,7 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         is_voter = node in self._SyncObj__otherNodes and not self._is_non_member(node)
         if not (self.is_leader() and is_voter and message["x_term"] == self.term()):
             return
+        self._batching.record_follower_read(self._now())
         read = _RemoteRead(node.id, message["request_id"], message["commit_index"])
         if self.is_ready() and quorum_size(len(self._configuration.members)) <= 2:
             # No heartbeat round is needed: these two nodes are a quorum, and both were in this

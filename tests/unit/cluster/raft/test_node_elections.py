@@ -36,7 +36,7 @@ def pass_time(cluster):
     """Run one tick. Messages take one tick to arrive, so those of A and B cross."""
     cluster.wait(TICK_S)
     for name in "AB":
-        cluster._step(name)
+        cluster.step(name)
     in_flight = {pair: len(cluster.queues[pair]) for pair in (("A", "B"), ("B", "A"))}
     for pair, count in in_flight.items():
         cluster.deliver(*pair, count)
@@ -164,14 +164,14 @@ def test_leader_sends_heartbeats_during_a_long_write(with_leader):
 def test_single_node_elects_itself_at_once_only_on_first_start():
     cluster = RaftCluster("A")
     try:
-        cluster._step("A")
+        cluster.step("A")
         assert cluster.is_leader("A")
         cluster.restart("A")
         cluster.wait(TIMING.election_min_s * 0.9)
-        cluster._step("A")
+        cluster.step("A")
         assert not cluster.is_leader("A")
         cluster.wait(TIMING.election_max_s)
-        cluster._step("A")
+        cluster.step("A")
         assert cluster.is_leader("A")
     finally:
         cluster.close()
@@ -183,9 +183,9 @@ def test_standalone_node_elects_itself_at_once_after_a_restart(monkeypatch):
     )
     cluster = RaftCluster("A")
     try:
-        cluster._step("A")
+        cluster.step("A")
         cluster.restart("A")
-        cluster._step("A")
+        cluster.step("A")
         assert cluster.is_leader("A")
         assert cluster.nodes["A"].term() == 2
     finally:

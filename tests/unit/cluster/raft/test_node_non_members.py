@@ -28,10 +28,10 @@ def test_removed_disk_cannot_vote(cluster):
     receive_from_removed_disk(cluster, "response_vote", term=raft.term())
     assert not cluster.is_leader("A")
     raft._transfer_term, raft._SyncObj__raftElectionDeadline = 0, 0.0
-    cluster._step("A")
+    cluster.step("A")
     receive_from_removed_disk(cluster, "x_prevote_ok", next=raft.term() + 1)
     term = raft.term()
-    cluster._step("A")
+    cluster.step("A")
     assert raft.term() == term, "it must not start an election"
 
     cluster.campaign("A")
