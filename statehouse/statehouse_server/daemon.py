@@ -50,6 +50,7 @@ from statehouse_server.node.node import Node, bounds
 from statehouse_server.rpc.server import BindError, RpcServer, check_safe_to_expose
 from statehouse_server.storage import options
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
+from statehouse_server.ticks import until_tick_s
 
 EXIT_STARTUP_FAILED = 1
 EXIT_FAULT = 70
@@ -306,7 +307,7 @@ def _stop_signal(parent: int | None) -> asyncio.Future[str]:
     def check_parent() -> None:
         # PR_SET_PDEATHSIG would fire when the thread that started the node exits, so poll.
         if os.getppid() == parent:
-            loop.call_later(_PARENT_CHECK_INTERVAL_S, check_parent)
+            loop.call_later(until_tick_s(_PARENT_CHECK_INTERVAL_S), check_parent)
         else:
             handle("none, the parent process exited")
 

@@ -31,12 +31,14 @@ from statehouse_server.node.checkpoint import (
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
 from statehouse_server.storage.state_store import StateStore
+from statehouse_server.ticks import TICK_S, next_tick
 
 _log = Log("erasure")
 
 _NO_OP: Final = Submission(0, 0, b"")
 """A no-op command. Applying its log entry advances an erasure by one step."""
-_PAUSE_S: Final = 0.2
+_PAUSE_S: Final = TICK_S / 2
+"""The polling interval while an erasure is in progress."""
 _RETRY_S: Final = 2.0
 _WARN_INTERVAL_S: Final = 30.0
 """How often a node logs why it cannot confirm an erasure."""
@@ -75,7 +77,7 @@ class ErasureWorker:
         self._stepped_index = -1
         """The value of `_truncate_index` when the last successful step began."""
         self._warn_at_s = 0.0
-        self.pause_s = _PAUSE_S
+        self.pause_s = TICK_S
         """How often to poll for work."""
 
     def is_pending(self, through: int) -> bool:
@@ -88,7 +90,7 @@ class ErasureWorker:
         while True:
             if not self._must_step():
                 # Poll: waking on each commit would cost every node a thread switch per commit.
-                await asyncio.sleep(self.pause_s)
+                await next_tick(self._poll_s())
                 continue
             truncate_index = self._truncate_index
             try:
@@ -106,14 +108,17 @@ class ErasureWorker:
     async def clear_disk(self) -> None:
         """Run until cancelled."""
         while True:
-            pause_s = self.pause_s
             if self._unconfirmed or self._store.head.erased[0] > self._store.erased_through:
                 try:
                     await call_in_thread(self._advance, "erasure")
                 except (CompactionError, OSError) as error:
                     self._warn(reason=error)
-                    pause_s = _RETRY_S
-            await asyncio.sleep(pause_s)
+                    await asyncio.sleep(_RETRY_S)
+                    continue
+            await next_tick(self._poll_s())
+
+    def _poll_s(self) -> float:
+        return min(self.pause_s, _PAUSE_S) if self._unconfirmed else self.pause_s
 
     def _advance(self) -> None:
         """Make as much progress as is possible now. Blocks."""

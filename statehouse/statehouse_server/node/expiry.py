@@ -24,6 +24,7 @@ from statehouse_server.node.expiry_backlog import ExpiryBacklog
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
+from statehouse_server.ticks import next_tick
 
 CLOCK_DIFFERENCE_S_MAX: Final = 5.0
 """Values expire only while the leader's clock is within this skew of a quorum's."""
@@ -283,7 +284,7 @@ class ExpiryWorker:
             commit_s = self._loop.time() - proposed_s
             delay_s = 0.0 if has_progress else self._leases.delay_s(self._loop.time())
             stall_deadline_s = self._loop.time() + delay_s
-            await asyncio.sleep(delay_s)
+            await (next_tick(_POLL_S) if delay_s == _POLL_S else asyncio.sleep(delay_s))
 
     async def _load_leases(self) -> None:
         """Give each holder its full TTL, because it could not renew before this node served."""

@@ -5,7 +5,6 @@ a node that is low on space accepts no writes. The node therefore compacts expli
 part of its database has been trimmed, and immediately when free space is below the reserve.
 """
 
-import asyncio
 import shutil
 import time
 from pathlib import Path
@@ -18,6 +17,7 @@ from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.checkpoint import list_checkpoints, remove_checkpoints_using_space
 from statehouse_server.storage.compaction import CompactionError
 from statehouse_server.storage.state_store import StateStore
+from statehouse_server.ticks import next_tick
 
 _log = Log("retention")
 
@@ -52,7 +52,7 @@ class SpaceReclaimer:
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
-            await asyncio.sleep(_POLL_S)
+            await next_tick(_POLL_S)
             try:
                 if self._has_work():
                     await call_in_thread(self._advance, "reclaim")

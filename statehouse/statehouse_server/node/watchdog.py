@@ -1,11 +1,11 @@
 """Notices when a node stops making progress, from outside the Raft thread that may be stuck."""
 
-import asyncio
 from typing import Final
 
 from statehouse_cluster.consensus import Consensus
 
 from statehouse_server.logs import Log
+from statehouse_server.ticks import next_tick
 
 _INTERVAL_S: Final = 1.0
 
@@ -23,7 +23,7 @@ async def log_stalls(consensus: Consensus) -> None:
     """Log the start and the end of each stall, until cancelled."""
     was_stalled = False
     while True:
-        await asyncio.sleep(_INTERVAL_S)
+        await next_tick(_INTERVAL_S)
         stalled_s = consensus.stalled_s()
         if stalled_s and not was_stalled:
             _log.warning("The Raft thread is blocked; check the disk", seconds=round(stalled_s))

@@ -23,8 +23,8 @@ from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.rpc.services.replay import Replays
 from statehouse_server.rpc.services.state import StateService
 from statehouse_server.rpc.services.watch import WatchHub
+from statehouse_server.ticks import next_tick
 
-_MEMORY_INTERVAL_S = 0.1
 _TRIM_AFTER_GROWTH_BYTES = 16 * 1024 * 1024
 _MEMORY_RETRIM_DELAY_S = 3.0
 """The delay until a second malloc_trim, by which time most of a memory spike has been freed."""
@@ -66,7 +66,7 @@ class Api:
 async def every(interval_s: float, sweep: Callable[[], None]) -> None:
     """Call `sweep` periodically, until cancelled."""
     while True:
-        await asyncio.sleep(interval_s)
+        await next_tick(interval_s)
         # A sweep that lists sockets fails if no file descriptor is free. Retry next time.
         with contextlib.suppress(OSError):
             sweep()
@@ -77,7 +77,7 @@ async def _trim_memory() -> None:
     now_s = asyncio.get_running_loop().time
     baseline_bytes, retrim_at_s = process.memory_bytes(), math.inf
     while True:
-        await asyncio.sleep(_MEMORY_INTERVAL_S)
+        await next_tick()
         with contextlib.suppress(OSError):
             has_grown = process.memory_bytes() > baseline_bytes + _TRIM_AFTER_GROWTH_BYTES
             if has_grown or now_s() >= retrim_at_s:

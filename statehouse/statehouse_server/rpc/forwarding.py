@@ -30,8 +30,9 @@ from statehouse_server.rpc.method_spec import MethodSpec
 from statehouse_server.rpc.wire import status_codes
 from statehouse_server.rpc.wire.requests import decoded
 from statehouse_server.status import Phase
+from statehouse_server.ticks import TICK_S
 
-SWEEP_INTERVAL_S: Final = 0.1
+SWEEP_INTERVAL_S: Final = TICK_S
 """How often to call `sweep`."""
 
 _FORMER_LEADER_GRACE_S: Final = 0.3

@@ -1,7 +1,5 @@
 """Keeps gRPC's standard health service up to date."""
 
-import asyncio
-
 from grpc_health.v1 import health, health_pb2
 from statehouse_proto.services import (
     ACCESS_SERVICE,
@@ -13,8 +11,8 @@ from statehouse_proto.services import (
 
 from statehouse_server import status
 from statehouse_server.rpc.backend import Backend
+from statehouse_server.ticks import next_tick
 
-_INTERVAL_S = 0.05
 _SERVING = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
@@ -31,7 +29,7 @@ class Health:
         """Refreshes until cancelled."""
         while True:
             await self.refresh()
-            await asyncio.sleep(_INTERVAL_S)
+            await next_tick()
 
     async def refresh(self) -> None:
         """Publishes changes since the last call."""

@@ -29,7 +29,7 @@ from statehouse_server.rpc.auth.authentication import CERTIFICATES, TOKENS, Acce
 from statehouse_server.rpc.auth.bootstrap_admin import FILE, BootstrapAdmin
 from statehouse_server.rpc.auth.identity import OwnerOf
 from statehouse_server.rpc.backend import Backend
-from statehouse_server.rpc.backpressure import request_budget, sockets
+from statehouse_server.rpc.backpressure import sockets
 from statehouse_server.rpc.backpressure.calls import Calls
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
@@ -44,6 +44,7 @@ from statehouse_server.rpc.services.point_resolution import NowUs
 from statehouse_server.rpc.v1.gateway import SWEEP_INTERVAL_S, V1Gateway
 from statehouse_server.rpc.v1.leader_route import LeaderRoute
 from statehouse_server.supervisor import supervise
+from statehouse_server.ticks import next_tick
 
 _log = Log("rpc")
 
@@ -79,8 +80,6 @@ _OPTIONS = (
 )
 
 
-_REVOCATIONS_INTERVAL_S = 0.25
-_FD_CHECK_INTERVAL_S = 0.05
 _FD_CHECK_SHORT_INTERVAL_S = 0.005
 _FD_CHECK_LOG_INTERVAL_S = 10.0
 
@@ -232,8 +231,7 @@ class RpcServer:
         self._start_job("file descriptors", partial(_guard_file_descriptors, self._port))
         self._start_job("forwarding", partial(every, forwarding.SWEEP_INTERVAL_S, forwarder.sweep))
         self._start_job("sweep", partial(every, SWEEP_INTERVAL_S, gateway.sweep))
-        sweep_requests = partial(every, request_budget.SWEEP_INTERVAL_S, self._request_budget.sweep)
-        self._start_job("request budget", sweep_requests)
+        self._start_job("request budget", self._request_budget.run)
         if consistency_check_interval_s:
             divergence = DivergenceCheck(backend, self._channels, consistency_check_interval_s)
             self._start_job("divergence", divergence.run)
@@ -300,7 +298,7 @@ async def _enforce_revocations(
     set_revocations: Callable[[Collection[str], Mapping[str, int]], None],
 ) -> None:
     while True:
-        await asyncio.sleep(_REVOCATIONS_INTERVAL_S)
+        await next_tick()
         set_revocations(*controller.rules().revoked)
 
 
@@ -313,4 +311,4 @@ async def _guard_file_descriptors(port: int) -> None:
         if count and loop.time() >= log_at_s:
             _log.warning("Low on file descriptors; disconnected clients", count=count)
             log_at_s = loop.time() + _FD_CHECK_LOG_INTERVAL_S
-        await asyncio.sleep(_FD_CHECK_SHORT_INTERVAL_S if count else _FD_CHECK_INTERVAL_S)
+        await (asyncio.sleep(_FD_CHECK_SHORT_INTERVAL_S) if count else next_tick())

@@ -11,13 +11,14 @@ import math
 import time
 from collections import Counter
 from collections.abc import AsyncIterable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from statehouse_server import process
 from statehouse_server.core import limits
 from statehouse_server.logs import Log
+from statehouse_server.ticks import next_tick
 
 _log = Log("rpc")
 
@@ -36,8 +37,9 @@ _PING_BYTES_PER_SECOND: Final = 10
 """An allowance for traffic other than calls. A ping is 39 bytes with TLS."""
 _INTERVAL_S: Final = 5.0
 """The longest interval between checks."""
-SWEEP_INTERVAL_S: Final = 0.05
-"""How often to call `sweep`."""
+_GROWTH_POLL_S: Final = 0.05
+"""How often to measure the process while it grows by at least `_GROWTH_BYTES_MIN` each time."""
+_GROWTH_BYTES_MIN: Final = 1024 * 1024
 
 
 class RequestBudget:
@@ -57,6 +59,7 @@ class RequestBudget:
         self._client_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         """The slots of each client that is sending large requests."""
         self._delivered: Counter[str] = Counter()
+        self._memory_bytes = 0
         self._check_at_bytes = 0
         self._check_at_s = 0.0
         self._checked_at_s = time.monotonic()
@@ -84,9 +87,20 @@ class RequestBudget:
         # Each 16 KiB of payload has 22 bytes of TLS overhead and a 9-byte HTTP/2 frame header.
         self._delivered[client] += len(payload) + len(payload) // 400 + overhead_bytes
 
+    async def run(self) -> None:
+        """Sweep until cancelled."""
+        while True:
+            previous_bytes = self._memory_bytes
+            # Listing sockets fails if no file descriptor is free. Retry next time.
+            with suppress(OSError):
+                self.sweep()
+            is_growing = self._memory_bytes >= previous_bytes + _GROWTH_BYTES_MIN
+            await (asyncio.sleep(_GROWTH_POLL_S) if is_growing else next_tick())
+
     def sweep(self) -> None:
         """Disconnect the clients with the most unread bytes while the total exceeds the limit."""
         memory_bytes, now_s = process.memory_bytes(), time.monotonic()
+        self._memory_bytes = memory_bytes
         if memory_bytes < self._check_at_bytes and now_s < self._check_at_s:
             return
         self._check_at_bytes, self._check_at_s = (

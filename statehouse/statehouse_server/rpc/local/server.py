@@ -14,6 +14,7 @@ from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.local import listener
 from statehouse_server.rpc.local.connection import Connection, Route
+from statehouse_server.ticks import next_tick
 
 _SOCKET_CHECK_S: Final = 1.0
 _STARTUP_POLL_S: Final = 0.01
@@ -72,7 +73,7 @@ class LocalServer:
     async def keep_socket(self) -> None:
         """Recreate the socket if a cleaner of temporary files removes it. Runs until cancelled."""
         while True:
-            await asyncio.sleep(_SOCKET_CHECK_S)
+            await next_tick(_SOCKET_CHECK_S)
             if not os.path.exists(self._path):
                 self.stop_listening()
                 await self._listen()
