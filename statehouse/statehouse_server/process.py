@@ -5,6 +5,7 @@ import os
 import resource
 import sys
 import time
+from functools import cache
 from threading import Lock
 
 import psutil
@@ -78,4 +79,8 @@ def connections_max() -> int:
 
 def memory_bytes() -> int:
     """The resident set size of this process."""
-    return int(psutil.Process().memory_info().rss)
+    return int(_process(os.getpid()).memory_info().rss)
+
+
+_process = cache(psutil.Process)
+"""Looking a process up costs more than measuring it."""

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from statehouse import Statehouse
-from tests.helpers.console import running_console
+from tests.helpers.console import leader_url, running_console
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or "chromium"
 WINDOW = {"width": 1280, "height": 800}
@@ -30,7 +30,7 @@ def chromium():
 @pytest.fixture(scope="session")
 def console(cluster):
     """The URL, including the token, of a console for the shared cluster."""
-    with running_console(cluster.endpoints) as address:
+    with running_console(leader_url(cluster)) as address:
         yield address
 
 

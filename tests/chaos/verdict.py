@@ -82,10 +82,10 @@ def evaluate(
     return verdict
 
 
-def read_log(address: str) -> list[history.Event]:
-    """Return all events that this node has applied."""
+def read_log(address: str, *, stale: bool = True) -> list[history.Event]:
+    """Return all events that this node has applied or, unless `stale`, that were acknowledged."""
     with Statehouse(address, timeout=READ_TIMEOUT_S) as client:
-        return [event_of(event) for event in client.replay(stale=True)]
+        return [event_of(event) for event in client.replay(stale=stale)]
 
 
 def _first_of_each_rule(violations: Sequence[Violation]) -> Iterator[str]:

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from urllib.parse import urlencode, urlsplit
 
+from statehouse.testing import LocalCluster
+
 from tests.helpers.waiting import eventually
 
 
@@ -25,6 +27,13 @@ def running_console(endpoints: str, *, credentials: str = "") -> Iterator[str]:
             yield console.stdout.readline().strip()
         finally:
             console.terminate()
+
+
+def leader_url(cluster) -> str:
+    """Return a URL at which the console's stale reads see every acknowledged write."""
+    if not isinstance(cluster, LocalCluster):
+        return cluster.endpoints
+    return cluster.node(eventually(cluster.leader, description="a leader")).client_address
 
 
 class Response(NamedTuple):

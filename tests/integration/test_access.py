@@ -602,6 +602,7 @@ def test_console_shows_only_what_the_user_may_read(secure):
         visible_ts = admin.put("bill-9", "total", 12, run_id="monday", reason="summed up")
         admin.put("bob", "secret", 2, run_id="monday", reason="hushed up")
         hidden_ts = admin.put("bob", "secret", 3, run_id="moonlight")
+        secure.wait_for(admin, hidden_ts)
     credentials = str(secure.directory / "certs/clerk.toml")
     url = secure.nodes[0].client_address
     with running_console(url, credentials=credentials) as address:

@@ -6,12 +6,12 @@ from urllib.parse import quote, urlencode
 import pytest
 
 from statehouse import Statehouse
-from tests.helpers.console import Browser, running_console
+from tests.helpers.console import Browser, leader_url, running_console
 
 
 @pytest.fixture(scope="module")
 def browser(cluster):
-    with running_console(cluster.endpoints) as address:
+    with running_console(leader_url(cluster)) as address:
         yield Browser(address)
 
 

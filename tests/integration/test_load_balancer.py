@@ -91,7 +91,7 @@ def test_history_is_linearizable_while_leaders_are_killed_and_suspended(balanced
     assert not errors
     assert watched == list(range(1, len(watched) + 1))
     operations = history.read_history([tmp_path / "history.jsonl"])
-    report = check.check_all(operations, verdict.read_log(balanced.endpoints))
+    report = check.check_all(operations, verdict.read_log(balanced.endpoints, stale=False))
     assert report.ok, str(report)
 
 

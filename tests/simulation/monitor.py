@@ -28,15 +28,15 @@ class NodeMonitor:
     def sending(self, link: Link, message: Mapping[str, Any]) -> None:
         """Check an outgoing message: one vote per term, and no acknowledgement before a sync."""
         kind, checker, disk = message["type"], self._world.checker, self._node.disk_id
+        raft = self._node.raft
         if kind == "request_vote":
             checker.voted(disk, message["term"], self._node.name)
         elif kind == "response_vote":
             checker.voted(disk, message["term"], link.name)
         elif kind == "next_node_idx" and message["success"] and link.route is not None:
             self._check_acknowledgement(link.route.receiver, message["next_node_idx"] - 1)
-        elif kind == "append_entries" and self._node.raft is not None:
-            if message["commit_index"] < self._node.raft.commit_index():
-                self._world.cover("commit left for a heartbeat")
+        elif kind == "append_entries" and raft and message["commit_index"] < raft.commit_index():
+            self._world.cover("commit left for a heartbeat")
         self._world.kinds_sent[kind] += 1
 
     def _check_acknowledgement(self, leader: Node, index: int) -> None:

@@ -234,6 +234,19 @@ def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     run(scenario)
 
 
+def test_stale_reads_on_a_follower_start_a_barrier_but_do_not_depend_on_it(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as server:
+            consensus, barriers = server.consensus, server.consensus.barriers
+            (await server.node.view(stale=True)).close()
+            assert consensus.barriers == barriers
+            consensus.follow(consensus.other)
+            (await server.node.view(stale=True)).close()
+            assert consensus.barriers == barriers + 1
+
+    run(scenario)
+
+
 def test_wait_for_commit_wakes_on_a_commit_and_survives_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
