@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from statehouse._sync.transaction import Transaction
     from statehouse._values.codec import Preview
     from statehouse._values.converter import convert, register_type
-    from statehouse._values.embedding import Embedded, Embedding
+    from statehouse._values.embedding import Attached, Embedded, Embedding
     from statehouse._verify import check_events
     from statehouse.errors import (
         AgentExistsError,
@@ -174,6 +174,7 @@ __all__ = [
     "AsyncSubscription",
     "AsyncTask",
     "AsyncTransaction",
+    "Attached",
     "Auth",
     "Backfill",
     "Claim",

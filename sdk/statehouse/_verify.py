@@ -298,10 +298,21 @@ def _body_operation(operation: Operation, stored: bytes | None, salt: bytes) -> 
         kind = 2 if isinstance(operation.value, bytes) else 1
     # Users and roles belong to no namespace that a client can name.
     namespace = operation.namespace or _ACCESS_NAMESPACE
-    digest = sha256(salt + value).digest()
+    digest = _digest(salt, value, operation.attachment)
     return BodyOperation(namespace, agent_id, key, operation.version, kind, digest)
 
 
+def _digest(salt: bytes, value: bytes, attachment: bytes) -> bytes:
+    """Hash a record's content. Empty for a salt that could hide a part of the other two."""
+    if (value or salt or attachment) and (len(salt) != _SALT_BYTES or salt[0] == _ATTACHED[0]):
+        return b""
+    if attachment:
+        salt = _ATTACHED + salt + len(attachment).to_bytes(4, "big") + attachment
+    return sha256(salt + value).digest()
+
+
+_SALT_BYTES: Final = 16
+_ATTACHED: Final = b"\xff"
 _ACCESS_NAMESPACE: Final = "\0access"
 
 

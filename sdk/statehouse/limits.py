@@ -11,6 +11,9 @@ NAME_BYTES_MAX: Final = 1024
 VALUE_BYTES_MAX: Final = 1024 * 1024
 """Bytes of one value: JSON text or raw bytes."""
 
+ATTACHMENT_BYTES_MAX: Final = 256 * 1024
+"""Bytes of the attachment of one value, such as its vectors."""
+
 TRANSACTION_OPERATIONS_MAX: Final = 1024
 """Operations in one transaction."""
 

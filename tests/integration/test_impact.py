@@ -159,12 +159,12 @@ def test_impact_is_paginated(client):
     assert ([reader.commit_ts for reader in page.readers], page.next) == (commits[5:], None)
 
 
-def test_ttl_refreshes_of_store_items_are_the_same_value(client):
+def test_versions_made_by_attach_are_the_same_value(client):
     client.put("policy", "limit", 1000, reason="mistake")
     decide(client, "first")
-    for version in (1, 2, 3):
-        with client.begin_transaction(actor="langgraph", reason="read") as tx:
-            tx.put("policy", "limit", 1000, if_version=version)
+    for note in (b"a", b"b", b"c"):
+        client.attach("policy", [(client.get_state("policy", "limit"), note)])
+    assert client.blame("policy")[0].last.metadata.reason == "mistake"
     decide(client, "second")
     client.put("policy", "limit", 100)
     decide(client, "third")
@@ -175,6 +175,16 @@ def test_ttl_refreshes_of_store_items_are_the_same_value(client):
             == "mistake"
         )
     assert readers(client) == ["third"]
+
+
+def test_no_actor_or_reason_hides_a_writer_or_a_reader(client):
+    client.put("policy", "limit", 100, reason="review")
+    with client.begin_transaction(actor="langgraph", reason="read") as tx:
+        tx.put("policy", "limit", tx.get("policy", "limit") * 10)
+
+    assert conversations.written_by(client, "policy", "limit").commit_ts == tx.commit_ts
+    (reader,) = conversations.impact(client, "policy", "limit", 1).readers
+    assert reader.commit_ts == tx.commit_ts
 
 
 def test_missing_versions(client):

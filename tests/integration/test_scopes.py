@@ -201,6 +201,8 @@ WRITES = {
     "transact": lambda c, _: transact(c, lambda tx: tx.put("a", "k", 0)),
     "rollback": lambda c, given: c.rollback("a", given.second - 1, prefix="k"),
     "backfill_embeddings": lambda c, _: c.backfill_embeddings("branch", EMBEDDER),
+    "attach": lambda c, _: c.attach("a", [(c.get_state("a", "k"), b"note")]),
+    "touch": lambda c, _: c.touch("a", "k"),
     "fork": lambda c, _: c.fork("a", "new"),
     "labels.set": lambda c, _: c.labels.set("a", "new"),
     "labels.delete": lambda c, _: c.labels.delete("a", "old"),

@@ -255,7 +255,7 @@ def test_a_preview_that_ends_just_after_the_text_is_the_value(client, agent_id):
 
 def test_the_error_for_a_large_value_gives_the_size_of_its_vectors(client, agent_id):
     embedder = Embedder(lambda texts: [[1] * 1536] * len(texts), model="m", dims=1536, text=list)
-    with pytest.raises(TooLargeError, match="1228852 of them for its vectors"):
+    with pytest.raises(TooLargeError, match=r"the attachment is 307222 bytes.*fewer texts"):
         client.put(agent_id, "notes", embedder.embed(["note"] * 100))
 
 
@@ -317,7 +317,8 @@ def test_a_backfill_keeps_concurrent_writes_and_expiry_times(client, agent_id):
         state_pb2.GetManyRequest, {}, agent_id=agent_id, keys=["visit"], with_ttl=True
     )
     ttl = client._session.run(reads.get_ttls, request)["visit"]
-    assert timedelta(minutes=50) < ttl < timedelta(hours=1)
+    assert ttl == timedelta(hours=1)
+    assert client.touch(agent_id, "visit") == ["visit"]
 
 
 def test_a_backfill_leaves_the_keys_of_integrations_alone(client, agent_id):

@@ -152,6 +152,7 @@ class Scenario:
 
     def restore(self, *options):
         self.node.restore("backup", f"data-{self.node.clock_offset_s}", *options)
+        self.node.clock_offset_s += DOWNTIME_S  # The restore restarted the TTLs.
 
     def restore_point(self, earlier_model):
         """Returns False if the point was correctly rejected; the old data directory is kept."""
@@ -215,6 +216,7 @@ class Scenario:
         eventually(lambda: admin.cluster.status().erased_through >= last_erasure)
         erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
         live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
+        erased |= {text.swapcase() for text in erased}  # Their attachments.
         present = texts_in_files(self.node.directory / self.node.data, erased | live)
         check("erased values in the node's files", present - live, set())
         check("live values that the search does not find", live - present, set())

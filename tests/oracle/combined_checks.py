@@ -5,6 +5,7 @@ import re
 from contextlib import contextmanager
 
 import statehouse.models
+from msgspec import structs
 from statehouse_server.core import access, system_records
 from statehouse_server.core.model import Kind, Operation
 
@@ -32,6 +33,11 @@ def texts_of(versions):
     return {text for version in versions for text in TEXT.findall(version.value.decode())}
 
 
+def attachment_for(value, note):
+    """An attachment that can be searched for: it has the value's text in the opposite case."""
+    return f"{note} {value}".swapcase().encode()
+
+
 def operation_of(operation):
     """Converts an operation of a replayed event to the oracle's form."""
     names = {"namespace": operation.namespace, "agent": operation.agent_id}
@@ -39,7 +45,8 @@ def operation_of(operation):
         case None if operation.deleted:
             return writing.delete(operation.key, **names)
         case None:
-            return writing.write(operation.key, json.dumps(operation.value).encode(), **names)
+            write = writing.write(operation.key, json.dumps(operation.value).encode(), **names)
+            return structs.replace(write, attachment=operation.attachment)
         case statehouse.models.UserChange() | statehouse.models.RoleChange():
             key = f"{change.kind}/{change.name}"
             return Operation(access.NAMESPACE, access.AGENT, key, Kind.JSON.value, b"null")
@@ -90,6 +97,11 @@ def check_reads(client, model, agent, at, key, prefix, *, verified):
     with _trimmed_only_if(may_be_trimmed, context):
         results = client.scan_prefix(agent, prefix, **options)
         check(f"scan, {context}", summaries(results), summaries(records))
+        check(
+            f"attachments, {context}",
+            [result.attachment for result in results],
+            [model.attachment(agent, record.key, at) for record in records],
+        )
         page = client.list_keys(agent, prefix=prefix, limit=2, reverse=True, **options)
         check(f"last page, {context}", page, [record.key for record in reversed(records)][:2])
         recent = client.recent_keys(agent, prefix, limit=2, **options)
@@ -166,17 +178,26 @@ def check_replay(client, model, agent, prefix):
     )
 
 
+def _writers_of_value(model, versions):
+    """The commit that wrote the last value, and the attaches after which that may be lost."""
+    writers = set()
+    for version, before in zip(reversed(versions), [*reversed(versions[:-1]), None], strict=True):
+        if not version.is_attach or before.erased:
+            return {*writers, version.commit_ts}
+        if identity(before) in model.trimmable:
+            writers.add(version.commit_ts)
+    return writers
+
+
 def check_blame(client, model, agent):
     last = model.commit_ts
     expected = model_history.blame(model, NAMESPACE, agent, "", last, last)
     entries = client.blame(agent)
-    check(
-        f"blame of {agent!r}",
-        [(blamed.key, blamed.last.commit_ts) for blamed in entries],
-        [(record.key, record.commit_ts) for record, _ in expected],
-    )
+    check(f"blame of {agent!r}", [row.key for row in entries], [row.key for row, _ in expected])
     for blamed, (_, fields) in zip(entries, expected, strict=True):
         versions = model.of((NAMESPACE, agent, blamed.key), last)
+        writers = _writers_of_value(model, versions)
+        require(blamed.last.commit_ts in writers, f"blame in {agent!r}: {blamed}, not {writers}")
         if all(identity(version) not in model.trimmable for version in versions):
             check(
                 f"blame of the fields of {blamed.key!r} in {agent!r}",

@@ -32,6 +32,8 @@ LEASE_TTL_S = 24 * 3600
 STEP_WEIGHTS = {
     "write": 30,
     "race": 6,
+    "attach": 5,
+    "touch": 3,
     "fork": 10,
     "remove": 4,
     "erase": 5,
@@ -163,6 +165,10 @@ class Steps:
     def adopt_copies(self, target, source, at):
         """Adopts a commit that copies values, with their ttls; returns the written values."""
         operations = self.adopt(lambda key: self.model.has_ttl(source, key, at))
+        for copy in operations:
+            if copy.kind and not system_records.is_system_record(target, copy.key):
+                original = self.model.attachment(source, copy.key, at)
+                check(f"the attachment of the copy of {copy.key!r}", copy.attachment, original)
         check("written agents", {operation.agent_id for operation in operations} - {target}, set())
         return {
             op.key: value_of(op)
@@ -230,8 +236,10 @@ class Steps:
             return writing.add(key, 3, **options)
         value = {"shade": self.random.randrange(2), "text": self.text()}
         value = self.random.randrange(1000) if key == COUNTER_KEY else value
-        getattr(tx, kind)(agent, key, value, ttl=ttl)
-        return getattr(writing, kind)(key, json.dumps(value).encode(), **options)
+        attachment = checks.attachment_for(value, kind) if self.chance(0.4) else b""
+        getattr(tx, kind)(agent, key, sdk.Attached(value, attachment), ttl=ttl)
+        operation = getattr(writing, kind)(key, json.dumps(value).encode(), **options)
+        return structs.replace(operation, attachment=attachment)
 
     def _add_condition(self, tx, agent):
         key, at = self.key(agent), self.point(agent)
@@ -252,6 +260,26 @@ class Steps:
         self.log("put", agent, key, value)
         if self.attempt(lambda: call(value), required, allowed) is not REJECTED:
             self.model.commit(writing.write(key, json.dumps(value).encode(), agent=agent))
+
+    def attach(self):
+        model, agent = self.model, self.agent()
+        key, client = self.key(agent), self.client(agent)
+        record = client.get_state(agent, key)
+        attachment = checks.attachment_for(record.value, model.commit_ts)
+        self.log("attach", agent, key)
+        attached = client.attach(agent, [(record, attachment)])
+        check("attached keys", attached, [key] * (key in model.state(agent)))
+        if attached:
+            value, ttl_us = model.record(agent, key).value, int(model.has_ttl(agent, key))
+            model.commit(writing.attach(key, value, attachment, agent=agent, ttl_us=ttl_us))
+            self.counts["attach"] += 1
+
+    def touch(self):
+        model, agent = self.model, self.agent()
+        self.log("touch", agent)
+        expected = [key for key in KEYS if key in model.state(agent) and model.has_ttl(agent, key)]
+        check("touched keys", self.client(agent).touch(agent, *KEYS), expected)
+        self.counts["touch"] += bool(expected)
 
     def race(self):
         """A transaction reads, another step runs, and the transaction tries to commit."""
@@ -687,6 +715,7 @@ class Steps:
             "merge": lambda: user.merge(other, own_agent),
             "remove": lambda: user.remove_agent(other),
             "erase": lambda: user.erase(other, everything=True),
+            "touch": lambda: user.touch(other, "k"),
             "dry run": lambda: user.erase(other, everything=True, dry_run=True),
         }
         for name in self.random.sample(list(calls), 3):

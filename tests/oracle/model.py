@@ -10,7 +10,7 @@ from itertools import chain
 
 from statehouse_server.core import limits, system_records
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.model import Committed, Kind, Operation, Record
+from statehouse_server.core.model import Action, Committed, Kind, Operation, Record
 from statehouse_server.core.query_results import AgentRow, CursorRow, ForkRow, LabelRow
 
 from tests.oracle.model_actions import outcomes, same_request
@@ -24,6 +24,7 @@ class Version:
         self.name = (operation.namespace, operation.agent_id, operation.key)
         self.kind, self.value = self.in_event = operation.kind, operation.value
         self.version, self.commit_ts, self.time_us = version, commit_ts, time_us
+        self.attachment, self.is_attach = operation.attachment, operation.action == Action.ATTACH
         self.erased = False
         self.read_through = ()  # generations that can read it: the writer's, then the forks'
 
@@ -41,6 +42,7 @@ class Version:
     def erase(self):
         """Erases the value; replayed events still report its original kind."""
         self.kind, self.value, self.in_event, self.erased = 0, b"", (self.kind, b"erased"), True
+        self.attachment = b""
 
     def record(self):
         fields = self.name[2], self.kind, self.value, self.version, self.commit_ts, self.time_us

@@ -30,6 +30,8 @@ def outcomes(model, txn):
         kind, value = _current_record(model, name, earlier)
         if operation.action == Action.CREATE and kind != Kind.TOMBSTONE:
             outcome = None, OperationResult(position, skipped=True)
+        if operation.action == Action.ATTACH and (kind, value) != (operation.kind, operation.value):
+            return Reason.CONFLICT
         if operation.action == Action.ADD:
             before = 0 if kind == Kind.TOMBSTONE else _number(kind, value)
             total = None if before is None else before + int(operation.value)

@@ -109,6 +109,11 @@ class SdkModel(Model):
     def state(self, agent, prefix="", at=None):
         return {record.key: value_of(record) for record in self.records(agent, prefix, at)}
 
+    def attachment(self, agent, key, at=None):
+        at = self.commit_ts if at is None else at
+        versions = self.of((NAMESPACE, agent, key), at, self.commit_ts)
+        return versions[-1].attachment if versions else b""
+
     def is_erased(self, agent, key, at=None):
         record = self.record(agent, key, at)
         return bool(record and record.erased)

@@ -173,7 +173,7 @@ class Run:
         index = Index(Schema(key_and_value, None, EMBEDDER.model, EMBEDDER.dims))
         for record in reversed(self.writer.scan_prefix(agent, prefix, at=at)):
             if EMBEDDER.matches(record.embedding):
-                record.embedding = EMBEDDER.embed(record.value).embedding
+                record.attachment = EMBEDDER.embed(record.value).attachment
             index.update(record, codec.encode(record.value))
         vector = b"" if mode == "keyword" else EMBEDDER.embed(query).embedding.data
         return islice(index.rank(query, vector, mode), 6)

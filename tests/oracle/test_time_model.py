@@ -1,7 +1,7 @@
 """TTLs, leases and claims agree with a simple model.
 
-Each history mixes writes with a TTL, forks, leases that are acquired, renewed, transferred and
-released, and expirations that are due, early, duplicated or from an earlier leader.
+Each history mixes writes with a TTL, touches, attaches, forks, leases that are acquired, renewed,
+transferred and released, and expirations that are due, early, duplicated or from an earlier leader.
 """
 
 from typing import NamedTuple
@@ -21,10 +21,12 @@ from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
     START_US,
     Writer,
+    attach,
     delete,
     entry_body,
     expect,
     system_operation,
+    touch,
     write,
 )
 
@@ -45,6 +47,7 @@ steps = st.one_of(
     ),
     st.tuples(st.sampled_from(["acquire", "transfer", "acquire and release", "release"]), leases),
     st.tuples(st.just("renew"), leases, st.booleans()),
+    st.tuples(st.sampled_from(["touch", "attach"]), agents, st.sampled_from(KEYS)),
     st.tuples(st.just("expire"), st.integers(0, 3)),
     st.tuples(st.just("fork"), agents),
     st.tuples(st.just("remove"), agents, st.booleans()),
@@ -58,6 +61,9 @@ histories = st.lists(
 class Value(NamedTuple):
     commit_ts: int
     due_us: int | None
+    ttl_us: int = 0
+    checked_us: int | None = None
+    """When the leader next looks at it. After a touch, that is before it is due."""
 
 
 class HeldLease(NamedTuple):
@@ -116,8 +122,23 @@ class Model:
             self.values.pop((agent, key), None)
             if ttl_us is not None:
                 due_us = self.time_us + ttl_us if ttl_us else None
-                self.values[agent, key] = Value(self.commit_ts, due_us)
+                self.values[agent, key] = Value(self.commit_ts, due_us, ttl_us, due_us)
         return result
+
+    def _touch(self, agent, key):
+        value = self.values.get((agent, key))
+        if value is not None and value.ttl_us:
+            due_us = max(value.due_us, self.time_us + value.ttl_us)
+            self.values[agent, key] = value._replace(due_us=due_us)
+        return self.writer.submit(touch(key, agent=agent)), None
+
+    def _attach(self, agent, key):
+        operation = attach(key, b"1", b"note", agent=agent)
+        if (agent, "") in self.held and not key.startswith("inbox/"):
+            return self._expect_rejection(Reason.STALE_OWNER, operation)
+        if (agent, key) not in self.values:
+            return self._expect_rejection(Reason.CONFLICT, operation)
+        return self._expect_commit(operation)
 
     def _acquire(self, lease):
         acquire = _acquire_operation(lease)
@@ -177,8 +198,10 @@ class Model:
                     del self.held[agent, name.removeprefix(system_records.LEASE)]
             else:
                 value = self.values.get((agent, name))
-                if value is not None and value.due_us == number <= self.time_us:
-                    del self.values[agent, name]
+                if value is not None and value.checked_us == number <= self.time_us:
+                    self.values[agent, name] = value._replace(checked_us=value.due_us)
+                    if value.due_us <= self.time_us:
+                        del self.values[agent, name]
         self.commit_ts += len(self.values) + len(self.held) < before
         return codec.encode_submission(Submission(0, 0, b"", "", tuple(expirations))), None
 
@@ -238,6 +261,15 @@ def _lost(lease):
 # A removed agent's claim leaves a row, and its next generation inherits a lease record.
 @example(
     [([("acquire", ("a", "")), ("remove", "a", True), ("acquire", ("b", "")), ("fork", "b")], 0)]
+)
+# A touch outlasts the first TTL, and passes to the version that an attach makes.
+@example(
+    [
+        ([("write", "a", [("k", TTL_US)], "no token")], 0),
+        ([("touch", "a", "k"), ("attach", "a", "k")], SECOND_US),
+        ([("expire", 0)], TTL_US - SECOND_US),
+        ([("expire", 0)], SECOND_US),
+    ]
 )
 def test_expirations_match_the_model(history):
     model, store, clock_us, entries = Model(), MemoryStore(), START_US, []

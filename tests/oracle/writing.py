@@ -1,5 +1,6 @@
 """Builders for operations, transactions and log entries."""
 
+from msgspec import structs
 from statehouse_server.core import codec, system_records
 from statehouse_server.core.codec import EntryBody
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
@@ -40,6 +41,15 @@ def add(key, number, **options):
 
 def create(key, value=b"1", *, kind=Kind.JSON, **options):
     return _action_operation(Action.CREATE, key, value, kind, **options)
+
+
+def attach(key, value, attachment, *, kind=Kind.JSON, **options):
+    operation = _action_operation(Action.ATTACH, key, value, kind, **options)
+    return structs.replace(operation, attachment=attachment)
+
+
+def touch(key, **options):
+    return _action_operation(Action.TOUCH, key, b"", Kind.TOMBSTONE, **options)
 
 
 def _action_operation(action, key, value, kind, *, namespace="default", agent="a", ttl_us=0):

@@ -27,7 +27,7 @@ from statehouse._merge.steps import MergeStep, merge_steps
 from statehouse._merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._session.session import Session
-from statehouse._values.embedding import Embedded, Embedding
+from statehouse._values.embedding import Attached
 from statehouse._wire import requests
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.diff import ABSENT, Diff, value_or_absent
@@ -91,7 +91,7 @@ class _MergeState:
         self._label_versions: dict[str, int] = {}
         """The versions of the target's labels, including deleted ones, which are not listed."""
         self._ancestries: dict[State, Ancestry] = {}
-        self._source_embeddings: dict[str, Embedding] = {}
+        self._source_attachments: dict[str, bytes] = {}
 
     def learn_versions(self, error: errors.ConflictError) -> None:
         """Record the versions of the labels that caused a conflict."""
@@ -109,7 +109,7 @@ class _MergeState:
         groups = await self._ranges_by_bases(source, target)
         base = max((bases[0] for bases in groups), key=lambda state: state.commit_ts)
         keys: list[KeyValues] = []
-        self._source_embeddings = {}
+        self._source_attachments = {}
         for bases, ranges in groups.items():
             keys += await self._changes(bases, ranges, source, target)
         keys.sort(key=lambda change: change.key)
@@ -121,7 +121,7 @@ class _MergeState:
         if outcome.conflicts:
             raise self._conflict_error(outcome)
         if keys or await self._has_new_commits(source, target):
-            embeddings = self._embeddings(outcome.written)
+            attachments = self._attachments(outcome.written)
             steps = merge_steps(
                 outcome.written,
                 self._ancestries[source],
@@ -129,10 +129,10 @@ class _MergeState:
                 self._keys,
                 namespace=request.namespace,
                 atomic=request.atomic,
-                embeddings=embeddings,
+                attachments=attachments,
             )
             for step in steps:
-                await self._commit(step, embeddings, base, source, head_ts)
+                await self._commit(step, attachments, base, source, head_ts)
         return self._result(base, source, head_ts, outcome)
 
     def _result(self, base: State, source: State, head_ts: int, outcome: Outcome) -> Merge:
@@ -306,8 +306,8 @@ class _MergeState:
         """Return the values of each key in the ranges that the source changed."""
         diffs = [(await self._diff(base, source), await self._diff(base, target)) for base in bases]
         new_records = (change.after for theirs, _ in diffs for change in theirs.keys)
-        self._source_embeddings |= {
-            after.key: after.embedding for after in new_records if after and after.embedding
+        self._source_attachments |= {
+            after.key: after.attachment for after in new_records if after and after.attachment
         }
         changed = changed_keys(diffs)
         changes = [change for change in changed if any(keys.covers(change.key) for keys in ranges)]
@@ -356,18 +356,18 @@ class _MergeState:
 
     # -- Commits
 
-    def _embeddings(self, written: Sequence[MergedKey]) -> dict[str, Embedding]:
-        """Return the source's vectors for each value that is merged unchanged."""
+    def _attachments(self, written: Sequence[MergedKey]) -> dict[str, bytes]:
+        """Return the source's attachment for each value that is merged unchanged."""
         return {
-            merged.key: self._source_embeddings[merged.key]
+            merged.key: self._source_attachments[merged.key]
             for merged in written
-            if merged.key in self._source_embeddings and merged.resolution.endswith("source")
+            if merged.key in self._source_attachments and merged.resolution.endswith("source")
         }
 
     async def _commit(
         self,
         step: MergeStep,
-        embeddings: dict[str, Embedding],
+        attachments: dict[str, bytes],
         base: State,
         source: State,
         head_ts: int,
@@ -381,7 +381,7 @@ class _MergeState:
                 tx.delete(request.target, merged.key, if_unchanged_since=head_ts)
             else:
                 ttl = ttls.get(merged.key)
-                value = Embedded(merged.value, embeddings.get(merged.key))
+                value = Attached(merged.value, attachments.get(merged.key, b""))
                 tx.write(request.target, merged.key, value, ttl=ttl, if_unchanged_since=head_ts)
         for label in step.labels:
             tx._buffer_system_change(request.target, label, if_version=versions.get(label.name, 0))

@@ -21,7 +21,7 @@ from statehouse._search.index import Index, Schema
 from statehouse._search.text import key_and_value
 from statehouse._session.session import Session
 from statehouse._shared.threads import in_thread
-from statehouse._values import callbacks, codec, embedding
+from statehouse._values import callbacks
 from statehouse._wire import decode, requests
 from statehouse.errors import InvalidRequestError, StatehouseError, TrimmedError
 from statehouse.limits import GET_MANY_KEYS_MAX
@@ -283,10 +283,7 @@ async def _build(session: Session, query: Search, commit_ts: int) -> Index:
 
 def _update(index: Index, records: list[state.Record]) -> None:
     for record in records:
-        result, text = decode.result_of(record, 0), record.value.json
-        if result.embedding is not None:
-            text = text.partition(embedding.MARKER)[0]
-        index.update(result, codec.Encoded(text or record.value.raw, bool(text)))
+        index.update(decode.result_of(record, 0), reads.encoded_value(record))
 
 
 async def _read_hits(

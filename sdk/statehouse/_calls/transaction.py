@@ -1008,7 +1008,7 @@ class BaseTransaction:
             )
         if encoded is None:
             return StateResult(None, 0, 0, False, key)
-        return StateResult(codec.decode(*encoded), 0, 0, True, key)
+        return StateResult(encoded.decoded(), 0, 0, True, key, attachment=encoded.attachment)
 
     def _own_writes_in(self, request: RangeRequest) -> list[StateResult]:
         """Return the buffered writes and deletes within a range.

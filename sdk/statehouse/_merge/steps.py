@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from statehouse._merge.ancestry import Ancestor, Ancestry, KeyRange, label_name
 from statehouse._values import codec
-from statehouse._values.embedding import Embedded, Embedding
+from statehouse._values.embedding import Attached
 from statehouse.errors import TooLargeError
 from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.diff import ABSENT
@@ -37,7 +37,7 @@ def merge_steps(
     *,
     namespace: str,
     atomic: bool,
-    embeddings: Mapping[str, Embedding] | None = None,
+    attachments: Mapping[str, bytes] | None = None,
 ) -> list[MergeStep]:
     """Plan the commits that write these keys in order, and so merge the whole range.
 
@@ -55,7 +55,7 @@ def merge_steps(
         # An operation and its precondition each name the namespace, the agent and the key.
         names_bytes = 2 * len((namespace + target.ancestors[0].state.agent_id).encode())
         overhead_bytes = names_bytes + _KEY_OVERHEAD_BYTES
-        chunks = _chunks(written, capacity - len(ancestors), overhead_bytes, embeddings or {})
+        chunks = _chunks(written, capacity - len(ancestors), overhead_bytes, attachments or {})
     steps = []
     previous_ancestors: dict[str, Ancestor] = {}
     for chunk, next_chunk in zip_longest(chunks, chunks[1:]):
@@ -113,7 +113,7 @@ def _chunks(
     written: tuple[MergedKey, ...],
     capacity: int,
     overhead_bytes: int,
-    embeddings: Mapping[str, Embedding],
+    attachments: Mapping[str, bytes],
 ) -> list[tuple[MergedKey, ...]]:
     chunks: list[tuple[MergedKey, ...]] = []
     start = size_bytes = 0
@@ -123,8 +123,8 @@ def _chunks(
             start, size_bytes = index, 0
         size_bytes += overhead_bytes + 2 * len(merged.key.encode())
         if merged.value is not ABSENT:
-            value = Embedded(merged.value, embeddings.get(merged.key))
-            size_bytes += len(codec.encode(value).data)
+            value = Attached(merged.value, attachments.get(merged.key, b""))
+            size_bytes += codec.encode(value).size_bytes
     return [*chunks, written[start:]]
 
 

@@ -110,7 +110,7 @@ class Index:
             _, key = heapq.heappop(heap)
             value, version, commit_ts, committed_at, identity = self._entries[key]
             if identity is None or key == self._last_written(identity):
-                decoded = codec.decode(*value)
+                decoded = value.decoded()
                 yield StateResult(decoded, version, commit_ts, True, key, committed_at), scores[key]
 
     def _last_written(self, identity: Hashable) -> str:

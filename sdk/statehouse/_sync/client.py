@@ -16,8 +16,8 @@ from collections.abc import (
 )
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
-from functools import cached_property, partial
+from datetime import datetime, timedelta
+from functools import cached_property
 from os import PathLike
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
@@ -38,6 +38,7 @@ from statehouse._calls import (
     retention,
     search,
 )
+from statehouse._calls.attachments import Attacher, touch
 from statehouse._calls.backfill import BackfillJob
 from statehouse._calls.managed import (
     CHECKPOINTS,
@@ -65,7 +66,7 @@ from statehouse._sync.subscription import Subscription
 from statehouse._sync.transaction import Transaction
 from statehouse._values import callbacks
 from statehouse._values.converter import Default, Value, from_json
-from statehouse._values.embedding import Embedded
+from statehouse._values.embedding import Attached
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import commits, requests
 from statehouse._wire.requests import (
@@ -986,8 +987,8 @@ class Statehouse:
     ) -> Backfill:
         """Embed the records that have no embedding from this model, replacing any other model's.
 
-        Each such record gets a new version with the same value and expiry time. Concurrent writes
-        are never overwritten. If the backfill is interrupted, call it again to resume.
+        The vectors are stored with `attach`, so concurrent writes are never overwritten, and each
+        value keeps its writer and expiry time. If it is interrupted, call it again to resume.
 
         Args:
             agent_id: The agent.
@@ -1006,11 +1007,60 @@ class Statehouse:
         claims = self._scope.write_claims()
         search.check_embedder(embedder)
         metadata.setdefault("reason", "embedding backfill")
-        encoded = requests.metadata(**metadata)
-        keys = self.namespace, agent_id, prefix
-        job = BackfillJob(*keys, embedder, encoded, partial(datetime.now, UTC), claims)
+        attacher = Attacher(self.namespace, agent_id, requests.metadata(**metadata), claims)
+        job = BackfillJob(attacher, prefix, embedder)
         callbacks.check_function(on_progress, "on_progress")
         return self._session.run(job.run, on_progress)
+
+    def attach(
+        self,
+        agent_id: str,
+        attachments: Iterable[tuple[StateResult, bytes]],
+        **metadata: Unpack[MetadataFields],
+    ) -> list[str]:
+        """Replace the attachments of records that were read, unless they have changed since.
+
+        Each gets a new version with the same value and expiry time. `blame`, and the `written_by`
+        and `impact` of conversations, skip that version. Many records take several commits.
+
+        Args:
+            agent_id: The agent.
+            attachments: Pairs of a record and its new attachment; see `Attached`.
+            **metadata: The metadata of the commits, as in `begin_transaction`.
+
+        Returns:
+            The keys that got their attachment.
+
+        Raises:
+            TooLargeError: An attachment exceeds 256 KiB. Nothing was written.
+        """
+        claims = self._scope.write_claims()
+        attacher = Attacher(self.namespace, agent_id, requests.metadata(**metadata), claims)
+        return self._session.run(attacher.attach, attachments)
+
+    def touch(self, agent_id: str, *keys: str) -> list[str]:
+        """Restart the TTLs of values, without a new version or event.
+
+        Each value then expires its own TTL from now. It needs the permission to write.
+
+        Args:
+            agent_id: The agent.
+            *keys: The keys.
+
+        Returns:
+            The keys whose TTL restarted: not those that are missing, inherited or have no TTL.
+
+        Raises:
+            OutcomeUnknownError: The TTLs may or may not have restarted. Repeating it is safe.
+
+        Example:
+            ```python
+            client.put("scout", "session", "open", ttl=60)
+            assert client.touch("scout", "session", "missing") == ["session"]
+            ```
+        """
+        claims = self._scope.write_claims()
+        return self._session.run(touch, self.namespace, agent_id, keys, claims)
 
     # -- Writes and transactions ------------------------------------------------------------------
 
@@ -1467,7 +1517,7 @@ class Statehouse:
             ttls = self._session.run(reads.get_ttls, request)
         for key, record in before.items():
             if record.exists:
-                tx.put(agent_id, key, Embedded(record.value, record.embedding), ttl=ttls.get(key))
+                tx.put(agent_id, key, Attached(record.value, record.attachment), ttl=ttls.get(key))
             else:
                 tx.delete(agent_id, key)
 

@@ -21,7 +21,12 @@ import msgspec
 
 from statehouse._values import converter, embedding
 from statehouse.errors import InvalidValueError, ProtocolError, TooLargeError
-from statehouse.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MAX
+from statehouse.limits import (
+    ATTACHMENT_BYTES_MAX,
+    INTEGER_DIGITS_MAX,
+    JSON_DEPTH_MAX,
+    VALUE_BYTES_MAX,
+)
 
 JsonValue = None | bool | int | float | str | list["JsonValue"] | dict[str, "JsonValue"]
 """A JSON value, as it is read."""
@@ -68,6 +73,14 @@ class Encoded(NamedTuple):
 
     data: bytes
     is_json: bool
+    attachment: bytes = b""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.data) + len(self.attachment)
+
+    def decoded(self) -> StateValue:
+        return decode(self.data, self.is_json)
 
 
 UNKNOWN: Final = Encoded(b"", True)
@@ -103,8 +116,8 @@ def encode(value: Any) -> Encoded:
     if isinstance(value, _BYTES_TYPES):
         return _check_size(Encoded(bytes(value), False))
     is_plain = _is_plain(value, _PLAIN_LEVELS)
-    if not is_plain and isinstance(value, embedding.Embedded):
-        return _encode_embedded(value)
+    if not is_plain and isinstance(value, embedding.Attached):
+        return _encode_attached(value)
     encoder = _ENCODER
     if not is_plain and (converted := _check(_Node(value))):
         encoder = _new_encoder(default=lambda part: converted[id(part)])
@@ -127,18 +140,22 @@ def encode(value: Any) -> Encoded:
     return _check_size(Encoded(data, True))
 
 
-def _encode_embedded(embedded: embedding.Embedded) -> Encoded:
-    encoded = encode(embedded.value)
-    if embedded.embedding is None or not encoded.is_json:
-        return encoded
-    size = len(encoded.data) + embedded.embedding.stored_bytes
-    if size > VALUE_BYTES_MAX:
-        description = (
-            f"the value is {size} bytes, {embedded.embedding.stored_bytes} of them for its vectors"
+def _encode_attached(attached: embedding.Attached) -> Encoded:
+    return encode(attached.value)._replace(attachment=checked_attachment(attached.attachment))
+
+
+def checked_attachment(attachment: bytes) -> bytes:
+    """Return an attachment, or raise InvalidValueError or TooLargeError."""
+    if not isinstance(attachment, _BYTES_TYPES):
+        raise InvalidValueError(f"an attachment must be bytes, got {attachment!r:.60}")
+    data = bytes(attachment)
+    if len(data) > ATTACHMENT_BYTES_MAX:
+        description = f"the attachment is {len(data)} bytes"
+        advice = "make it smaller, such as by embedding fewer texts per value"
+        raise TooLargeError.for_limit(
+            "attachment_bytes_max", ATTACHMENT_BYTES_MAX, len(data), description, advice
         )
-        advice = "split it, or embed fewer texts per value"
-        raise TooLargeError.for_limit("value_bytes_max", VALUE_BYTES_MAX, size, description, advice)
-    return Encoded(embedding.attach(encoded.data, embedded.embedding), True)
+    return data
 
 
 def decode(data: bytes, is_json: bool) -> StateValue:
@@ -166,7 +183,7 @@ def decode(data: bytes, is_json: bool) -> StateValue:
 
 def as_stored(value: Any) -> StateValue:
     """Return what reading the value would give after storing it. Raises like `encode`."""
-    return decode(*encode(value))
+    return encode(value).decoded()
 
 
 def _check_size(encoded: Encoded) -> Encoded:

@@ -1,29 +1,20 @@
-"""The vectors of a value, and how they are stored in the same record as the value.
+"""Attachments, and how vectors are stored in them.
 
-They follow the JSON text as trailing whitespace, which every JSON parser ignores (RFC 8259,
-section 2). The node therefore versions, forks, expires and erases them with the text, no reader of
-any release sees them in the value, and a write of another value leaves none behind.
-
-    <JSON text> <MARKER> <payload in base 4, with the digits space, tab, LF and CR>
-
-The payload is the CRC-32 of the JSON text, the number of dimensions, the length of the model name
-(little-endian, 4, 4 and 2 bytes), that name in UTF-8, and the vectors.
+An attachment is opaque to the node, which versions, forks, expires and erases it with its value.
+Those that the SDK writes are MessagePack maps. The field "embedding" holds the model's name, the
+number of dimensions and the vectors; integrations add fields of their own.
 """
 
-import struct
-import zlib
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-MARKER: Final = b"\r\t\r \r\r\t\n"
+import msgspec
+
 COMPONENT_BYTES: Final = 2
 
-_DIGITS: Final = b" \t\n\r"
-_TO_BASE_4: Final = bytes.maketrans(_DIGITS, b"0123")
-_BYTE_DIGITS: Final = [
-    bytes(_DIGITS[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(256)
-]
-_HEADER: Final = struct.Struct("<IIH")
+_EMBEDDING: Final = "embedding"
+_decode_fields = msgspec.msgpack.Decoder(dict[str, Any]).decode
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,50 +31,61 @@ class Embedding:
     dims: int
     data: bytes = field(repr=False)
 
-    @property
-    def stored_bytes(self) -> int:
-        """What it adds to the size of a value."""
-        return len(MARKER) + 4 * (_HEADER.size + len(self.model.encode()) + len(self.data))
 
-
-class Embedded:
-    """A value with its vectors, from `Embedder.embed`. Write it wherever a value is accepted.
+class Attached:
+    """A value with an attachment. Write it wherever a value is accepted.
 
     Attributes:
-        value: The JSON value, which is what reads return.
+        value: The value, which is what reads return.
+        attachment: At most 256 KiB that belong to this version, and are read as
+            `StateResult.attachment`. A later write replaces them with its own, or with none.
+    """
+
+    __slots__ = ("attachment", "value")
+
+    def __init__(self, value: Any, attachment: bytes) -> None:
+        self.value = value
+        self.attachment = attachment
+
+    def __repr__(self) -> str:
+        return f"Attached({self.value!r}, <{len(self.attachment)} bytes>)"
+
+
+class Embedded(Attached):
+    """A value whose attachment holds its vectors, from `Embedder.embed`.
+
+    Attributes:
         embedding: Its vectors, or None if it has no text.
     """
 
-    __slots__ = ("embedding", "value")
+    __slots__ = ("embedding",)
 
     def __init__(self, value: Any, embedding: Embedding | None) -> None:
-        self.value = value
+        super().__init__(value, b"" if embedding is None else pack({}, embedding))
         self.embedding = embedding
 
     def __repr__(self) -> str:
         return f"Embedded({self.value!r}, {self.embedding!r})"
 
 
-def attach(text: bytes, embedding: Embedding) -> bytes:
-    """Return JSON text followed by its vectors."""
-    model = embedding.model.encode()
-    payload = _HEADER.pack(zlib.crc32(text), embedding.dims, len(model)) + model + embedding.data
-    return b"".join([text, MARKER, *map(_BYTE_DIGITS.__getitem__, payload)])
+def pack(fields: Mapping[str, Any], embedding: Embedding | None = None) -> bytes:
+    """Encode an attachment. `embedding` replaces the one in `fields`."""
+    if embedding is not None:
+        fields = {**fields, _EMBEDDING: (embedding.model, embedding.dims, embedding.data)}
+    return msgspec.msgpack.encode(fields)
 
 
-def detach(stored: bytes) -> tuple[bytes, Embedding | None]:
-    """Reverse `attach`. Whitespace that is not an embedding of this text is left in place."""
-    if not stored or stored[-1] not in _DIGITS:
-        return stored, None
-    text, _, digits = stored.partition(MARKER)
+def fields_of(attachment: bytes) -> dict[str, Any] | None:
+    """Reverse `pack`. None if the attachment has another format."""
     try:
-        payload = int(digits.translate(_TO_BASE_4), 4).to_bytes(len(digits) // 4)
-        checksum, dims, model_bytes = _HEADER.unpack_from(payload)
-        start = _HEADER.size + model_bytes
-        model, data = payload[_HEADER.size : start].decode(), payload[start:]
-    except (ValueError, OverflowError, struct.error):
-        return stored, None
-    has_complete_vectors = dims and data and not len(data) % (dims * COMPONENT_BYTES)
-    if not has_complete_vectors or checksum != zlib.crc32(text):
-        return stored, None
-    return text, Embedding(model, dims, data)
+        return _decode_fields(attachment) if attachment else {}
+    except (msgspec.MsgspecError, ValueError, RecursionError, OverflowError):
+        return None
+
+
+def embedding_of(attachment: bytes) -> Embedding | None:
+    """Return the vectors in an attachment, if it has valid ones."""
+    match (fields_of(attachment) or {}).get(_EMBEDDING):
+        case [str(model), int(dims), bytes(data)] if dims > 0 and data:
+            return None if len(data) % (dims * COMPONENT_BYTES) else Embedding(model, dims, data)
+    return None

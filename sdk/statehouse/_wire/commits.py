@@ -42,14 +42,17 @@ def _agent(namespace: str, agent_id: str) -> bytes:
 
 def operation(address: bytes, value: Encoded | None, ttl_us: int = 0, action: int = 0) -> bytes:
     """Encode a write, or a delete if the value is None, as a field of the request."""
-    if value is None:
-        return field(OPERATION, address)
     if ttl_us:
         # Fields may come in any order.
         address += b"\x38" + varint(ttl_us)
     if action:
         address += b"\x30" + varint(action)
-    data, is_json = value
+    if value is None:
+        return field(OPERATION, address)
+    data, is_json, attachment = value
+    if attachment:
+        # The occurrences of a message field are merged.
+        address += field(b"\x22", field(b"\x42", attachment))
     size = varint(len(data))
     value_length = 1 + len(size) + len(data)
     value_size = varint(value_length)

@@ -1,16 +1,14 @@
 """Converts protobuf responses to the public models."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 from statehouse_proto.v2 import cluster_pb2, common_pb2, history_pb2, state_pb2
 
-from statehouse._values import codec, embedding
+from statehouse._values import codec
 from statehouse._wire import attributes
-from statehouse.errors import ProtocolError
 from statehouse.models import (
     activity,
     auth,
@@ -55,11 +53,6 @@ def _uncommon_value_of(message: common_pb2.Value) -> codec.StateValue:
     if kind != "preview":
         return b"" if kind == "raw" else None
     preview = message.preview
-    text = preview.start.rstrip()
-    if preview.json and text != preview.start:
-        # Embeddings are stored as trailing whitespace. If only that was cut, the JSON is complete.
-        with suppress(ProtocolError):
-            return codec.decode(text, True)
     return codec.Preview(
         preview.start.decode() if preview.json else preview.start, preview.size_bytes
     )
@@ -67,10 +60,10 @@ def _uncommon_value_of(message: common_pb2.Value) -> codec.StateValue:
 
 def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateResult:
     """Decode a record. `key` is used if the record does not include its key."""
-    value = vectors = None
+    value, attachment = None, b""
     if record.exists:
-        text, vectors = embedding.detach(record.value.json)
-        value = codec.decode(text, True) if text else value_of(record.value)
+        message = record.value
+        value, attachment = value_of(message), message.attachment
     return StateResult(
         value=value,
         version=record.version,
@@ -81,7 +74,7 @@ def result_of(record: state_pb2.Record, served_at: int, key: str = "") -> StateR
         served_at=served_at,
         erased=record.erased,
         trimmed=record.trimmed,
-        embedding=vectors,
+        attachment=attachment,
     )
 
 
@@ -141,8 +134,10 @@ def operation_of(operation: state_pb2.EventOperation) -> Operation:
     """Decode one operation of an event."""
     value, deleted, system_change, erased, trimmed = None, False, None, False, False
     key, agent_id, version = operation.key, operation.agent_id, operation.version
+    attachment = b""
     if operation.HasField("value"):
-        value = value_of(operation.value)
+        message = operation.value
+        value, attachment = value_of(message), message.attachment
     elif operation.HasField("system_change"):
         key, system_change = "", system_change_of(operation.system_change)
         erased, trimmed = operation.erased, operation.trimmed
@@ -151,7 +146,17 @@ def operation_of(operation: state_pb2.EventOperation) -> Operation:
         deleted = not (erased or trimmed)
     scope, action = (operation.namespace, agent_id), ACTIONS.get(operation.action, "")
     return Operation(
-        key, value, version, deleted, *scope, system_change, None, erased, trimmed, action
+        key,
+        value,
+        version,
+        deleted,
+        *scope,
+        system_change,
+        None,
+        erased,
+        trimmed,
+        action,
+        attachment,
     )
 
 

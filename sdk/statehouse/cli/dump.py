@@ -21,6 +21,7 @@ import click
 from statehouse_platform.files import allow_rename, sync, sync_directory
 
 from statehouse._calls.managed import check_unmanaged
+from statehouse._values.embedding import Attached
 from statehouse.cli import history_file, output
 from statehouse.cli.settings import (
     Point,
@@ -129,6 +130,11 @@ def _json(snapshot: Snapshot) -> str:
         key: value_to_dict(record.value)
         | {"version": record.version, "commit_ts": record.commit_ts}
         | {"served_at": snapshot.commit_ts}
+        | (
+            {"attachment": base64.b64encode(record.attachment).decode()}
+            if record.attachment
+            else {}
+        )
         for key, record in snapshot.records.items()
     }
     return output.json_text(document, indent=2)
@@ -152,6 +158,7 @@ class Entry(NamedTuple):
     key: str
     value: Any
     size_bytes: int
+    attachment: bytes
 
 
 @command("agent")
@@ -204,17 +211,23 @@ def _entries(file: IO[str]) -> Iterator[Entry]:
         encoded = record.get("value_base64")
         try:
             value = record["value"] if encoded is None else base64.b64decode(encoded, validate=True)
+            attachment = base64.b64decode(record.get("attachment", ""), validate=True)
         except (TypeError, binascii.Error) as error:
             raise click.ClickException(
                 f"FILE is not a dump: {key!r} is not base64: {error}"
             ) from None
         size = len(value) if isinstance(value, bytes) else len(json.dumps(value))
-        yield Entry(key, value, size + len(key.encode(errors="replace")))
+        size += len(key.encode(errors="replace")) + len(attachment)
+        yield Entry(key, value, size, attachment)
 
 
 def _differs(entry: Entry, before: Snapshot) -> bool:
     existing = before.records.get(entry.key)
-    return existing is None or not same(existing.value, entry.value)
+    return (
+        existing is None
+        or not same(existing.value, entry.value)
+        or existing.attachment != entry.attachment
+    )
 
 
 def _write(settings: Settings, agent: str, entries: list[Entry], before: Snapshot) -> list[int]:
@@ -225,10 +238,11 @@ def _write(settings: Settings, agent: str, entries: list[Entry], before: Snapsho
             tx = settings.client.begin_transaction(**settings.metadata)
             for entry in batch:
                 existing = before.records.get(entry.key)
+                value = Attached(entry.value, entry.attachment)
                 if existing is None:
-                    tx.write(agent, entry.key, entry.value, if_absent=True)
+                    tx.write(agent, entry.key, value, if_absent=True)
                 else:
-                    tx.write(agent, entry.key, entry.value, if_unchanged_since=before.commit_ts)
+                    tx.write(agent, entry.key, value, if_unchanged_since=before.commit_ts)
             commits.append(tx.commit())
             written += len(batch)
     except BaseException:  # including KeyboardInterrupt

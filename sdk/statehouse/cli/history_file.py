@@ -160,6 +160,8 @@ def _operation_to_dict(operation: Operation, stored: bytes | None, salt: bytes) 
         and stored != bytes_of(operation.value)
     ):
         fields["stored"] = _base64(stored or b"")
+    if operation.attachment:
+        fields["attachment"] = _base64(operation.attachment)
     if salt:
         fields["salt"] = salt.hex()
     return fields
@@ -207,6 +209,7 @@ def _operation_from_dict(row: dict[str, Any]) -> tuple[Operation, bytes | None]:
     operation = Operation(key, value, version, row["deleted"], **scope)
     if operation.deleted:
         return operation, None
+    operation.attachment = _bytes(row.get("attachment", ""))
     stored = _bytes(row["stored"]) if "stored" in row else bytes_of(value)
     if "stored" in row and not same(json.loads(stored), value):
         raise ValueError(f"the value of {operation.key!r} does not match its stored bytes")

@@ -11,7 +11,7 @@ from statehouse.conversations.decoders import installed, is_framework_key
 from statehouse.conversations.model import AgentCommit, DecodedCommit
 from statehouse.conversations.reading import check_positive, decode_keys
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.models.events import Metadata, ReplayEvent
+from statehouse.models.events import ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
 from statehouse.models.history import KeyVersion
 from statehouse.models.impact import Impact
@@ -44,7 +44,7 @@ async def impact(
     """Find the threads and steps that read a version of a key, such as a store item.
 
     This is `Statehouse.impact`, with each commit attributed to an agent and decoded into steps.
-    Versions that an integration wrote only to restart a TTL count as the same value.
+    Versions that only replaced the attachment, as in a backfill, count as the same value.
 
     Args:
         client: The client.
@@ -69,7 +69,7 @@ async def impact(
     if origin is None:
         subject = "was never written" if version is None else f"has no version {version}"
         raise NotFoundError(f"key {key!r} of agent {agent_id!r} {subject}")
-    last_version = await _last_refresh(client, address, origin.requested)
+    last_version = await _last_attach(client, address, origin.requested)
     options: dict[str, Any] = {"last_version": last_version, "progress": progress}
     trimmed, end = origin.is_trimmed, 0
     readers: list[AgentCommit] = []
@@ -80,7 +80,7 @@ async def impact(
         )
         readers += _readers(page.readers, address)
         trimmed, end = trimmed or page.trimmed, end or page.served_at
-        # Refreshes are not readers, so a page of the client may not fill ours.
+        # Attaches are not readers, so a page of the client may not fill ours.
         if page.next is None or page.next >= end or len(readers) == limit:
             break
         after = page.next
@@ -171,20 +171,16 @@ class _Origin(NamedTuple):
 
     requested: int
     first: int
-    """The version that wrote the value. Those after it, up to `requested`, only refresh its TTL."""
+    """The version that wrote the value. Those after it, up to `requested`, are attaches."""
     commit_ts: int
     """The commit_ts of `first`; 0 if it was trimmed."""
     is_trimmed: bool
-    """Whether retention removed the write. Then `first` may be its oldest remaining refresh."""
-
-
-def _is_refresh(metadata: Metadata) -> bool:
-    return any(decoder.is_refresh(metadata) for decoder in installed())
+    """Whether retention removed the write. Then `first` may be its oldest remaining attach."""
 
 
 async def _origin(client: Client, key: Key, version: int | None) -> _Origin | None:
     after = 0 if version is None else version + 1
-    rows = await _refreshes(client, key, after, newest_first=True)
+    rows = await _attaches(client, key, after, newest_first=True)
     if not rows:
         return None
     requested = version or rows[0].version
@@ -196,23 +192,23 @@ async def _origin(client: Client, key: Key, version: int | None) -> _Origin | No
     return _Origin(requested, first.version, first.commit_ts, rows[-1].trimmed)
 
 
-async def _last_refresh(client: Client, key: Key, version: int) -> int:
-    rows = await _refreshes(client, key, version, newest_first=False)
+async def _last_attach(client: Client, key: Key, version: int) -> int:
+    rows = await _attaches(client, key, version, newest_first=False)
     if rows and rows[0].version != version + 1:
-        return version  # After a gap, refreshes may belong to a newer, trimmed write.
-    return max([row.version for row in rows if _is_refresh(row.metadata)], default=version)
+        return version  # After a gap, attaches may belong to a newer, trimmed write.
+    return max([row.version for row in rows if row.attached], default=version)
 
 
-async def _refreshes(
+async def _attaches(
     client: Client, key: Key, after: int, *, newest_first: bool
 ) -> list[KeyVersion]:
-    """Return the versions after `after`, up to and including the first that is not a refresh.
+    """Return the versions after `after`, up to and including the first that is not an attach.
 
-    Only the first and the last of consecutive refreshes are kept.
+    Only the first and the last of consecutive attaches are kept.
     """
     options: dict[str, Any] = {"reverse": newest_first, "preview_bytes": 0}
     rows: list[KeyVersion] = []
-    # Most keys are never refreshed, so read one version before streaming them all.
+    # Most keys have no attaches, so read one version before streaming them all.
     for limit in (1, None):
         versions = client.history(
             key.agent_id, key.key, after_version=after, limit=limit, **options
@@ -220,7 +216,7 @@ async def _refreshes(
         async with aclosing(each(versions)) as stream:
             async for row in stream:
                 rows[1:] = [*rows[1:][-1:], row]
-                if not _is_refresh(row.metadata):
+                if not row.attached:
                     return rows
         if not rows:
             break
@@ -235,8 +231,15 @@ def _readers(events: Sequence[ReplayEvent], key: Key) -> list[AgentCommit]:
     return [
         replace(_agent_commit(event, key), read=next(iter(event.reads or ()), None))
         for event in events
-        if not _is_refresh(event.metadata)
+        if not _only_attaches(event, key)
     ]
+
+
+def _only_attaches(event: ReplayEvent, key: Key) -> bool:
+    """Whether a commit changed no value, and read the key to replace its attachment."""
+    return all(row.action == "attach" for row in event.operations) and any(
+        (row.namespace, row.agent_id, row.key) == key for row in event.operations
+    )
 
 
 def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommit:

@@ -59,10 +59,6 @@ class Decoder(ABC):
     ) -> dict[int, list[Step]]:
         """Return the steps of commits, given the keys that each wrote."""
 
-    def is_refresh(self, metadata: Metadata) -> bool:
-        """Return whether a commit only restarted the TTL of values, by rewriting them."""
-        return False
-
     def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
         """Return which steps of a commit can have made a write that links to that commit."""
         return steps

@@ -260,7 +260,7 @@ CHANGE_TYPES: Final[dict[str, type[SystemChange]]] = {
     change.kind: change for change in get_args(SystemChange)
 }
 
-ACTIONS: Final = {1: "append", 2: "add", 3: "create", 5: "expire"}
+ACTIONS: Final = {1: "append", 2: "add", 3: "create", 5: "expire", 6: "attach"}
 """Operations other than plain writes and deletes, by their number in events."""
 
 
@@ -281,8 +281,9 @@ class Operation:
         before: The key's previous record, if the replay used `with_before`.
         erased: Whether the value was erased.
         trimmed: Whether retention removed the value.
-        action: `append`, `add` (an increment), `create` or `expire`. Empty for a plain write or
-            delete.
+        action: `append`, `add` (an increment), `create`, `attach` or `expire`. Empty for a plain
+            write or delete.
+        attachment: The value's attachment. Empty if the read used `preview_bytes`.
     """
 
     key: str
@@ -296,6 +297,7 @@ class Operation:
     erased: bool = False
     trimmed: bool = False
     action: str = ""
+    attachment: bytes = field(default=b"", repr=False, compare=False)
 
     def to_dict(self, *, scope: bool = False) -> dict[str, Any]:
         """Return the operation as a JSON-compatible dict.
@@ -378,7 +380,8 @@ class Proof:
     """The inputs needed to recompute an event's hash.
 
     The hash is `SHA-256(previous_hash + SHA-256(body))`, and the body holds `SHA-256(salt + value)`
-    for each value.
+    for each value. With an attachment, that is `SHA-256(0xFF + salt + size + attachment + value)`,
+    where the attachment's size has 4 big-endian bytes.
 
     Attributes:
         previous_hash: The hash of the preceding event.

@@ -26,6 +26,8 @@ class KeyVersion(Model):
         erased: Whether the value was erased. The agent's events show when and by whom.
         trimmed: Whether this entry stands for all versions up to the next entry, which retention
             removed.
+        attached: Whether `attach` made this version. The node checked that it has the value of the
+            version before it.
     """
 
     value: Any
@@ -39,6 +41,7 @@ class KeyVersion(Model):
     key: str = ""
     erased: bool = False
     trimmed: bool = False
+    attached: bool = False
 
 
 @dataclass(frozen=True, slots=True)

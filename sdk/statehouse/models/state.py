@@ -10,7 +10,7 @@ from typing import Any
 
 from statehouse._values.codec import Preview as Preview
 from statehouse._values.codec import StateValue
-from statehouse._values.embedding import Embedding
+from statehouse._values.embedding import Embedding, embedding_of
 from statehouse.errors import InvalidRequestError
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -103,7 +103,8 @@ class StateResult:
         served_at: The commit_ts of the state that was read.
         erased: Whether the value was erased. The agent's events show when and by whom.
         trimmed: Whether retention removed this version.
-        embedding: The vectors that were written with the value, for semantic search.
+        attachment: The bytes that were written with the value; see `Attached`. Empty if the read
+            used `preview_bytes`.
     """
 
     value: Any
@@ -115,7 +116,12 @@ class StateResult:
     served_at: int = 0
     erased: bool = False
     trimmed: bool = False
-    embedding: Embedding | None = field(default=None, repr=False, compare=False)
+    attachment: bytes = field(default=b"", repr=False, compare=False)
+
+    @property
+    def embedding(self) -> Embedding | None:
+        """The vectors in the attachment, for semantic search."""
+        return embedding_of(self.attachment)
 
     def __bool__(self) -> bool:
         """Return whether the key has a value, even 0, "" or None."""

@@ -198,8 +198,13 @@ class Value(_message.Message):
     JSON_FIELD_NUMBER: _builtins.int
     RAW_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    ATTACHMENT_FIELD_NUMBER: _builtins.int
     json: _builtins.bytes
     raw: _builtins.bytes
+    attachment: _builtins.bytes
+    """Opaque bytes that belong to this version, such as its vectors. They are versioned, hashed and
+    erased with the value. Responses omit them if the request has preview_bytes.
+    """
     @_builtins.property
     def preview(self) -> Global___Preview:
         """Only in responses."""
@@ -210,10 +215,11 @@ class Value(_message.Message):
         json: _builtins.bytes = ...,
         raw: _builtins.bytes = ...,
         preview: Global___Preview | None = ...,
+        attachment: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["json", b"json", "kind", b"kind", "preview", b"preview", "raw", b"raw"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["json", b"json", "kind", b"kind", "preview", b"preview", "raw", b"raw"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachment", b"attachment", "json", b"json", "kind", b"kind", "preview", b"preview", "raw", b"raw"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["json", "raw", "preview"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015

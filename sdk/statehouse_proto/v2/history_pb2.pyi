@@ -162,9 +162,12 @@ class VersionedRecord(_message.Message):
     TXN_ID_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     AGENT_ID_FIELD_NUMBER: _builtins.int
+    ATTACHED_FIELD_NUMBER: _builtins.int
     txn_id: _builtins.str
     agent_id: _builtins.str
     """The agent that wrote it. For a fork's inherited versions, this is an ancestor."""
+    attached: _builtins.bool
+    """The version was made by ACTION_ATTACH, so it has the value of the one before it."""
     @_builtins.property
     def record(self) -> _state_pb2.Record:
         """exists is false for a tombstone."""
@@ -178,10 +181,11 @@ class VersionedRecord(_message.Message):
         txn_id: _builtins.str = ...,
         metadata: _state_pb2.Metadata | None = ...,
         agent_id: _builtins.str = ...,
+        attached: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "metadata", b"metadata", "record", b"record", "txn_id", b"txn_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "attached", b"attached", "metadata", b"metadata", "record", b"record", "txn_id", b"txn_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

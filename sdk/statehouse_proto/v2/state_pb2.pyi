@@ -38,6 +38,15 @@ class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Action.ValueTy
     """Sets the key only if it has no value. The response reports whether it was skipped."""
     ACTION_EXPIRE: _Action.ValueType  # 5
     """Only in events: the key's TTL expired."""
+    ACTION_ATTACH: _Action.ValueType  # 6
+    """Replaces the key's attachment, in a new version with the same expiry time. The value must equal
+    the current one, or the commit fails with CONFLICT, so this action never changes a value.
+    """
+    ACTION_TOUCH: _Action.ValueType  # 7
+    """Restarts the TTL of the key's value. It has no value, and creates no version or event. Its
+    transaction may hold only touches. The response has the value's version, or 0 if the agent has
+    no such value of its own with a TTL.
+    """
     ACTION_UPDATE_ATTRIBUTES: _Action.ValueType  # 12
     """Only in events: the attributes are the result of an AttributesUpdate."""
 
@@ -56,6 +65,15 @@ ACTION_CREATE: Action.ValueType  # 3
 """Sets the key only if it has no value. The response reports whether it was skipped."""
 ACTION_EXPIRE: Action.ValueType  # 5
 """Only in events: the key's TTL expired."""
+ACTION_ATTACH: Action.ValueType  # 6
+"""Replaces the key's attachment, in a new version with the same expiry time. The value must equal
+the current one, or the commit fails with CONFLICT, so this action never changes a value.
+"""
+ACTION_TOUCH: Action.ValueType  # 7
+"""Restarts the TTL of the key's value. It has no value, and creates no version or event. Its
+transaction may hold only touches. The response has the value's version, or 0 if the agent has
+no such value of its own with a TTL.
+"""
 ACTION_UPDATE_ATTRIBUTES: Action.ValueType  # 12
 """Only in events: the attributes are the result of an AttributesUpdate."""
 Global___Action: _TypeAlias = Action  # noqa: Y015
@@ -2503,7 +2521,10 @@ class EventOperation(_message.Message):
     key: _builtins.str
     version: _builtins.int
     salt: _builtins.bytes
-    """Only with with_proof. The event's body contains SHA-256(salt || value)."""
+    """Only with with_proof. The event's body contains SHA-256(salt || value), or with an attachment
+    SHA-256(0xFF || salt || its size in 4 big-endian bytes || attachment || value). A salt has 16
+    bytes, and never begins with 0xFF.
+    """
     action: Global___Action.ValueType
     ttl_us: _builtins.int
     erased: _builtins.bool

@@ -19,6 +19,11 @@ GENESIS = bytes(HASH_BYTES)
 SEED_BYTES = 32
 SALT_BYTES = 16
 _FINGERPRINT_BYTES = 16
+_HAS_ATTACHMENT: Final = 0xFF
+"""Begins the content of a record with an attachment. No salt contains this byte."""
+_WITHOUT_MARKER: Final = bytes.maketrans(bytes([_HAS_ATTACHMENT]), b"\xfe")
+_ATTACHED_START: Final = Packed(f">B{SALT_BYTES}sI")
+"""`_HAS_ATTACHMENT`, the salt, and the size of the attachment."""
 
 
 def fingerprint(transaction: bytes) -> bytes:
@@ -232,7 +237,7 @@ def decode_entry_body(payload: bytes) -> EntryBody:
 def salts(seed: bytes) -> Iterator[bytes]:
     """Yields the salts of an entry's values; they are unpredictable without the seed."""
     for number in count():
-        block = blake2b(number.to_bytes(8, "big"), key=seed).digest()
+        block = blake2b(number.to_bytes(8, "big"), key=seed).digest().translate(_WITHOUT_MARKER)
         yield block[:16]
         yield block[16:32]
         yield block[32:48]
@@ -286,10 +291,31 @@ OMITTED: Final = _Omitted()
 """Sentinel for a value that was not read. Compare with `is`: a stored value may be empty."""
 
 
-def encode_record_header(kind: int, committed_at_us: int) -> bytes:
-    """Encodes the header of a record row, which is followed by the salt and the value.
+class AttachedValue(bytes):
+    """A stored value that has an attachment. It compares and hashes as the value alone."""
 
-    Tombstones have neither. The digest in the event covers everything after the header.
+    attachment: bytes
+
+
+def attachment_of(value: bytes) -> bytes:
+    """Returns the attachment of a value from `record_value`; empty if it has none."""
+    return value.attachment if type(value) is AttachedValue else b""
+
+
+def record_content(salt: bytes, value: bytes, attachment: bytes) -> bytes:
+    """Returns what follows the header in a record row, and is covered by its digest.
+
+    Its first byte tells the two layouts apart, so no two records have the same content.
+    """
+    if not attachment:
+        return salt + value
+    return _ATTACHED_START.pack(_HAS_ATTACHMENT, salt, len(attachment)) + attachment + value
+
+
+def encode_record_header(kind: int, committed_at_us: int) -> bytes:
+    """Encodes the header of a record row, which is followed by its `record_content`.
+
+    Tombstones have none. The digest in the event covers everything after the header.
     """
     return _RECORD_HEADER.pack(kind, committed_at_us)
 
@@ -336,12 +362,25 @@ def record_value(row: bytes) -> bytes:
     """Returns the value of a record row, or the sentinel `ERASED` or `TRIMMED_VALUE`."""
     if row[0] & (_ERASED | TRIMMED):
         return ERASED if row[0] & _ERASED else TRIMMED_VALUE
-    return row[_VALUE_OFFSET:]
+    if not _has_attachment(row):
+        return row[_VALUE_OFFSET:]
+    start = RECORD_HEADER_BYTES + _ATTACHED_START.size
+    end = start + int.from_bytes(row[start - 4 : start], "big")
+    value = AttachedValue(row[end:])
+    value.attachment = row[start:end]
+    return value
 
 
 def record_salt(row: bytes) -> bytes:
     """Returns the salt of a record row; empty if it has none."""
-    return b"" if row[0] & (_ERASED | TRIMMED) else row[RECORD_HEADER_BYTES:_VALUE_OFFSET]
+    if row[0] & (_ERASED | TRIMMED):
+        return b""
+    start = RECORD_HEADER_BYTES + _has_attachment(row)
+    return row[start : start + SALT_BYTES]
+
+
+def _has_attachment(row: bytes) -> bool:
+    return len(row) > _VALUE_OFFSET and row[RECORD_HEADER_BYTES] == _HAS_ATTACHMENT
 
 
 _VALUE_OFFSET: Final = RECORD_HEADER_BYTES + SALT_BYTES

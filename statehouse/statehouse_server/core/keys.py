@@ -83,6 +83,8 @@ class Table(IntEnum):
     """Lists the agents that have each attribute; see attribute_index.py."""
     IDEMPOTENCY_KEYS = 22
     """user, digest of a key -> the commit that used it; see apply/idempotency.py."""
+    TTLS = 23
+    """namespace, agent, key -> the TTL of its last write that had one, until that expires."""
 
 
 META_FORMAT = b"format"

@@ -47,6 +47,10 @@ class Action(IntEnum):
     """Renews a lease; the value is the commit_ts that acquired it. Creates no event."""
     EXPIRE = 5
     """The key's TTL expired. Occurs only in events."""
+    ATTACH = 6
+    """Replaces the attachment, and keeps the expiry time. The value must equal the current one."""
+    TOUCH = 7
+    """Restarts the TTL of the key's value. Has no value, and creates no event."""
     UPDATE_ATTRIBUTES = 12
     """Applies the value, an `AttributesUpdate`, to the agent's attributes."""
 
@@ -62,6 +66,8 @@ class Operation(Struct, frozen=True, array_like=True, gc=False):
     action: int = 0
     ttl_us: int = 0
     """Time from the commit until the value expires; 0 for never."""
+    attachment: bytes = b""
+    """Opaque bytes that are stored, hashed and erased with the value."""
 
 
 class Precondition(Struct, frozen=True, array_like=True, gc=False):
@@ -299,7 +305,7 @@ class EventOperationRow(Struct, frozen=True, array_like=True, gc=False):
     version: int
     kind: int
     digest: bytes
-    """SHA-256 of salt + value."""
+    """SHA-256 of the record's content; see `codec.record_content`."""
 
 
 class ActionRow(Struct, frozen=True, array_like=True, gc=False):

@@ -99,6 +99,8 @@ class VersionRow(Struct, frozen=True, gc=False):
     """The agent that was written; for a version that a fork inherited, an ancestor."""
     txn_id: str
     metadata: Metadata
+    attached: bool = False
+    """Only its attachment differs from the version before it."""
 
 
 class FieldBlame(Struct, frozen=True, gc=False):

@@ -33,7 +33,7 @@ _NO_METADATA = Metadata()
 _U63_MAX = 2**63 - 1
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
 _KINDS = frozenset(kind.value for kind in Kind)
-_ACTIONS = frozenset({Action.WRITE, Action.APPEND, Action.ADD, Action.CREATE})
+_ACTIONS = frozenset({Action.WRITE, Action.APPEND, Action.ADD, Action.CREATE, Action.ATTACH})
 _EXPECTATIONS = frozenset(expectation.value for expectation in Expectation)
 _is_simple_name = re.compile(r"[ -~]{1,256}+").fullmatch
 # Matches three newline-terminated names at once; a simple name contains no newline.
@@ -85,11 +85,13 @@ def check_transaction(
     _check_op_id(transaction)
     if transaction.txn_id:
         check_name(transaction.txn_id, "txn_id")
-    count = len(transaction.operations)
     for number, operation in enumerate(transaction.operations):
         field = _element_path("operations", number)
         if operation.action or operation.ttl_us:
-            _check_action(operation, field, count)
+            _check_action(operation, field, transaction)
+        if len(operation.attachment) > limits.ATTACHMENT_BYTES_MAX:
+            size_bytes = len(operation.attachment)
+            raise _too_large(f"{field}value.attachment", "attachment_bytes_max", size_bytes)
         if number in system_indexes:
             _check_system_record(operation, field)
         else:
@@ -196,8 +198,10 @@ def shape_error(
     for operation in transaction.operations:
         if operation.kind not in _KINDS:
             return f"an operation on key {operation.key!r} has the unknown kind {operation.kind}"
+        if operation.attachment and operation.kind == _TOMBSTONE:
+            return f"the operation on key {operation.key!r} has an attachment but no value"
         if operation.action or operation.ttl_us:
-            problem = action_error(operation, len(transaction.operations))
+            problem = action_error(operation, transaction)
             if problem is not None:
                 return f"the operation on key {operation.key!r} {problem}"
     if has_system:
@@ -213,31 +217,47 @@ def shape_error(
     return None
 
 
-def action_error(operation: Operation, operations: int) -> str | None:
-    """Returns an error message for an invalid action or TTL, else None.
-
-    `operations` is the number of operations in the transaction.
-    """
+def action_error(operation: Operation, transaction: Transaction) -> str | None:
+    """Returns an error message if an operation has an invalid action or TTL, else None."""
     action, kind, ttl_us = operation.action, operation.kind, operation.ttl_us
     if action == Action.RENEW:
         is_lease = operation.key.startswith(system_records.LEASE)
-        if not is_lease or operations > 1 or ttl_us or not operation.value.isdigit():
+        is_alone = len(transaction.operations) == 1
+        if not is_lease or not is_alone or ttl_us or not operation.value.isdigit():
             return "is not a valid lease renewal"
         return None
     if action == Action.UPDATE_ATTRIBUTES:
         is_valid = operation.key == system_records.ATTRIBUTES and kind == _JSON and not ttl_us
         return None if is_valid else "is not a valid update of attributes"
-    if action not in _ACTIONS:
+    if action not in _ACTIONS and action != Action.TOUCH:
         return f"has the unknown action {action}"
     if system_records.is_system_record(operation.agent_id, operation.key):
         return "is a system record, which allows only plain writes"
+    if action == Action.TOUCH:
+        return _touch_error(operation, transaction)
     if kind == _TOMBSTONE:
         return "is a delete, so it cannot have a ttl or be an append, increment or create"
+    if action == Action.ATTACH and ttl_us:
+        return "is an attach, which keeps the value's ttl and cannot set one"
+    if action == Action.ADD and operation.attachment:
+        return "is an increment, which cannot have an attachment"
     if ttl_us and not limits.TTL_US_MIN <= ttl_us <= limits.TTL_US_MAX:
         minimum, maximum = limits.TTL_US_MIN // 10**6, limits.TTL_US_MAX // 10**6
         return f"has a ttl of {ttl_us / 1e6:g} s; it must be between {minimum} and {maximum} s"
     if action == Action.ADD and decode_int64(kind, operation.value) is None:
         return "has an increment that is not a 64-bit integer"
+    return None
+
+
+def _touch_error(operation: Operation, transaction: Transaction) -> str | None:
+    if operation.kind != _TOMBSTONE or operation.ttl_us:
+        return "is a touch, which has no value or ttl"
+    first = transaction.operations[0]
+    # The first touch checks all the others.
+    others = transaction.operations if operation is first else (first,)
+    is_mixed = any(other.action != Action.TOUCH for other in others)
+    if is_mixed or transaction.ranges:
+        return "is a touch, so its transaction can hold only touches"
     return None
 
 
@@ -332,8 +352,8 @@ def check_erasure(erasure: system_records.Erasure, field: str) -> None:
         raise invalid_argument(f"{field}erasure has a key and a prefix; give one of them")
 
 
-def _check_action(operation: Operation, field: str, operations: int) -> None:
-    problem = action_error(operation, operations)
+def _check_action(operation: Operation, field: str, transaction: Transaction) -> None:
+    problem = action_error(operation, transaction)
     if problem is not None:
         raise invalid_argument(f"{field}key {operation.key!r} {problem}")
     if operation.action == Action.APPEND:

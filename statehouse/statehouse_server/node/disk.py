@@ -22,7 +22,7 @@ from statehouse_server.storage.state_store import StateStore
 
 _ERASURE_KEYS: Final = (system_records.ERASED, system_records.REMOVED)
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
-_RENEW: Final = Action.RENEW.value
+_RENEWALS: Final = (Action.RENEW.value, Action.TOUCH.value)
 
 
 class _TimedFiles(RealFiles):
@@ -146,11 +146,11 @@ def disk_pressure(status: Status) -> DiskPressure | None:
 
 
 def is_urgent(submission: Submission, settings: ClusterSettings) -> bool:
-    """Whether a commit is allowed under disk pressure: it frees space, or renews a lease."""
+    """Whether a commit is allowed under disk pressure: it frees space, or renews a TTL."""
     if not submission.transaction:
         return True
     operations = codec.decode_transaction(submission.transaction).operations
-    if any(operation.action == _RENEW for operation in operations):
+    if any(operation.action in _RENEWALS for operation in operations):
         # A renewal replaces a small row, so it cannot exhaust the reserve. Other processes can,
         # though, and a node that fills its disk completely stops.
         free_bytes = shutil.disk_usage(settings.directory.path).free

@@ -35,7 +35,7 @@ from statehouse_server.recovery.force_new_cluster import (
     take_over,
 )
 from statehouse_server.storage.files.loader import read_state
-from statehouse_server.storage.files.point_in_time import rewind
+from statehouse_server.storage.files.point_in_time import restart_ttls, rewind
 from statehouse_server.storage.state_store import StateStore
 
 Progress = Callable[[str, int | None], AbstractContextManager[Callable[[int], None]]]
@@ -103,6 +103,7 @@ def restore(
         if exports:
             check_reaches_backup(exports, manifest.cluster_id, state, warn)
         rules = [] if at is None else rewind(database, at)
+        restart_ttls(database, now_us())
         journal = Journal(directory.journal, RealFiles(), report=lambda _line: None)
         store = StateStore(directory.state, now_us=now_us)
         try:

@@ -7,6 +7,7 @@ yield None periodically, so that other calls can run.
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
+from typing import NamedTuple
 
 import msgspec
 from msgspec import structs
@@ -16,6 +17,7 @@ from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED, TRIMMED_VALUE
 from statehouse_server.core.errors import RequestError, too_large
 from statehouse_server.core.keys import agent_key, terminated
 from statehouse_server.core.model import (
+    Action,
     Context,
     Event,
     EventOperationRow,
@@ -72,6 +74,15 @@ The value is omitted because there may be as many versions as fields.
 """
 
 
+class _Transaction(NamedTuple):
+    """What the versions that one commit wrote have in common."""
+
+    txn_id: str
+    metadata: Metadata
+    attached: frozenset[tuple[str, str, int]]
+    """The agent, key and version of each of its attaches."""
+
+
 class History:
     """The history up to one commit_ts."""
 
@@ -79,7 +90,7 @@ class History:
         self._records = records
         self._events = events
         self._lineage = lineage
-        self._transactions: dict[int, tuple[str, Metadata]] = {}
+        self._transactions: dict[int, _Transaction] = {}
 
     # -- Versions
 
@@ -118,16 +129,20 @@ class History:
                 self._records.check_gap(prefix, ref[1][1] - 1)
 
     def _version_row(self, record: Record, writer: str) -> VersionRow:
-        return VersionRow(record, writer, *self._transaction(record.commit_ts))
+        txn_id, metadata, attached = self._transaction(record.commit_ts)
+        is_attached = (writer, record.key, record.version) in attached
+        return VersionRow(record, writer, txn_id, metadata, is_attached)
 
-    def _transaction(self, commit_ts: int) -> tuple[str, Metadata]:
+    def _transaction(self, commit_ts: int) -> _Transaction:
         """Returns the id and metadata of a commit; decodes it once for all keys it wrote."""
         cached = self._transactions.get(commit_ts)
         if cached is None:
             event = self._events.without_values(commit_ts)
             if len(self._transactions) >= _CACHED_TRANSACTIONS_MAX:
                 self._transactions.clear()
-            cached = self._transactions[commit_ts] = event.txn_id, event.metadata
+            cached = self._transactions[commit_ts] = _Transaction(
+                event.txn_id, event.metadata, _attaches(event)
+            )
         return cached
 
     # -- Blame
@@ -149,7 +164,26 @@ class History:
                 segments = self._lineage.segments(namespace, agent_id, at)
                 yield from self._find_origins(origins, segments, record)
                 yield from self._with_commits(key, origins, field_blames)
-            yield KeyBlame(self._version_row(record, writer), tuple(field_blames))
+            last = self._version_row(record, writer)
+            for row in self._attached_to(last, namespace, agent_id, at):
+                last = row
+                yield None
+            yield KeyBlame(last, tuple(field_blames))
+
+    def _attached_to(
+        self, row: VersionRow, namespace: str, agent_id: str, at: int
+    ) -> Iterator[VersionRow]:
+        """Yields the readable versions before an attach, back to the one that wrote its value."""
+        if not row.attached:
+            return
+        segments = self._lineage.segments(namespace, agent_id, at)
+        key, before = row.record.key, row.record.commit_ts - 1
+        for record, writer in self._records_of(segments, key, 1, before, True):
+            if record.kind == Kind.TOMBSTONE:
+                return
+            yield (row := self._version_row(record, writer))
+            if not row.attached:
+                return
 
     def _writer(self, namespace: str, agent_id: str, row_prefix: bytes, at: int) -> str:
         segments = self._lineage.segments(namespace, agent_id, at)
@@ -184,7 +218,7 @@ class History:
         sizes: dict[int, int] = {}
         size_bytes = 0
         for field, origin in origins.result():
-            transaction = self._transaction(origin[1])
+            transaction = self._transaction(origin[1])[:2]
             if origin[1] not in sizes:
                 sizes[origin[1]] = len(msgspec.msgpack.encode(transaction))
             # Each field repeats the metadata of its commit.
@@ -427,6 +461,16 @@ def _too_many_fields(key: str, size_bytes: int) -> RequestError:
 
 def _names(row: EventOperationRow | Precondition) -> _Names:
     return row.namespace, row.agent_id, row.key
+
+
+def _attaches(event: Event) -> frozenset[tuple[str, str, int]]:
+    if not event.body.actions:
+        return frozenset()
+    return frozenset(
+        (row.agent_id, row.key, row.version)
+        for row, action in zip(event.rows, event.actions, strict=True)
+        if action is not None and action.action == Action.ATTACH
+    )
 
 
 def _written_record(event: Event, index: int) -> Record:

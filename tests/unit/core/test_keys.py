@@ -95,5 +95,5 @@ def test_table_names_never_change():
         *("META", "EVENTS", "RECORDS", "LATEST", "AGENT_EVENTS", "TIMES"),
         *("RESULTS", "RESULT_EXPIRIES", "SESSIONS", "AGENTS", "NAMESPACES"),
         *("FORKS", "RUNS", "CAUSES", "LIVE", "EXPIRIES", "LEASES", "GENERATIONS", "ERASURES"),
-        *("TRIMMED", "PINS", "ATTRIBUTE_INDEX", "IDEMPOTENCY_KEYS"),
+        *("TRIMMED", "PINS", "ATTRIBUTE_INDEX", "IDEMPOTENCY_KEYS", "TTLS"),
     ]

@@ -15,7 +15,7 @@ from statehouse.limits import INTEGER_DIGITS_MAX, JSON_DEPTH_MAX, VALUE_BYTES_MA
 
 
 def round_trip(value):
-    return codec.decode(*codec.encode(value))
+    return codec.encode(value).decoded()
 
 
 def same(left, right):

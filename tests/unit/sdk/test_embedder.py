@@ -1,33 +1,37 @@
 import asyncio
-import json
 import math
 
 import pytest
 from statehouse._search.vectors import VectorIndex
 from statehouse._values import codec, embedding
-from statehouse_server.core.model import Kind
-from statehouse_server.rpc.v1 import values as v1_values
 
 from statehouse import Embedder, EmbeddingError, InvalidValueError
 from tests.helpers.embeddings import EMBEDDER
 
 
-def test_stored_vectors_are_invisible_to_json_parsers():
+def test_vectors_are_stored_beside_the_value_at_their_real_size():
     embedded = EMBEDDER.embed({"text": "dog"})
-    stored = codec.encode(embedded).data
+    stored = codec.encode(embedded)
 
-    assert json.loads(stored) == {"text": "dog"}
-    assert v1_values.struct_of(Kind.JSON, stored, "k") == v1_values.struct_of(
-        Kind.JSON, b'{"text":"dog"}', "k"
-    )
-    assert embedding.detach(stored) == (b'{"text":"dog"}', embedded.embedding)
+    assert stored.data == b'{"text":"dog"}'
+    assert embedding.embedding_of(stored.attachment) == embedded.embedding
+    assert len(stored.attachment) < len(embedded.embedding.data) + 64
 
 
-def test_whitespace_that_is_not_the_embedding_of_the_text_is_ignored():
-    """An embedding is encoded as whitespace after the JSON text."""
-    stored = codec.encode(EMBEDDER.embed("dog")).data
-    for tampered in (stored.replace(b"dog", b"cat"), stored[:-4], b"1\n", b"1" + embedding.MARKER):
-        assert embedding.detach(tampered) == (tampered, None)
+@pytest.mark.parametrize(
+    "attachment",
+    [
+        b"",
+        b"\xc1",
+        b"\x91" * 100_000,
+        embedding.pack({"embedding": 1}),
+        embedding.pack({"embedding": ["model", 0, b"ab"]}),
+        embedding.pack({"embedding": ["model", 2, b"abc"]}),
+    ],
+    ids=["empty", "invalid", "nested", "number", "no dimensions", "incomplete"],
+)
+def test_other_attachments_have_no_vectors(attachment):
+    assert embedding.embedding_of(attachment) is None
 
 
 def test_an_embedded_value_is_a_copy_and_cannot_be_nested():

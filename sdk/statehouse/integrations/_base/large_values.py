@@ -106,11 +106,9 @@ class ValueWriter:
             TooLargeError: The value exceeds 64 MiB.
         """
         data = to_bytes(value)
-        vector_bytes = embedding.stored_bytes if embedding else 0
+        vector_bytes = len(embedding.data) if embedding else 0
         self._remaining_bytes -= vector_bytes
-        inline_bytes = max(
-            min(self._remaining_bytes, PART_BYTES_MAX - vector_bytes), _INLINE_BYTES_MIN
-        )
+        inline_bytes = max(min(self._remaining_bytes, PART_BYTES_MAX), _INLINE_BYTES_MIN)
         if len(data) > inline_bytes or is_reference(value):
             token, count = self._split(agent_id, key, data, ttl)
             value = {REFERENCE: [token, count, not isinstance(value, bytes)], **(header or {})}

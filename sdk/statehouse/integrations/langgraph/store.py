@@ -23,17 +23,17 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
-from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
+from statehouse import AsyncStatehouse, Backfill, Embedded, InvalidRequestError
 from statehouse.integrations._base.awaitables import AwaitableInt, FinishedFuture
 from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.integrations._base.clients import ClientOrUrl, Clients
-from statehouse.integrations._base.large_values import PART_BYTES_MAX
 from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, copy_result
+from statehouse.limits import ATTACHMENT_BYTES_MAX
 
 _BACKFILL_BATCH_ITEMS: Final = 64
 
@@ -187,7 +187,10 @@ class StatehouseStore(SqlReplacement, BaseStore):
             ]
             embeddings = await self._index.embed([item.record for item in outdated], is_blocking)
             embedded = [
-                StoredItem(item.agent_id, replace(item.row, embedding=embedding))
+                StoredItem(
+                    item.agent_id,
+                    replace(item.row, attachment=Embedded(None, embedding).attachment),
+                )
                 for item, embedding in zip(outdated, embeddings, strict=True)
                 if embedding
             ]
@@ -298,4 +301,4 @@ def _listing_key(op: Any) -> str | None:
 
 def _vectors_fit(item: StoredItem) -> bool:
     """Return whether an item's vectors fit in one record; unlike values, they are not split."""
-    return item.row.embedding is None or item.row.embedding.stored_bytes <= PART_BYTES_MAX
+    return len(item.row.attachment) <= ATTACHMENT_BYTES_MAX

@@ -101,7 +101,8 @@ async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
     if client.commit_ts is not None:
         return
     with suppress(PermissionDeniedError):
-        await rewrite(client, items)
+        for item in items:
+            await client.touch(item.agent_id, item.row.key)
 
 
 async def rewrite(client: AsyncStatehouse, items: Iterable[StoredItem]) -> int:
@@ -153,4 +154,4 @@ def _item_bytes(address: tuple[str, str], item: StoredItem) -> int:
 
 
 def _record_bytes(record: Any, embedding: Embedding | None) -> int:
-    return len(encoded(record)[1]) + (embedding.stored_bytes if embedding else 0)
+    return len(encoded(record)[1]) + (len(embedding.data) if embedding else 0)

@@ -35,6 +35,8 @@ from statehouse_server.core.codec import (
     Session,
     StoredResult,
     StoredResults,
+    attachment_of,
+    record_content,
     record_salt,
     record_value,
     value_digest,
@@ -309,7 +311,9 @@ def result_of_writes(
     for index, operation in enumerate(transaction.operations):
         action = actions.get(index, _NO_ACTION)
         row = action.skipped or next(rows)
-        if (operation.action, operation.ttl_us) != (action.action, action.ttl_us):
+        # The event of an attach has the TTL that it kept.
+        ttl_us = 0 if action.action == Action.ATTACH else action.ttl_us
+        if (operation.action, operation.ttl_us) != (action.action, ttl_us):
             return None
         record = b"" if action.skipped else _record(row, event.commit_ts, records)
         if not _matches(row, operation, action, record):
@@ -345,4 +349,7 @@ def _matches(
     digest = action.digest or row.digest
     if row.kind != operation.kind or row.kind == Kind.TOMBSTONE or not record_salt(record):
         return row.kind == operation.kind
-    return digest == value_digest(record_salt(record) + operation.value)
+    # A model may not reproduce its vectors exactly, so a write is compared by its value alone.
+    is_attach = operation.action == Action.ATTACH
+    attachment = operation.attachment if is_attach else attachment_of(record_value(record))
+    return digest == value_digest(record_content(record_salt(record), operation.value, attachment))

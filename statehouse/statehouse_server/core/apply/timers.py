@@ -3,6 +3,9 @@
 Nothing expires by a local clock alone. The leader proposes an expiration, and `apply` checks it: a
 value must be unchanged and the log entry's timestamp past its TTL; a lease must not have been
 renewed since.
+
+A touch changes only the value's row in `TTLS`. Its row in `EXPIRIES` is moved when it becomes due,
+so a value that is read often leaves no trail of deleted rows for the leader to seek past.
 """
 
 from struct import Struct as Packed
@@ -12,6 +15,31 @@ from statehouse_server.core.keys import Table, u64
 from statehouse_server.core.view import Delete, LeaseChange, Put, View
 
 _LEASE_ROW = Packed(">QQ")
+_TTL_ROW = Packed(">QQQQ")
+
+
+class TtlRow(NamedTuple):
+    """The TTL of one version of a key."""
+
+    commit_ts: int
+    """The commit that wrote the version."""
+    ttl_us: int
+    due_us: int
+    """When it expires."""
+    scheduled_us: int
+    """The time in the key of its row in `EXPIRIES`; at most `due_us`."""
+
+    def restarted(self, time_us: int) -> "TtlRow":
+        """Returns the row after a touch, which never shortens the TTL."""
+        return self._replace(due_us=max(self.due_us, time_us + self.ttl_us))
+
+
+def encode_ttl(ttl: TtlRow) -> bytes:
+    return _TTL_ROW.pack(*ttl)
+
+
+def decode_ttl(row: bytes) -> TtlRow:
+    return TtlRow(*_TTL_ROW.unpack(row))
 
 
 class LeaseRow(NamedTuple):
@@ -54,18 +82,38 @@ class Timers:
         self._rows: dict[tuple[Table, bytes], bytes | None] = {}
         """The changed rows; None if deleted."""
 
-    def start_expiry(self, key: bytes, due_us: int, commit_ts: int, user: str) -> None:
-        """Schedules the value written by this commit to expire at `due_us`."""
+    def start_expiry(
+        self, key: bytes, time_us: int, ttl_us: int, commit_ts: int, user: str
+    ) -> None:
+        """Schedules the value written by this commit to expire `ttl_us` after `time_us`."""
+        due_us = time_us + ttl_us
         self._rows[Table.EXPIRIES, expiry_key(due_us, key)] = u64(commit_ts) + user.encode()
+        self.set_ttl(key, TtlRow(commit_ts, ttl_us, due_us, due_us))
 
-    def expire(self, key: bytes, due_us: int, time_us: int) -> int | None:
-        """Removes a TTL that is due; returns the commit_ts of the write that set it."""
-        row_key = Table.EXPIRIES, expiry_key(due_us, key)
+    def ttl(self, key: bytes) -> TtlRow | None:
+        """Returns the last TTL of a key, which may belong to a version that was replaced."""
+        row = self._row(Table.TTLS, key)
+        return None if row is None else decode_ttl(row)
+
+    def set_ttl(self, key: bytes, ttl: TtlRow) -> None:
+        self._rows[Table.TTLS, key] = encode_ttl(ttl)
+
+    def expire(self, key: bytes, scheduled_us: int, time_us: int) -> int | None:
+        """Removes a TTL that is due; returns the commit_ts of the version that it belongs to."""
+        row_key = Table.EXPIRIES, expiry_key(scheduled_us, key)
         row = self._row(*row_key)
-        if row is None or time_us < due_us:
+        if row is None or time_us < scheduled_us:
             return None
         self._rows[row_key] = None
-        return decode_expiry(row)[0]
+        ttl = self.ttl(key)
+        if ttl is None or ttl.scheduled_us != scheduled_us:
+            return None
+        if time_us < ttl.due_us:
+            self._rows[Table.EXPIRIES, expiry_key(ttl.due_us, key)] = row
+            self.set_ttl(key, ttl._replace(scheduled_us=ttl.due_us))
+            return None
+        self._rows[Table.TTLS, key] = None
+        return ttl.commit_ts
 
     def renew_lease(self, key: bytes, index: int, ttl_us: int, user: str, time_us: int) -> None:
         """Starts or renews a lease."""

@@ -40,7 +40,7 @@ from statehouse_server.rpc.auth.permissions import (
     digest_of,
 )
 from statehouse_server.rpc.auth.quotas import QuotaExceeded, UserLimit
-from statehouse_server.rpc.auth.requirements import ADD, requirements_of
+from statehouse_server.rpc.auth.requirements import READING_ACTIONS, requirements_of
 from statehouse_server.rpc.backend import Backend
 
 Headers = tuple[tuple[str, str], ...] | None
@@ -419,7 +419,11 @@ class KnownCaller(Caller):
                 raise self._denied(Requirement(access.WRITE), "write to any agent")
             for operation in transaction.operations:
                 agent = operation.namespace, operation.agent_id
-                if agent not in writable or operation.key < "\x01" or operation.action == ADD:
+                if (
+                    agent not in writable
+                    or operation.key < "\x01"
+                    or operation.action in READING_ACTIONS
+                ):
                     break
             else:
                 return

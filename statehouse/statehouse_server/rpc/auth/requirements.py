@@ -77,7 +77,7 @@ def write_agent(request: Any) -> Iterable[Requirement]:
     return (Requirement(WRITE, request.namespace, request.agent_id),)
 
 
-ADD: Final = Action.ADD.value
+READING_ACTIONS: Final = frozenset({Action.ADD.value, Action.ATTACH.value})
 
 BY_OPERATION: Final[RequirementsOf] = nothing
 """Determined per transaction by `requirements_of`."""
@@ -90,14 +90,14 @@ BY_LEADER: Final[RequirementsOf] = nothing
 def requirements_of(transaction: Transaction) -> Iterator[Requirement]:
     """The permissions that a validated transaction requires.
 
-    Preconditions and increments require read permission, because their results reveal the value.
+    Preconditions, increments and attaches require read permission: their results reveal the value.
     """
     for operation in transaction.operations:
         if system_records.is_system_record(operation.agent_id, operation.key):
             yield from _system_record_requirements(operation)
             continue
         yield Requirement(WRITE, operation.namespace, operation.agent_id)
-        if operation.action == ADD:
+        if operation.action in READING_ACTIONS:
             yield Requirement(READ, operation.namespace, operation.agent_id)
     for condition in transaction.preconditions:
         if not system_records.is_system_record(condition.agent_id, condition.key):

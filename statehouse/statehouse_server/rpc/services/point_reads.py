@@ -83,7 +83,7 @@ def fill_get_many(
         record = view.get(request.namespace, request.agent_id, key, at)
         if record is not None and max_bytes is not None:
             record = truncate_record(record, max_bytes)
-        size_bytes += len(key) * 4 + (0 if record is None else len(record.value))
+        size_bytes += len(key) * 4 + (0 if record is None else state.value_bytes(record.value))
         _check_bytes(size_bytes)
         record_message = response.records.add()
         state.fill_record(record_message, key, record)

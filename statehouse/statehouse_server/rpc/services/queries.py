@@ -11,6 +11,7 @@ from statehouse_server.core.model import Record
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.streaming import limit_rows
 from statehouse_server.rpc.wire.previews import truncate_record
+from statehouse_server.rpc.wire.state import value_bytes
 
 Row = TypeVar("Row")
 
@@ -33,7 +34,7 @@ class FoundRecord(NamedTuple):
         )
 
     def size_bytes(self) -> int:
-        return len(self.key) + (0 if self.record is None else len(self.record.value))
+        return len(self.key) + (0 if self.record is None else value_bytes(self.record.value))
 
 
 def results(

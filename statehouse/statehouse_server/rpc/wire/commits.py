@@ -114,7 +114,8 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
     field_name, action, ttl_us = value.WhichOneof("kind"), message.action, message.ttl_us
     if field_name in ("json", "raw"):
         kind, content = (_JSON, value.json) if field_name == "json" else (_BYTES, value.raw)
-        return Operation(namespace, agent_id, key, kind, content, action, ttl_us), is_system_record
+        fields = kind, content, action, ttl_us, value.attachment
+        return Operation(namespace, agent_id, key, *fields), is_system_record
     if is_system_record:
         if action or ttl_us:
             raise invalid_argument(

@@ -11,7 +11,7 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_proto.varints import varint
 
 from statehouse_server.core import system_records
-from statehouse_server.core.codec import ERASED, HASH_BYTES, TRIMMED_VALUE
+from statehouse_server.core.codec import ERASED, HASH_BYTES, TRIMMED_VALUE, AttachedValue
 from statehouse_server.core.model import (
     Event,
     EventOperationRow,
@@ -93,7 +93,7 @@ _timestamp = lru_cache(maxsize=16)(varint)
 def _operation(row: EventOperationRow, value: bytes) -> bytes:
     """Encode an operation as a field of an event."""
     names = _names(row.namespace, row.agent_id, row.key)
-    if not names or value is ERASED or value is TRIMMED_VALUE:
+    if not names or value is ERASED or value is TRIMMED_VALUE or type(value) is AttachedValue:
         message = state_pb2.EventOperation()
         state.fill_event_operation(message, operation_with_value(row, value))
         return _length_delimited(b"\x2a", message.SerializeToString())

@@ -28,6 +28,7 @@ def version_to_wire(row: VersionRow) -> history_pb2.VersionedRecord:
         txn_id=row.txn_id,
         metadata=state.metadata_to_wire(row.metadata),
         agent_id=row.agent_id,
+        attached=row.attached,
     )
 
 

@@ -1,4 +1,4 @@
-"""Truncates long values for readers that want only a preview."""
+"""Truncates long values for readers that want only a preview, and drops attachments."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
@@ -7,7 +7,7 @@ from msgspec import structs
 from statehouse_proto.v2 import common_pb2
 
 from statehouse_server.core import system_records
-from statehouse_server.core.codec import ERASED, TRIMMED_VALUE
+from statehouse_server.core.codec import ERASED, TRIMMED_VALUE, AttachedValue
 from statehouse_server.core.model import Context, Event, Kind, Record
 from statehouse_server.core.query_results import DiffRow, VersionRow
 
@@ -69,6 +69,8 @@ def truncate_event(event: Event, max_bytes: int, full_key: str = "") -> Event:
 
 
 def _truncate(kind: int, value: bytes, max_bytes: int) -> bytes:
+    if type(value) is AttachedValue:
+        value = bytes(value)
     if len(value) <= max_bytes or value is ERASED or value is TRIMMED_VALUE:
         return value
     start = value[:max_bytes]

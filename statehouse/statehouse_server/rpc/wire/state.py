@@ -7,7 +7,13 @@ from msgspec import structs
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import system_records
-from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED_VALUE
+from statehouse_server.core.codec import (
+    ERASED,
+    OMITTED,
+    TRIMMED_VALUE,
+    AttachedValue,
+    attachment_of,
+)
 from statehouse_server.core.model import (
     Context,
     Event,
@@ -59,6 +65,8 @@ def fill_record(message: state_pb2.Record, key: str, record: Record | None) -> N
         message.value.json = value
     elif kind == _BYTES:
         message.value.raw = value
+    if type(value) is AttachedValue:
+        message.value.attachment = value.attachment
 
 
 def range_to_wire(key_range: KeyRange) -> state_pb2.KeyRange:
@@ -136,17 +144,24 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
         message.value.json = operation.value
     elif operation.kind == _BYTES:
         message.value.raw = operation.value
+    if type(operation.value) is AttachedValue:
+        message.value.attachment = operation.value.attachment
+
+
+def value_bytes(value: bytes) -> int:
+    """The size of a value with its attachment."""
+    return len(value) + len(attachment_of(value))
 
 
 def record_bytes(record: Record) -> int:
-    return len(record.key) + len(record.value)
+    return len(record.key) + value_bytes(record.value)
 
 
 def event_size_bytes(event: Event) -> int:
     """Approximate size of an event's message."""
     size_bytes = metadata_bytes(event.metadata) + len(event.txn_id) + len(event.canonical)
     for row, value in zip(event.rows, event.values, strict=True):
-        size_bytes += len(value) + len(row.key) + _OPERATION_OVERHEAD_BYTES
+        size_bytes += value_bytes(value) + len(row.key) + _OPERATION_OVERHEAD_BYTES
         size_bytes += len(row.namespace) + len(row.agent_id)
     return size_bytes
 

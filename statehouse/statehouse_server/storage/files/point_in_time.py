@@ -10,6 +10,7 @@ therefore rejected if any agent's state at that point, inherited keys included, 
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -33,7 +34,13 @@ from statehouse_server.core.apply.retention.watermarks import (
     is_trimmed,
     watermark_of,
 )
-from statehouse_server.core.apply.timers import encode_lease, expiry_key
+from statehouse_server.core.apply.timers import (
+    TtlRow,
+    decode_ttl,
+    encode_lease,
+    encode_ttl,
+    expiry_key,
+)
 from statehouse_server.core.codec import HASH_BYTES, CodecError, State
 from statehouse_server.core.generations import AgentGeneration
 from statehouse_server.core.keys import (
@@ -93,6 +100,24 @@ def rewind(path: Path, at: int | datetime) -> list[tuple[str, Rule]]:
         database.sync()
         return rules
     except (StoreFailedError, CodecError) as error:
+        raise StoreOpenError(f"the database in {path} is corrupt: {error}") from error
+    finally:
+        database.release()
+
+
+def restart_ttls(path: Path, now_us: int) -> None:
+    """Restarts the TTL of every value, as a touch does.
+
+    Touches have no events, so neither a rollback nor an old backup knows which values are in use.
+    """
+    database = Database(path)
+    try:
+        rows = database.forward(Table.TTLS, b"", b"")
+        while batch := list(islice(rows, _ROWS_PER_WRITE)):
+            restarted = [(key, decode_ttl(row).restarted(now_us)) for key, row in batch]
+            database.write([(Table.TTLS, key, encode_ttl(ttl)) for key, ttl in restarted], [])
+        database.sync()
+    except StoreFailedError as error:
         raise StoreOpenError(f"the database in {path} is corrupt: {error}") from error
     finally:
         database.release()
@@ -399,6 +424,7 @@ class _Rollback:
         """Rebuilds a key's index rows from its last remaining version."""
         if key.startswith(_PIN_HOLDER_PREFIXES, len(agent)):
             self._pin_holders.add(key)
+        self._deletes.append((Table.TTLS, key))
         entry = self._last_record(key, self._last)
         if entry is None:
             self._deletes += [(Table.LATEST, key), (Table.LIVE, key), (Table.LEASES, key)]
@@ -420,6 +446,8 @@ class _Rollback:
         for name, due_us in _expiries(self._event(commit_ts)):
             if name == key:
                 self._puts.append((Table.EXPIRIES, expiry_key(due_us, key), u64(commit_ts)))
+                ttl = TtlRow(commit_ts, due_us - time_us, due_us, due_us)
+                self._puts.append((Table.TTLS, key, encode_ttl(ttl)))
 
     def _set_agent(self, agent: bytes) -> None:
         """Rebuilds an agent's index rows."""

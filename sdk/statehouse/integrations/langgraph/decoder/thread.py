@@ -47,10 +47,6 @@ class LangGraphDecoder(Decoder):
         """Return whether a key belongs to this integration."""
         return key.startswith(THREAD_KEYS)
 
-    def is_refresh(self, metadata: Metadata) -> bool:
-        """Return whether a read of the store made a commit."""
-        return (metadata.actor, metadata.reason) == ("langgraph", "read")
-
     def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
         """Select by task or by node: one commit can hold the results of several parallel tasks."""
         if task_ids := write.extra.get(BACKGROUND_TASKS, "").split():
