@@ -1,15 +1,14 @@
 """Serializes and deserializes a list of messages, without repeating the work for known messages.
 
 A message is recognized by its content, never by its identity or id, because applications change
-messages in place. Its fingerprint is the msgpack form of its fields, which costs a fraction of
+messages in place. Its fingerprint has the msgpack form of its fields, which costs a fraction of
 Pydantic's serialization and, unlike `==`, distinguishes 1, 1.0 and True, and the order of a dict.
 The results are those of the serializer itself, whatever is stored or has been erased meanwhile.
 """
 
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import cache
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import ormsgpack
@@ -40,24 +39,28 @@ _PLAIN_ONLY: Final = (
 )
 """Rejects every type that would be packed like another."""
 
-_ENTRY_OVERHEAD_BYTES: Final = 200
-
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+Fingerprint = tuple[Any, str | None, bytes]
+"""A message's class, its content if that is a string, and its other fields, packed.
+
+A string cannot change, so the text is shared with the message instead of being copied and hashed.
+"""
 
 
 class KnownMessage(NamedTuple):
     """A message that was serialized before."""
 
-    message_class: Any
-    fingerprint: bytes
+    fingerprint: Fingerprint
     data: bytes
     """Its serialized form, as an item of a list."""
     restored_by: Any = None
     """A serializer that has turned `data` back into exactly this message."""
 
 
-Known = Mapping[bytes, KnownMessage]
-"""The messages of one list, by fingerprint."""
+Known = Mapping[Fingerprint | None, KnownMessage]
+"""The messages of one list, by fingerprint. None is never a key."""
 
 
 def dumps(codec: Codec, value: Any, known: Known) -> tuple[str, bytes, Known]:
@@ -68,12 +71,12 @@ def dumps(codec: Codec, value: Any, known: Known) -> tuple[str, bytes, Known]:
         kind, data = serde.dumps_typed(value)
         return kind, data, {}
     items: list[bytes] = []
-    current: dict[bytes, KnownMessage] = {}
-    new: list[tuple[int, Any, bytes]] = []
+    current: dict[Fingerprint | None, KnownMessage] = {}
+    new: list[tuple[int, Any, Fingerprint | None]] = []
     for index, message in enumerate(value):
         fingerprint = _fingerprint(message)
         entry = known.get(fingerprint)
-        if entry is not None and entry.message_class is type(message):
+        if entry is not None:
             current[entry.fingerprint] = entry
             items.append(entry.data)
         else:
@@ -87,7 +90,7 @@ def dumps(codec: Codec, value: Any, known: Known) -> tuple[str, bytes, Known]:
         items[index] = item = bytes(raw)
         # LangGraph saves in the background, while the next node may be changing the message.
         if fingerprint and fingerprint == _fingerprint(message):
-            current[fingerprint] = KnownMessage(type(message), fingerprint, item)
+            current[fingerprint] = KnownMessage(fingerprint, item)
     return kind, _join_array(items), current
 
 
@@ -95,18 +98,17 @@ def loads(codec: Codec, kind: str, data: bytes, known: Known) -> tuple[Any, Know
     """Deserialize any value into new objects. Also return the known messages that it contains."""
     serde, items = codec.serde, None
     if known and kind == "msgpack" and type(serde) is JsonPlusSerializer:
-        with suppress(msgspec.DecodeError, RecursionError):  # It is no longer a list.
-            items = list(map(bytes, _split_array(data)))
+        items = _items_of(data, [entry.data for entry in known.values()])
     if items is None:
         return codec.loads(kind, data), {}
     by_data = {entry.data: entry for entry in known.values()}
     value: list[Any] = []
-    current: dict[bytes, KnownMessage] = {}
+    current: dict[Fingerprint | None, KnownMessage] = {}
     new: list[tuple[int, KnownMessage | None]] = []
     for index, entry in enumerate(map(by_data.get, items)):
         if entry is not None and entry.restored_by is serde:
             current[entry.fingerprint] = entry
-            value.append(_rebuild(entry))
+            value.append(_rebuild(entry.fingerprint))
         else:
             new.append((index, entry))
             value.append(None)
@@ -115,40 +117,40 @@ def loads(codec: Codec, kind: str, data: bytes, known: Known) -> tuple[Any, Know
         value[index] = message
         if entry is not None:
             # Validators may change a message that was edited after its construction.
-            restored_by = serde if _equals_rebuilt(message, entry) else None
+            restored_by = serde if _equals_rebuilt(message, entry.fingerprint) else None
             current[entry.fingerprint] = entry._replace(restored_by=restored_by)
     return value, current
 
 
-def size_bytes(known: Known) -> int:
-    """Estimate the memory that known messages use."""
-    overhead_bytes = len(known) * _ENTRY_OVERHEAD_BYTES
-    return overhead_bytes + sum(map(len, known)) + sum(len(entry.data) for entry in known.values())
-
-
-def _fingerprint(message: Any) -> bytes:
-    """Return the packed fields of a standard message that holds only plain data, or else b""."""
+def _fingerprint(message: Any) -> Fingerprint | None:
+    """Return None unless this is a standard message that holds only plain data."""
     if type(message) not in _CLASSES or message.model_extra:
-        return b""
+        return None
+    fields, text = vars(message).copy(), None
+    if type(fields.get("content")) is str:
+        text, fields["content"] = fields["content"], None
     try:
-        return cast("bytes", ormsgpack.packb(vars(message), option=_PLAIN_ONLY))
+        return type(message), text, ormsgpack.packb(fields, option=_PLAIN_ONLY)
     except TypeError:
-        return b""
+        return None
 
 
-def _equals_rebuilt(message: Any, entry: KnownMessage) -> bool:
-    blank = _blank(entry.message_class)
+def _equals_rebuilt(message: Any, fingerprint: Fingerprint) -> bool:
+    blank = _blank(fingerprint[0])
     return (
-        type(message) is entry.message_class
-        and _fingerprint(message) == entry.fingerprint
+        _fingerprint(message) == fingerprint
         and message.model_fields_set == blank.model_fields_set
         and list(vars(message)) == list(vars(blank))
     )
 
 
-def _rebuild(entry: KnownMessage) -> Any:
-    message = _blank(entry.message_class).model_copy()
-    vars(message).update(ormsgpack.unpackb(entry.fingerprint))
+def _rebuild(fingerprint: Fingerprint) -> Any:
+    message_class, text, packed = fingerprint
+    message = _blank(message_class).model_copy()
+    fields = vars(message)
+    fields.update(ormsgpack.unpackb(packed))
+    if text is not None:
+        fields["content"] = text
     return message
 
 
@@ -156,6 +158,16 @@ def _rebuild(entry: KnownMessage) -> Any:
 def _blank(message_class: Any) -> Any:
     """Return a message whose fields are all set to None. Copying it is faster than constructing."""
     return message_class.model_construct(**dict.fromkeys(message_class.model_fields))
+
+
+def _items_of(data: bytes, expected: list[bytes]) -> list[bytes] | None:
+    """Split a msgpack array, which usually has the expected items. None for any other value."""
+    if _join_array(expected) == data:
+        return expected
+    try:
+        return list(map(bytes, _split_array(data)))
+    except (msgspec.DecodeError, RecursionError):
+        return None
 
 
 def _join_array(items: list[bytes]) -> bytes:
