@@ -119,7 +119,7 @@ async def _read_changes(
         if not isinstance(row.value, Preview):
             values[row.key] = row.value
         elif known is not None and known.commit_ts == row.commit_ts:
-            values[row.key] = decode(*known.value)
+            values[row.key] = decode(known.value.data, known.value.is_json)
         else:
             missing.append(row)
     if len(missing) > _FETCHED_KEYS_MAX:

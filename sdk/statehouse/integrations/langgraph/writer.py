@@ -159,7 +159,7 @@ async def put(
     names = {"names": graph.shortened_names} if graph.shortened_names else {}
     encoded_record = encode(names | new.record(codec, channels))
     # A copy: another thread may change the metadata, and the cache must hold what is stored.
-    tx.write(thread, graph.checkpoint(checkpoint_id), decode(*encoded_record))
+    tx.write(thread, graph.checkpoint(checkpoint_id), decode(encoded_record.data, is_json=True))
     for key, part in (chunks | records).items():
         tx.write(thread, key, part)
     for append in appends:
