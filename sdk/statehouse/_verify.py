@@ -7,11 +7,14 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from statehouse._values import manifests
 from statehouse.models.events import ACTIONS, ErasureChange, Metadata, Operation, Proof, ReplayEvent
 from statehouse.models.history import VerificationResult
 from statehouse.models.state import bytes_of, us_of_datetime
 
 _FORMAT_BYTE: Final = b"\x02"
+_LARGE: Final = 3
+"""The kind of a large value, whose digest is that of its manifest."""
 
 
 class BodyError(ValueError):
@@ -266,6 +269,9 @@ def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
     for operation, stored, salt in zip(event.operations, proof.stored, salts, strict=True):
         reported = _body_operation(operation, stored, salt)
         recorded, action = committed_operations.get(reported[:4], (None, ""))
+        if recorded is not None and recorded.kind == _LARGE and stored:
+            manifest = manifests.encode(stored, not isinstance(operation.value, bytes))
+            reported = _body_operation(operation, manifest, salt)._replace(kind=_LARGE)
         is_absent = operation.erased or operation.trimmed
         is_same = recorded == reported or (recorded is not None and is_absent)
         if not is_same or action != operation.action:

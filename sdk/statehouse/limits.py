@@ -8,11 +8,17 @@ from typing import Final
 NAME_BYTES_MAX: Final = 1024
 """UTF-8 bytes of a namespace, an agent id or a key."""
 
-VALUE_BYTES_MAX: Final = 1024 * 1024
+VALUE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of one value: JSON text or raw bytes."""
 
 ATTACHMENT_BYTES_MAX: Final = 256 * 1024
 """Bytes of the attachment of one value, such as its vectors."""
+
+PART_BYTES_MAX: Final = 1024 * 1024
+"""Bytes of one part of a large value, and of a value that is appended or uses the v1 protocol."""
+
+UPLOAD_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Bytes of all large values of one transaction."""
 
 TRANSACTION_OPERATIONS_MAX: Final = 1024
 """Operations in one transaction."""
@@ -24,7 +30,7 @@ TRANSACTION_RANGES_MAX: Final = 64
 """Lists and scans that one transaction may have read."""
 
 TRANSACTION_BYTES_MAX: Final = 3 * 1024 * 1024
-"""Bytes of one encoded transaction."""
+"""Bytes of one encoded transaction, without the values that the SDK uploads in parts."""
 
 METADATA_BYTES_MAX: Final = 16 * 1024
 """UTF-8 bytes of all strings in a transaction's metadata."""

@@ -137,8 +137,8 @@ BAD_WRITES = {
     "a line break": ({"namespace": "n\n"}, InvalidRequestError),
     "an empty namespace": ({"namespace": ""}, InvalidRequestError),
     "an empty agent": ({"agent_id": ""}, InvalidRequestError),
-    "too large a value": ({"value": "x" * MIB}, TooLargeError),
-    "too many raw bytes": ({"value": b"x" * (MIB + 1)}, TooLargeError),
+    "too large a value": ({"value": "x" * (64 * MIB)}, TooLargeError),
+    "too many raw bytes": ({"value": bytes(64 * MIB + 1)}, TooLargeError),
     "not a number": ({"value": [float("nan")]}, InvalidValueError),
     "a non-string object key": ({"value": {1: 2}}, InvalidValueError),
     "nested bytes": ({"value": {"a": b"b"}}, InvalidValueError),
@@ -186,7 +186,7 @@ def test_transaction_over_the_limits_is_rejected_atomically(stays_healthy, clien
     tx.abort()
     tx = client.begin_transaction()
     for number in range(4):
-        tx.write(agent_id, f"k{number}", "x" * (MIB - 10))
+        tx.append(agent_id, f"k{number}", "x" * (MIB - 10))
     with pytest.raises(TransactionError, match="transaction_bytes_max"):
         tx.commit()
     assert stored_nothing(client, agent_id)

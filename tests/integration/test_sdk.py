@@ -122,7 +122,7 @@ class TestValuesAndPoints:
     def test_oversized_transaction_is_rejected(self, client: Statehouse, agent_id: str):
         tx = client.begin_transaction()
         for number in range(4):
-            tx.write(agent_id, f"k{number}", b"x" * 1_000_000)
+            tx.append(agent_id, f"k{number}", b"x" * 1_000_000)
         with pytest.raises(TransactionError) as caught:
             tx.commit()
         assert isinstance(caught.value.cause, TooLargeError)

@@ -78,7 +78,7 @@ def test_errors_affect_only_the_failing_calls_of_a_batch(
                     tx.write(agent_id, "large", 2)
             if number == 9:
                 with client.begin_transaction() as tx:
-                    tx.write(agent_id, "huge", "x" * 1024 * 1024)
+                    tx.append(agent_id, "huge", "x" * 1024 * 1024)
             return put(client, agent_id, f"k{number}", number)
 
         outcomes = run_concurrently(work)

@@ -1078,7 +1078,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
-            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 64 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see
@@ -1220,7 +1220,7 @@ class AsyncStatehouse:
         Args:
             agent_id: The agent.
             key: The key.
-            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 64 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             **metadata: `actor`, `reason`, `idempotency_key` and so on; see

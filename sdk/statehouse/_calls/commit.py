@@ -7,15 +7,27 @@ from typing import Final
 from statehouse_proto.v2 import state_pb2 as state
 from statehouse_proto.varints import varint
 
+from statehouse._calls import uploads
 from statehouse._session.ids import Op
 from statehouse._session.retry import RetryState
 from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire.commits import OP_ID, field
-from statehouse.errors import OutcomeUnknownError, StatehouseError, TransactionAbortedError
+from statehouse.errors import (
+    NotFoundError,
+    OutcomeUnknownError,
+    StatehouseError,
+    TooLargeError,
+    TransactionAbortedError,
+    UnavailableError,
+)
+from statehouse.limits import PART_BYTES_MAX
 
 RENEWALS_MAX: Final = 3
 """How many new client ids (sessions) one commit may use before it gives up."""
+
+UPLOADS_MAX: Final = 5
+"""How often one commit uploads its large values, if erasures keep closing the upload."""
 
 
 class PendingCommit:
@@ -94,6 +106,69 @@ class PendingCommit:
         if shared_op is not op:
             op_ids.close(op)
         return shared_op
+
+
+class LargeCommit(PendingCommit):
+    """A commit whose large values are uploaded first."""
+
+    _upload_id = b""
+
+    def __init__(
+        self, session: Session, fields: list[bytes], values: list[uploads.LargeValue]
+    ) -> None:
+        super().__init__(session, fields)
+        self._own_fields = fields
+        self._values = values
+
+    async def send(self, *, skips_queue: bool = False) -> state.CommitResponse:
+        """Like `PendingCommit.send`. A retry uploads again only if the upload was closed."""
+        for _ in range(UPLOADS_MAX):
+            try:
+                await self._upload()
+                return await super().send(skips_queue=skips_queue)
+            except (TransactionAbortedError, OutcomeUnknownError) as error:
+                # Its subclasses are about labels and agents.
+                if type(error.cause) is not NotFoundError:
+                    if self._upload_id and not self.uncertain:
+                        await uploads.abort(self._session, self._upload_id, error.cause)
+                    raise
+                self._upload_id = b""
+        raise self._failure(UnavailableError("concurrent erasures kept closing the upload"))
+
+    async def _upload(self) -> None:
+        if self._upload_id:
+            return
+        try:
+            self._upload_id = await uploads.upload(self._session, self._values)
+        except OutcomeUnknownError as error:
+            # That is the outcome of a part, which nobody can read.
+            raise self._failure(UnavailableError(f"the upload failed: {error}")) from None
+        except StatehouseError as error:
+            raise self._failure(error) from None
+        upload = state.CommitRequest(upload_id=self._upload_id)
+        self._fields = [*self._own_fields, upload.SerializeToString()]
+
+    def _failure(self, cause: StatehouseError) -> StatehouseError:
+        if self.uncertain:
+            advice = "call commit() again on the same transaction to learn the outcome"
+            text = f"the transaction may or may not be committed; {advice} ({cause})"
+            return OutcomeUnknownError(text, cause)
+        return TransactionAbortedError(f"nothing was committed: {cause}", cause)
+
+
+def pending_commit(session: Session, fields: list[bytes], provenance: list[bytes]) -> PendingCommit:
+    """Prepare a commit from its encoded fields. Raises TransactionAbortedError if too large.
+
+    The provenance has a limit of its own.
+    """
+    if sum(map(len, fields)) <= PART_BYTES_MAX:
+        return PendingCommit(session, fields + provenance)
+    try:
+        fields, values = uploads.extract(fields)
+    except TooLargeError as error:
+        raise TransactionAbortedError(f"nothing was committed: {error}", error) from None
+    fields += provenance
+    return LargeCommit(session, fields, values) if values else PendingCommit(session, fields)
 
 
 def commit_request(op: Op, acknowledged_through: int, fields: Sequence[bytes]) -> bytes:

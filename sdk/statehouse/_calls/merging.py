@@ -389,7 +389,7 @@ class _MergeState:
         try:
             self._commit_ts = await committed(self._session, tx, "the merge", advice)
         except errors.TooLargeError as error:
-            if error.limit_name == "transaction_bytes_max":
+            if error.limit_name in ("transaction_bytes_max", "upload_bytes_max"):
                 advice = "merge with atomic=False, or one prefix= at a time"
                 error.args = (f"the merge does not fit into one transaction ({error}); {advice}",)
             raise

@@ -17,7 +17,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors, limits
 from statehouse._calls import reads, search
-from statehouse._calls.commit import PendingCommit
+from statehouse._calls.commit import PendingCommit, pending_commit
 from statehouse._calls.idempotency import IdempotencyKey
 from statehouse._calls.provenance import Provenance
 from statehouse._session.session import Session
@@ -168,7 +168,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent that owns the key. Its first write creates it.
             key: At most 1,024 bytes of UTF-8.
-            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 64 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             if_version: Commit only if the key has this version; 0 means never written.
@@ -260,7 +260,13 @@ class BaseTransaction:
         self._check_usable()
         requests.checked_name(f"{prefix}{_APPEND_SUFFIX}" if prefix else prefix, "prefix")
         address = self._address(agent_id, prefix, namespace)
-        self._buffer_action(address, codec.encode(value), ttl, state.ACTION_APPEND, None)
+        encoded = codec.encode(value)
+        if (size := len(encoded.data)) > limits.PART_BYTES_MAX:
+            problem, advice = f"the appended value is {size} bytes", "put it under a key instead"
+            raise errors.TooLargeError.for_limit(
+                "part_bytes_max", limits.PART_BYTES_MAX, size, problem, advice
+            )
+        self._buffer_action(address, encoded, ttl, state.ACTION_APPEND, None)
 
     def increment(
         self,
@@ -316,7 +322,7 @@ class BaseTransaction:
         Args:
             agent_id: The agent.
             key: The key.
-            value: JSON data, a Pydantic model, a dataclass or bytes; at most 1 MiB encoded.
+            value: JSON data, a Pydantic model, a dataclass or bytes; at most 64 MiB encoded.
             ttl: Delete the value this long after the commit, in seconds (at least 1) or as a
                 timedelta.
             namespace: Overrides the transaction's namespace.
@@ -609,7 +615,8 @@ class BaseTransaction:
     async def _send(self, session: Session) -> state.CommitResponse:
         pending = self._pending
         if pending is None:
-            pending = self._pending = PendingCommit(session, self._fields())
+            provenance = [] if self._provenance is None else self._provenance.fields()
+            pending = self._pending = pending_commit(session, self._fields(), provenance)
         try:
             return await pending.send(skips_queue=self._skips_queue)
         except errors.TransactionError as error:
@@ -786,7 +793,7 @@ class BaseTransaction:
         self._preconditions.append(precondition)
 
     def _fields(self) -> list[bytes]:
-        """Encode the commit request, except for its op id."""
+        """Encode the commit request, except for its op id and provenance."""
         txn_id = commits.TXN_ID + self.txn_id.encode()
         fields = [*self._operations, *self._preconditions, txn_id, *self._ranges]
         if self._idempotency_key is not None:
@@ -797,14 +804,7 @@ class BaseTransaction:
             )
         if self._metadata is not None:
             fields.append(commits.field(commits.METADATA, self._metadata))
-        size = sum(map(len, fields))
-        if size > limits.TRANSACTION_BYTES_MAX:
-            problem, advice = f"the transaction is {size} bytes", "split it"
-            cause = errors.TooLargeError.for_limit(
-                "transaction_bytes_max", limits.TRANSACTION_BYTES_MAX, size, problem, advice
-            )
-            raise errors.TransactionAbortedError(f"nothing was committed: {cause}", cause)
-        return fields if self._provenance is None else fields + self._provenance.fields()
+        return fields
 
     def _check_usable(self) -> None:
         if self._state == _OPEN and self._pending is None and self._expires_s is None:

@@ -8,14 +8,15 @@ from statehouse._merge.ancestry import Ancestor, Ancestry, KeyRange, label_name
 from statehouse._values import codec
 from statehouse._values.embedding import Attached
 from statehouse.errors import TooLargeError
-from statehouse.limits import TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
+from statehouse.limits import PART_BYTES_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.diff import ABSENT
 from statehouse.models.events import LabelChange
 from statehouse.models.merge import MergedKey
 
 _STEP_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 2
 """A commit takes no more keys once it has reached this size. It still fits in a transaction,
-because its last value adds at most a third of the transaction limit.
+because its last value adds at most a third of the transaction limit, and a large value starts a
+new commit.
 """
 
 _KEY_OVERHEAD_BYTES: Final = 64
@@ -118,13 +119,15 @@ def _chunks(
     chunks: list[tuple[MergedKey, ...]] = []
     start = size_bytes = 0
     for index, merged in enumerate(written):
-        if index - start == capacity or size_bytes >= _STEP_BYTES_MAX:
-            chunks.append(written[start:index])
-            start, size_bytes = index, 0
-        size_bytes += overhead_bytes + 2 * len(merged.key.encode())
+        value_bytes = 0
         if merged.value is not ABSENT:
             value = Attached(merged.value, attachments.get(merged.key, b""))
-            size_bytes += codec.encode(value).size_bytes
+            value_bytes = codec.encode(value).size_bytes
+        is_full = index - start == capacity or size_bytes >= _STEP_BYTES_MAX
+        if is_full or (value_bytes > PART_BYTES_MAX and index > start):
+            chunks.append(written[start:index])
+            start, size_bytes = index, 0
+        size_bytes += overhead_bytes + 2 * len(merged.key.encode()) + value_bytes
     return [*chunks, written[start:]]
 
 

@@ -51,12 +51,14 @@ _READ_METHODS: Final = (
     " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Impact Diff ListLabels"
     " Lineage GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess"
     " ReplayAccess PreviewErasure ListErasures Status CopyState RecordBackup"
-    " GetAttributes FindAgents GetIdempotencyKey"
+    " GetAttributes FindAgents GetIdempotencyKey GetPart"
 )
 
 RULES: Final[dict[str, Rule]] = {
     **dict.fromkeys(_READ_METHODS.split(), Rule.READ),
     "Commit": Rule.OP_ID,
+    # Nobody can read an upload, and the cluster discards a duplicate when it has been idle.
+    **dict.fromkeys(("BeginUpload", "UploadPart", "AbortUpload"), Rule.READ),
     # It changes no data.
     "CommitNoOp": Rule.READ,
     # It carries other calls, and each follows its own rule.

@@ -24,6 +24,7 @@ from statehouse_proto.services import (
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import common_pb2 as common
 
+from statehouse._session import downloads
 from statehouse._session.concurrency import ConcurrencyLimit
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
@@ -207,6 +208,31 @@ class Session:
         `attempt` replaces the function that makes a single attempt. FailedAttempt escapes only if a
         commit needs a new op id, because the request must then change.
         """
+        for reads_left in reversed(range(downloads.READS_MAX)):
+            result = await self._call_with_slot(name, request, stale, retry, attempt)
+            try:
+                if name in downloads.METHODS:
+                    for response in result if isinstance(result, list) else (result,):
+                        if downloads.has_manifests(response):
+                            await downloads.load(self._get_part, request, response)
+                break
+            except downloads.ValueGoneError:
+                if not reads_left:
+                    raise
+                retry = None
+        return result
+
+    def _get_part(self, request: Any) -> Awaitable[Any]:
+        return self.unary("GetPart", request, stale=is_stale(request))
+
+    async def _call_with_slot(
+        self,
+        name: str,
+        request: Any,
+        stale: bool,
+        retry: RetryState | None,
+        attempt: Attempt | None,
+    ) -> Any:
         retry = retry or self.retry_state(name)
         while True:
             limit = await self._acquire_slot(name, retry)
@@ -369,7 +395,7 @@ class Session:
         follow: bool = False,
     ) -> AsyncGenerator[Iterable[Any], None]:
         """Implement `resume`. `attempt` opens one stream, like `stream`."""
-        retry = self.retry_state(name)
+        retry, reads_left = self.retry_state(name), downloads.READS_MAX
         while (request := position.next_request()) is not None:
             # The slot is held until the first message only, because the caller sets the pace.
             limit = await self._acquire_slot(name, retry)
@@ -392,14 +418,19 @@ class Session:
                         checksum = getattr(response, "members_checksum", 0)
                         if not checksum or checksum != members.checksum(self._endpoints.members):
                             await self.refresh_members(address)
-                        items = position.new_items(response)
-                        if items is not None:
-                            yield items
+                        async with aclosing(self._items(name, request, response, position)) as new:
+                            async for items in new:
+                                reads_left = downloads.READS_MAX
+                                yield items
                 if not follow:
                     return
                 # The node is stopping, and may restart as part of another cluster.
                 self._transport.require_recheck(address)
                 raise status_codes.stream_ended(address)
+            except downloads.ValueGoneError:
+                retry, reads_left = self.retry_state(name), reads_left - 1
+                if not reads_left:
+                    raise
             except FailedAttempt as failure:
                 if responded:
                     # The stream worked until now, so the client's timeout restarts.
@@ -416,6 +447,17 @@ class Session:
             finally:
                 if limit is not None:
                     limit.release()
+
+    async def _items(
+        self, name: str, request: Any, response: Any, position: StreamPosition
+    ) -> AsyncGenerator[Iterable[Any], None]:
+        """Yield the new items of a message, downloading the large values of one at a time."""
+        is_large = name in downloads.METHODS and downloads.has_manifests(response)
+        for message in downloads.single_rows(response) if is_large else (response,):
+            if is_large:
+                await downloads.load(self._get_part, request, message)
+            if (items := position.new_items(message)) is not None:
+                yield items
 
     def _note_latency(self, name: str, started_s: float) -> None:
         now_s = time.monotonic()

@@ -48,7 +48,8 @@ TRACEPARENTS_MAX: Final = 10_000
 _RESULT_FIELDS: Final = ("records", "keys", "results")
 """The response fields that hold the results of a read."""
 
-_UNTRACED_METHODS: Final = {*methods(CLUSTER_SERVICE), "WaitForLease"}
+_PART_METHODS: Final = ("BeginUpload", "UploadPart", "AbortUpload", "GetPart")
+_UNTRACED_METHODS: Final = {*methods(CLUSTER_SERVICE), *_PART_METHODS, "WaitForLease"}
 
 _tracer: Final = trace.get_tracer("statehouse")
 

@@ -79,6 +79,7 @@ REASONS: Final[dict[int, ErrorMapping]] = {
     common.REASON_ALREADY_COMMITTED: ErrorMapping(
         errors.AlreadyCommittedError, False, _NEVER_APPLIED
     ),
+    common.REASON_UPLOAD_CLOSED: ErrorMapping(errors.NotFoundError, False, _NOT_APPLIED),
 }
 
 _NEEDS_NEW_OP_ID: Final = (common.REASON_OP_ID_EXPIRED, common.REASON_OP_ID_REUSED)

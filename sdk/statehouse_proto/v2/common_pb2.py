@@ -24,33 +24,35 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n statehouse_proto/v2/common.proto\x12\rstatehouse.v2\"m\n\x05Value\x12\x0e\n\x04json\x18\x01 \x01(\x0cH\x00\x12\r\n\x03raw\x18\x02 \x01(\x0cH\x00\x12)\n\x07preview\x18\x03 \x01(\x0b\x32\x16.statehouse.v2.PreviewH\x00\x12\x12\n\nattachment\x18\x08 \x01(\x0c\x42\x06\n\x04kind\":\n\x07Preview\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0c\n\x04json\x18\x02 \x01(\x08\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"I\n\x05Point\x12\x13\n\tcommit_ts\x18\x01 \x01(\x04H\x00\x12\x11\n\x07time_us\x18\x02 \x01(\x03H\x00\x12\x0f\n\x05label\x18\x03 \x01(\tH\x00\x42\x07\n\x05point\"1\n\x08Verified\x12\x11\n\tcommit_ts\x18\x01 \x01(\x04\x12\x12\n\nchain_hash\x18\x02 \x01(\x0c\"\x9b\x02\n\x0c\x45rrorDetails\x12%\n\x06reason\x18\x01 \x01(\x0e\x32\x15.statehouse.v2.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\x12)\n\x06leader\x18\x03 \x01(\x0b\x32\x19.statehouse.v2.LeaderHint\x12+\n\x05limit\x18\x04 \x01(\x0b\x32\x1c.statehouse.v2.LimitExceeded\x12*\n\tconflicts\x18\x05 \x03(\x0b\x32\x17.statehouse.v2.Conflict\x12\x10\n\x08\x65\x61rliest\x18\x06 \x01(\x04\x12%\n\x06\x64\x65nied\x18\x07 \x01(\x0b\x32\x15.statehouse.v2.Denied\x12\x16\n\x0eretry_after_ms\x18\x08 \x01(\r\"3\n\x06\x44\x65nied\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\x12\r\n\x05scope\x18\x03 \x01(\t\"9\n\nLeaderHint\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\">\n\rLimitExceeded\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07maximum\x18\x02 \x01(\x04\x12\x0e\n\x06\x61\x63tual\x18\x03 \x01(\x04\"\xe0\x01\n\x08\x43onflict\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x11\n\x07version\x18\x04 \x01(\x04H\x00\x12\x10\n\x06\x61\x62sent\x18\x05 \x01(\x08H\x00\x12\x19\n\x0funchanged_since\x18\x06 \x01(\x04H\x00\x12\x16\n\x0e\x61\x63tual_version\x18\x07 \x01(\x04\x12\x18\n\x10\x61\x63tual_commit_ts\x18\x08 \x01(\x04\x12\x15\n\ractual_exists\x18\t \x01(\x08\x12\r\n\x05holds\x18\n \x01(\tB\n\n\x08\x65xpected*B\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x15\n\x11\x43ONSISTENCY_STALE\x10\x01*\xce\x07\n\x06Reason\x12\x16\n\x12REASON_UNSPECIFIED\x10\x00\x12\x1b\n\x17REASON_INVALID_ARGUMENT\x10\x01\x12\x14\n\x10REASON_TOO_LARGE\x10\x02\x12\x15\n\x11REASON_NOT_LEADER\x10\x03\x12\x14\n\x10REASON_NO_LEADER\x10\x04\x12\x13\n\x0fREASON_CONFLICT\x10\x05\x12\x17\n\x13REASON_OP_ID_REUSED\x10\x06\x12\x18\n\x14REASON_OP_ID_EXPIRED\x10\x07\x12\x1a\n\x16REASON_OUTCOME_UNKNOWN\x10\x08\x12\x15\n\x11REASON_OVERLOADED\x10\t\x12\x17\n\x13REASON_FUTURE_POINT\x10\n\x12\x17\n\x13REASON_STORAGE_FULL\x10\x0b\x12\x18\n\x14REASON_SHUTTING_DOWN\x10\x0c\x12\x12\n\x0eREASON_REMOVED\x10\r\x12\x1a\n\x16REASON_MEMBERSHIP_BUSY\x10\x0e\x12\x1e\n\x1aREASON_MEMBERSHIP_REJECTED\x10\x0f\x12 \n\x1cREASON_TRANSACTION_NOT_FOUND\x10\x10\x12\x1e\n\x1aREASON_TRANSACTION_EXPIRED\x10\x11\x12\x1f\n\x1bREASON_TRANSACTION_FINISHED\x10\x12\x12\x1c\n\x18REASON_DEADLINE_EXCEEDED\x10\x13\x12\x13\n\x0fREASON_INTERNAL\x10\x14\x12\x14\n\x10REASON_NOT_READY\x10\x15\x12\x1a\n\x16REASON_LABEL_NOT_FOUND\x10\x16\x12\x1a\n\x16REASON_AGENT_NOT_FOUND\x10\x17\x12\x17\n\x13REASON_AGENT_EXISTS\x10\x18\x12\x1b\n\x17REASON_BEFORE_BEGINNING\x10\x19\x12\x17\n\x13REASON_NOT_A_NUMBER\x10\x1a\x12\x15\n\x11REASON_LEASE_HELD\x10\x1b\x12\x15\n\x11REASON_LEASE_LOST\x10\x1c\x12\x16\n\x12REASON_STALE_OWNER\x10\x1d\x12\x19\n\x15REASON_UPGRADE_NEEDED\x10\x1e\x12\x12\n\x0eREASON_TRIMMED\x10\x1f\x12\x14\n\x10REASON_REWRITTEN\x10 \x12\x1c\n\x18REASON_NOT_AUTHENTICATED\x10!\x12\x18\n\x14REASON_NOT_PERMITTED\x10\"\x12!\n\x1dREASON_IDEMPOTENCY_KEY_REUSED\x10#\x12\x1c\n\x18REASON_ALREADY_COMMITTED\x10$b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n statehouse_proto/v2/common.proto\x12\rstatehouse.v2\"\x99\x01\n\x05Value\x12\x0e\n\x04json\x18\x01 \x01(\x0cH\x00\x12\r\n\x03raw\x18\x02 \x01(\x0cH\x00\x12)\n\x07preview\x18\x03 \x01(\x0b\x32\x16.statehouse.v2.PreviewH\x00\x12*\n\x05large\x18\x04 \x01(\x0b\x32\x19.statehouse.v2.LargeValueH\x00\x12\x12\n\nattachment\x18\x08 \x01(\x0c\x42\x06\n\x04kind\"L\n\nLargeValue\x12\x10\n\x08manifest\x18\x01 \x01(\x0c\x12\x1a\n\rpreview_bytes\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x10\n\x0e_preview_bytes\":\n\x07Preview\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0c\n\x04json\x18\x02 \x01(\x08\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"I\n\x05Point\x12\x13\n\tcommit_ts\x18\x01 \x01(\x04H\x00\x12\x11\n\x07time_us\x18\x02 \x01(\x03H\x00\x12\x0f\n\x05label\x18\x03 \x01(\tH\x00\x42\x07\n\x05point\"1\n\x08Verified\x12\x11\n\tcommit_ts\x18\x01 \x01(\x04\x12\x12\n\nchain_hash\x18\x02 \x01(\x0c\"\x9b\x02\n\x0c\x45rrorDetails\x12%\n\x06reason\x18\x01 \x01(\x0e\x32\x15.statehouse.v2.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\x12)\n\x06leader\x18\x03 \x01(\x0b\x32\x19.statehouse.v2.LeaderHint\x12+\n\x05limit\x18\x04 \x01(\x0b\x32\x1c.statehouse.v2.LimitExceeded\x12*\n\tconflicts\x18\x05 \x03(\x0b\x32\x17.statehouse.v2.Conflict\x12\x10\n\x08\x65\x61rliest\x18\x06 \x01(\x04\x12%\n\x06\x64\x65nied\x18\x07 \x01(\x0b\x32\x15.statehouse.v2.Denied\x12\x16\n\x0eretry_after_ms\x18\x08 \x01(\r\"3\n\x06\x44\x65nied\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04verb\x18\x02 \x01(\t\x12\r\n\x05scope\x18\x03 \x01(\t\"9\n\nLeaderHint\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\">\n\rLimitExceeded\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07maximum\x18\x02 \x01(\x04\x12\x0e\n\x06\x61\x63tual\x18\x03 \x01(\x04\"\xe0\x01\n\x08\x43onflict\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x11\n\x07version\x18\x04 \x01(\x04H\x00\x12\x10\n\x06\x61\x62sent\x18\x05 \x01(\x08H\x00\x12\x19\n\x0funchanged_since\x18\x06 \x01(\x04H\x00\x12\x16\n\x0e\x61\x63tual_version\x18\x07 \x01(\x04\x12\x18\n\x10\x61\x63tual_commit_ts\x18\x08 \x01(\x04\x12\x15\n\ractual_exists\x18\t \x01(\x08\x12\r\n\x05holds\x18\n \x01(\tB\n\n\x08\x65xpected*B\n\x0b\x43onsistency\x12\x1c\n\x18\x43ONSISTENCY_LINEARIZABLE\x10\x00\x12\x15\n\x11\x43ONSISTENCY_STALE\x10\x01*\xe8\x07\n\x06Reason\x12\x16\n\x12REASON_UNSPECIFIED\x10\x00\x12\x1b\n\x17REASON_INVALID_ARGUMENT\x10\x01\x12\x14\n\x10REASON_TOO_LARGE\x10\x02\x12\x15\n\x11REASON_NOT_LEADER\x10\x03\x12\x14\n\x10REASON_NO_LEADER\x10\x04\x12\x13\n\x0fREASON_CONFLICT\x10\x05\x12\x17\n\x13REASON_OP_ID_REUSED\x10\x06\x12\x18\n\x14REASON_OP_ID_EXPIRED\x10\x07\x12\x1a\n\x16REASON_OUTCOME_UNKNOWN\x10\x08\x12\x15\n\x11REASON_OVERLOADED\x10\t\x12\x17\n\x13REASON_FUTURE_POINT\x10\n\x12\x17\n\x13REASON_STORAGE_FULL\x10\x0b\x12\x18\n\x14REASON_SHUTTING_DOWN\x10\x0c\x12\x12\n\x0eREASON_REMOVED\x10\r\x12\x1a\n\x16REASON_MEMBERSHIP_BUSY\x10\x0e\x12\x1e\n\x1aREASON_MEMBERSHIP_REJECTED\x10\x0f\x12 \n\x1cREASON_TRANSACTION_NOT_FOUND\x10\x10\x12\x1e\n\x1aREASON_TRANSACTION_EXPIRED\x10\x11\x12\x1f\n\x1bREASON_TRANSACTION_FINISHED\x10\x12\x12\x1c\n\x18REASON_DEADLINE_EXCEEDED\x10\x13\x12\x13\n\x0fREASON_INTERNAL\x10\x14\x12\x14\n\x10REASON_NOT_READY\x10\x15\x12\x1a\n\x16REASON_LABEL_NOT_FOUND\x10\x16\x12\x1a\n\x16REASON_AGENT_NOT_FOUND\x10\x17\x12\x17\n\x13REASON_AGENT_EXISTS\x10\x18\x12\x1b\n\x17REASON_BEFORE_BEGINNING\x10\x19\x12\x17\n\x13REASON_NOT_A_NUMBER\x10\x1a\x12\x15\n\x11REASON_LEASE_HELD\x10\x1b\x12\x15\n\x11REASON_LEASE_LOST\x10\x1c\x12\x16\n\x12REASON_STALE_OWNER\x10\x1d\x12\x19\n\x15REASON_UPGRADE_NEEDED\x10\x1e\x12\x12\n\x0eREASON_TRIMMED\x10\x1f\x12\x14\n\x10REASON_REWRITTEN\x10 \x12\x1c\n\x18REASON_NOT_AUTHENTICATED\x10!\x12\x18\n\x14REASON_NOT_PERMITTED\x10\"\x12!\n\x1dREASON_IDEMPOTENCY_KEY_REUSED\x10#\x12\x1c\n\x18REASON_ALREADY_COMMITTED\x10$\x12\x18\n\x14REASON_UPLOAD_CLOSED\x10%b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'statehouse_proto.v2.common_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CONSISTENCY']._serialized_start=1037
-  _globals['_CONSISTENCY']._serialized_end=1103
-  _globals['_REASON']._serialized_start=1106
-  _globals['_REASON']._serialized_end=2080
-  _globals['_VALUE']._serialized_start=51
-  _globals['_VALUE']._serialized_end=160
-  _globals['_PREVIEW']._serialized_start=162
-  _globals['_PREVIEW']._serialized_end=220
-  _globals['_POINT']._serialized_start=222
-  _globals['_POINT']._serialized_end=295
-  _globals['_VERIFIED']._serialized_start=297
-  _globals['_VERIFIED']._serialized_end=346
-  _globals['_ERRORDETAILS']._serialized_start=349
-  _globals['_ERRORDETAILS']._serialized_end=632
-  _globals['_DENIED']._serialized_start=634
-  _globals['_DENIED']._serialized_end=685
-  _globals['_LEADERHINT']._serialized_start=687
-  _globals['_LEADERHINT']._serialized_end=744
-  _globals['_LIMITEXCEEDED']._serialized_start=746
-  _globals['_LIMITEXCEEDED']._serialized_end=808
-  _globals['_CONFLICT']._serialized_start=811
-  _globals['_CONFLICT']._serialized_end=1035
+  _globals['_CONSISTENCY']._serialized_start=1160
+  _globals['_CONSISTENCY']._serialized_end=1226
+  _globals['_REASON']._serialized_start=1229
+  _globals['_REASON']._serialized_end=2229
+  _globals['_VALUE']._serialized_start=52
+  _globals['_VALUE']._serialized_end=205
+  _globals['_LARGEVALUE']._serialized_start=207
+  _globals['_LARGEVALUE']._serialized_end=283
+  _globals['_PREVIEW']._serialized_start=285
+  _globals['_PREVIEW']._serialized_end=343
+  _globals['_POINT']._serialized_start=345
+  _globals['_POINT']._serialized_end=418
+  _globals['_VERIFIED']._serialized_start=420
+  _globals['_VERIFIED']._serialized_end=469
+  _globals['_ERRORDETAILS']._serialized_start=472
+  _globals['_ERRORDETAILS']._serialized_end=755
+  _globals['_DENIED']._serialized_start=757
+  _globals['_DENIED']._serialized_end=808
+  _globals['_LEADERHINT']._serialized_start=810
+  _globals['_LEADERHINT']._serialized_end=867
+  _globals['_LIMITEXCEEDED']._serialized_start=869
+  _globals['_LIMITEXCEEDED']._serialized_end=931
+  _globals['_CONFLICT']._serialized_start=934
+  _globals['_CONFLICT']._serialized_end=1158
 # @@protoc_insertion_point(module_scope)

@@ -120,6 +120,8 @@ class _ReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reason.ValueTy
     """Nothing was written. The user's idempotency key has committed with different operations."""
     REASON_ALREADY_COMMITTED: _Reason.ValueType  # 36
     """Nothing was written. The idempotency key has committed, but its results no longer exist."""
+    REASON_UPLOAD_CLOSED: _Reason.ValueType  # 37
+    """This attempt wrote nothing. The upload was idle for too long, or an erasure closed it."""
 
 class Reason(_Reason, metaclass=_ReasonEnumTypeWrapper): ...
 
@@ -185,6 +187,8 @@ REASON_IDEMPOTENCY_KEY_REUSED: Reason.ValueType  # 35
 """Nothing was written. The user's idempotency key has committed with different operations."""
 REASON_ALREADY_COMMITTED: Reason.ValueType  # 36
 """Nothing was written. The idempotency key has committed, but its results no longer exist."""
+REASON_UPLOAD_CLOSED: Reason.ValueType  # 37
+"""This attempt wrote nothing. The upload was idle for too long, or an erasure closed it."""
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
@@ -198,6 +202,7 @@ class Value(_message.Message):
     JSON_FIELD_NUMBER: _builtins.int
     RAW_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    LARGE_FIELD_NUMBER: _builtins.int
     ATTACHMENT_FIELD_NUMBER: _builtins.int
     json: _builtins.bytes
     raw: _builtins.bytes
@@ -209,23 +214,57 @@ class Value(_message.Message):
     def preview(self) -> Global___Preview:
         """Only in responses."""
 
+    @_builtins.property
+    def large(self) -> Global___LargeValue: ...
     def __init__(
         self,
         *,
         json: _builtins.bytes = ...,
         raw: _builtins.bytes = ...,
         preview: Global___Preview | None = ...,
+        large: Global___LargeValue | None = ...,
         attachment: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["json", b"json", "kind", b"kind", "preview", b"preview", "raw", b"raw"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["json", b"json", "kind", b"kind", "large", b"large", "preview", b"preview", "raw", b"raw"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachment", b"attachment", "json", b"json", "kind", b"kind", "preview", b"preview", "raw", b"raw"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachment", b"attachment", "json", b"json", "kind", b"kind", "large", b"large", "preview", b"preview", "raw", b"raw"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["json", "raw", "preview"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["json", "raw", "preview", "large"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Value: _TypeAlias = Value  # noqa: Y015
+
+@_typing.final
+class LargeValue(_message.Message):
+    """Stands for a value whose bytes travel in parts: see BeginUpload and GetPart in state.proto."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MANIFEST_FIELD_NUMBER: _builtins.int
+    PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
+    manifest: _builtins.bytes
+    """The 8 bytes 89 4c 41 52 47 45 0d 0a; one byte, 1 for JSON text or 2 for raw bytes; the value's
+    size as 8 bytes, big endian; and the SHA-256 of each part. Every part but the last has 1 MiB.
+    An event's digest covers the manifest in place of the value.
+    """
+    preview_bytes: _builtins.int
+    """Only in responses: the reader is to show this many bytes, as a Preview."""
+    def __init__(
+        self,
+        *,
+        manifest: _builtins.bytes = ...,
+        preview_bytes: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "preview_bytes", b"preview_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes", "manifest", b"manifest", "preview_bytes", b"preview_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__preview_bytes: _TypeAlias = _typing.Literal["preview_bytes"]  # noqa: Y015
+    _WhichOneofArgType__preview_bytes: _TypeAlias = _typing.Literal["_preview_bytes", b"_preview_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__preview_bytes) -> _WhichOneofReturnType__preview_bytes | None: ...
+
+Global___LargeValue: _TypeAlias = LargeValue  # noqa: Y015
 
 @_typing.final
 class Preview(_message.Message):

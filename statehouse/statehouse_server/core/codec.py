@@ -199,10 +199,10 @@ def decode_transaction(data: bytes) -> Transaction:
 
 def encode_submission(submission: Submission) -> bytes:
     """Encodes the command that a node proposes."""
-    if submission.provenance is not None or submission.idempotency_key is not None:
+    if (submission.provenance, submission.idempotency_key, submission.upload) != (None, None, None):
         return _encode(submission)
     # Omit the unset trailing fields, to keep the log small.
-    return _encode(msgspec.structs.astuple(submission)[: -2 if submission.read_at else -3])
+    return _encode(msgspec.structs.astuple(submission)[: 7 if submission.read_at else 6])
 
 
 def decode_submission(data: bytes) -> Submission:
@@ -320,7 +320,7 @@ def encode_record_header(kind: int, committed_at_us: int) -> bytes:
     return _RECORD_HEADER.pack(kind, committed_at_us)
 
 
-_HEADER_BYTE_BY_KIND: Final = (b"\x00", b"\x01", b"\x02")
+_HEADER_BYTE_BY_KIND: Final = (b"\x00", b"\x01", b"\x02", b"\x03")
 """The first byte of a new record row, by kind."""
 
 

@@ -48,6 +48,7 @@ class Reason(IntEnum):
     NOT_PERMITTED = 34
     IDEMPOTENCY_KEY_REUSED = 35
     ALREADY_COMMITTED = 36
+    UPLOAD_CLOSED = 37
 
 
 @dataclass(frozen=True, slots=True)

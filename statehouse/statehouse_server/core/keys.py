@@ -85,6 +85,13 @@ class Table(IntEnum):
     """user, digest of a key -> the commit that used it; see apply/idempotency.py."""
     TTLS = 23
     """namespace, agent, key -> the TTL of its last write that had one, until that expires."""
+    PARTS = 24
+    """namespace, agent, key, value id, index -> one part of a large value; see large_values.py."""
+    UPLOADS = 25
+    """The key of a large value's record -> its value id.
+
+    0xff, user, value id -> a value of an open upload.
+    """
 
 
 META_FORMAT = b"format"

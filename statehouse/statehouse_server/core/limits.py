@@ -8,11 +8,17 @@ from typing import Final
 NAME_BYTES_MAX: Final = 1024
 """UTF-8 bytes of a namespace, an agent id or a key."""
 
-VALUE_BYTES_MAX: Final = 1024 * 1024
+VALUE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of one value: JSON text or raw bytes."""
 
 ATTACHMENT_BYTES_MAX: Final = 256 * 1024
 """Bytes of the attachment of one value, such as its vectors."""
+
+PART_BYTES_MAX: Final = 1024 * 1024
+"""Bytes of one part of a large value, and of a value that is appended or uses the v1 protocol."""
+
+UPLOAD_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Bytes of all large values of one transaction."""
 
 TRANSACTION_OPERATIONS_MAX: Final = 1024
 """Operations in one transaction."""
@@ -21,7 +27,7 @@ TRANSACTION_PRECONDITIONS_MAX: Final = 4096
 """Preconditions in one transaction, its read set included."""
 
 TRANSACTION_BYTES_MAX: Final = 3 * 1024 * 1024
-"""Bytes of one encoded transaction."""
+"""Bytes of one encoded transaction, without the values that the SDK uploads in parts."""
 
 METADATA_BYTES_MAX: Final = 16 * 1024
 """UTF-8 bytes of one transaction's metadata, names and values together."""
@@ -189,6 +195,15 @@ USER_LEASES_MAX: Final = 10_000
 USER_IDEMPOTENCY_KEYS_MAX: Final = 1_000_000
 """Idempotency keys that are kept for one user; a new one replaces the oldest, and is rejected if
 that is still within its window."""
+
+USER_UPLOAD_BYTES_MAX: Final = 1024 * 1024 * 1024
+"""Bytes of one user's large values that are not committed yet; this also binds admins."""
+
+USER_UPLOAD_VALUES_MAX: Final = 2048
+"""The number of those values."""
+
+UPLOAD_IDLE_US_MAX: Final = 5 * 60 * 1_000_000
+"""Microseconds of commit time after its last part at which an uncommitted upload is discarded."""
 
 USER_EXPIRY_BACKLOG_MAX: Final = 4096
 """Values of one user that are past their TTL but not yet deleted; beyond it, that user's

@@ -17,6 +17,8 @@ class Kind(IntEnum):
     TOMBSTONE = 0
     JSON = 1
     BYTES = 2
+    LARGE = 3
+    """The record holds the manifest of a value that is stored in parts; see large_values.py."""
 
 
 class Expectation(IntEnum):
@@ -56,7 +58,7 @@ class Action(IntEnum):
 
 
 class Operation(Struct, frozen=True, array_like=True, gc=False):
-    """One write (kind JSON or BYTES) or delete (kind TOMBSTONE, empty value) of one key."""
+    """One write or delete (kind TOMBSTONE, empty value) of one key."""
 
     namespace: str
     agent_id: str
@@ -170,6 +172,39 @@ class IdempotencyKey(Struct, frozen=True, array_like=True, gc=False):
     """Whether the user's number of keys is limited."""
 
 
+class UploadValue(Struct, frozen=True, array_like=True, gc=False):
+    """A large value that is about to be uploaded."""
+
+    key: bytes
+    """As in `Table.LATEST`."""
+    manifest: bytes
+
+
+class BeginUpload(Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """Opens an upload. Its id is the `key` of the command's only result, in hexadecimal."""
+
+    values: tuple[UploadValue, ...]
+
+
+class UploadPart(Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """Adds a part to an upload; `value` and `part` are indexes."""
+
+    upload_id: bytes
+    value: int
+    part: int
+    data: bytes
+
+
+class CloseUpload(Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """Discards an upload."""
+
+    upload_id: bytes
+    if_idle: bool = False
+
+
+UploadCommand = BeginUpload | UploadPart | CloseUpload
+
+
 class Submission(Struct, frozen=True, array_like=True, gc=False):
     """One attempt to commit a transaction; only these fields may differ between retries."""
 
@@ -190,6 +225,8 @@ class Submission(Struct, frozen=True, array_like=True, gc=False):
     provenance: Provenance | None = None
     """The leader filters it by the user's permissions."""
     idempotency_key: IdempotencyKey | None = None
+    upload: UploadCommand | bytes | None = None
+    """The id of the upload with the transaction's large values, or a command instead of one."""
 
 
 class Ancestor(Struct, frozen=True, array_like=True, gc=False):

@@ -10,7 +10,7 @@ from functools import lru_cache
 
 import msgspec
 
-from statehouse_server.core import access, codec, limits, system_records
+from statehouse_server.core import access, codec, large_values, limits, system_records
 from statehouse_server.core.attributes import AttributesUpdate, Pair
 from statehouse_server.core.errors import RequestError, invalid_argument, too_large
 from statehouse_server.core.model import (
@@ -32,6 +32,7 @@ _APPEND_SUFFIX = "0000000000000000-0000"
 _NO_METADATA = Metadata()
 _U63_MAX = 2**63 - 1
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
+_LARGE = Kind.LARGE.value
 _KINDS = frozenset(kind.value for kind in Kind)
 _ACTIONS = frozenset({Action.WRITE, Action.APPEND, Action.ADD, Action.CREATE, Action.ATTACH})
 _EXPECTATIONS = frozenset(expectation.value for expectation in Expectation)
@@ -124,7 +125,7 @@ def check_operation(operation: Operation, field: str = "") -> None:
     _check_key(operation.namespace, operation.agent_id, operation.key, field)
     kind, value = operation.kind, operation.value
     # Raw bytes need only a size check, so avoid formatting the field name.
-    if kind != _BYTES or len(value) > limits.VALUE_BYTES_MAX:
+    if kind != _BYTES or len(value) > limits.PART_BYTES_MAX:
         check_value(kind, value, f"{field}value")
 
 
@@ -132,13 +133,37 @@ def check_value(kind: int, value: bytes, field: str = "value") -> None:
     """Checks the size of a value, and that JSON is valid."""
     if kind not in _KINDS:
         raise invalid_argument(f"{field} has kind {kind}; it must be one of {sorted(_KINDS)}")
-    if len(value) > limits.VALUE_BYTES_MAX:
-        raise _too_large(field, "value_bytes_max", len(value))
+    if len(value) > limits.PART_BYTES_MAX:
+        raise _too_large(field, "part_bytes_max", len(value))
     if kind == _TOMBSTONE:
         if value:
             raise invalid_argument(f"{field} has {len(value)} bytes, but the operation deletes")
     elif kind == _JSON:
         _check_json(value, field)
+    elif kind == _LARGE:
+        _check_manifest(value, field)
+
+
+def check_upload(values: Sequence[Operation]) -> None:
+    """Checks the names and manifests of the large values of an upload, and their total size."""
+    size_bytes = 0
+    for number, value in enumerate(values):
+        field = _element_path("values", number)
+        _check_key(value.namespace, value.agent_id, value.key, field)
+        size_bytes += _check_manifest(value.value, f"{field}manifest")
+    if size_bytes > limits.UPLOAD_BYTES_MAX:
+        raise _too_large("the size of the upload", "upload_bytes_max", size_bytes)
+
+
+def _check_manifest(manifest: bytes, field: str) -> int:
+    """Returns the size of the value."""
+    try:
+        size_bytes = large_values.decode_manifest(manifest).size_bytes
+    except codec.CodecError as error:
+        raise invalid_argument(f"{field}: {error}") from None
+    if size_bytes > limits.VALUE_BYTES_MAX:
+        raise _too_large(field, "value_bytes_max", size_bytes)
+    return size_bytes
 
 
 def check_metadata(metadata: Metadata) -> None:
@@ -200,6 +225,8 @@ def shape_error(
             return f"an operation on key {operation.key!r} has the unknown kind {operation.kind}"
         if operation.attachment and operation.kind == _TOMBSTONE:
             return f"the operation on key {operation.key!r} has an attachment but no value"
+        if operation.kind == _LARGE and not submission.upload:
+            return f"key {operation.key!r} has a large value, but the commit names no upload"
         if operation.action or operation.ttl_us:
             problem = action_error(operation, transaction)
             if problem is not None:
@@ -244,6 +271,8 @@ def action_error(operation: Operation, transaction: Transaction) -> str | None:
     if ttl_us and not limits.TTL_US_MIN <= ttl_us <= limits.TTL_US_MAX:
         minimum, maximum = limits.TTL_US_MIN // 10**6, limits.TTL_US_MAX // 10**6
         return f"has a ttl of {ttl_us / 1e6:g} s; it must be between {minimum} and {maximum} s"
+    if action == Action.APPEND and kind == _LARGE:
+        return "appends a large value, whose parts need its key in advance; write it to a key"
     if action == Action.ADD and decode_int64(kind, operation.value) is None:
         return "has an increment that is not a 64-bit integer"
     return None

@@ -15,7 +15,14 @@ from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core import codec, limits, system_records
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.model import Action, Kind, Operation, Submission
+from statehouse_server.core.model import (
+    Action,
+    BeginUpload,
+    Kind,
+    Operation,
+    Submission,
+    UploadPart,
+)
 from statehouse_server.node.monitoring.counters import Histogram
 from statehouse_server.storage.files.directory import TemporaryDirectory
 from statehouse_server.storage.state_store import StateStore
@@ -148,7 +155,7 @@ def disk_pressure(status: Status) -> DiskPressure | None:
 def is_urgent(submission: Submission, settings: ClusterSettings) -> bool:
     """Whether a commit is allowed under disk pressure: it frees space, or renews a TTL."""
     if not submission.transaction:
-        return True
+        return not isinstance(submission.upload, BeginUpload | UploadPart)
     operations = codec.decode_transaction(submission.transaction).operations
     if any(operation.action in _RENEWALS for operation in operations):
         # A renewal replaces a small row, so it cannot exhaust the reserve. Other processes can,

@@ -31,6 +31,8 @@ class MethodSpec:
     _: KW_ONLY
     counts_as_read: bool = True
     """False for commits, which `submission` charges to their own quota."""
+    counts_as_commit: bool = False
+    """True for the calls of an upload, each of which is a log entry."""
     leader_only: bool = False
     """Whether only the leader serves it. That also holds for any linearizable read."""
     timeout_reason: Reason = Reason.DEADLINE_EXCEEDED
@@ -59,6 +61,8 @@ class MethodSpec:
             except RequestError:
                 self._defer_to_leader(caller, request)
                 raise
+        elif self.counts_as_commit:
+            caller.charge_commit(request)
         if self.validate is not None:
             self.validate(request)
 

@@ -25,7 +25,7 @@ from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.auth.requirements import RequirementsOf
 from statehouse_server.rpc.auth.service import AccessService
 from statehouse_server.rpc.method_spec import MethodSpec
-from statehouse_server.rpc.services import range_reads
+from statehouse_server.rpc.services import large_values, range_reads
 from statehouse_server.rpc.services.activity import RecentActivity
 from statehouse_server.rpc.services.cluster import ClusterService
 from statehouse_server.rpc.services.history import HistoryService
@@ -53,6 +53,25 @@ def state_methods(state: StateService, replays: Replays) -> list[MethodSpec]:
             method[name], partial(state.stream_range, rows), validate, requires, rows=rows
         )
 
+    def upload(
+        name: str,
+        handler: Callable[..., Any],
+        validate: Callable[[Any], None],
+        requires: RequirementsOf = requirements.BY_UPLOAD,
+    ) -> MethodSpec:
+        return MethodSpec(
+            method[name],
+            handler,
+            validate,
+            requires,
+            counts_as_read=False,
+            counts_as_commit=True,
+            leader_only=True,
+            pass_caller=True,
+            large_request=True,
+        )
+
+    large = state.large_values
     return [
         # On every path, `submission` charges, validates and authorizes it as it decodes it.
         MethodSpec(
@@ -87,6 +106,21 @@ def state_methods(state: StateService, replays: Replays) -> list[MethodSpec]:
             state.get_many,
             validators.check_get_many,
             requirements.read_keys,
+            large_response=True,
+        ),
+        upload(
+            "BeginUpload",
+            large.begin_upload,
+            large_values.check_begin_upload,
+            requirements.write_uploaded,
+        ),
+        upload("UploadPart", large.upload_part, large_values.check_upload_part),
+        upload("AbortUpload", large.abort_upload, large_values.check_abort_upload),
+        MethodSpec(
+            method["GetPart"],
+            large.get_part,
+            validators.check_key,
+            requirements.read_agent,
             large_response=True,
         ),
         range_read(

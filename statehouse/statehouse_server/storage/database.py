@@ -48,7 +48,7 @@ from statehouse_server.storage.table_rows import (
 # An event may take megabytes, so batches are small. After a large row, the batch size is 1.
 _LARGE_TABLE_BATCH_ROWS = 6
 _BATCH_ROWS_MAX = 64
-_LARGE_TABLES = (Table.EVENTS, Table.RECORDS)
+_LARGE_TABLES = (Table.EVENTS, Table.RECORDS, Table.PARTS)
 _LARGE_ROW_BYTES = 16 * 1024
 # Not "*.log", which would match the "._000012.log" that macOS leaves on some disks.
 _WAL_FILES, _TABLE_FILES = "[0-9]*.log", "[0-9]*.sst"

@@ -53,7 +53,13 @@ class FieldOrigins(Generic[Version]):
 
     def add_older(self, kind: int, value: bytes, version: Version) -> None:
         """Compares with the version before the last one given."""
-        if kind != _JSON or value != self._value:
+        if kind == Kind.LARGE:
+            # The node does not parse large values, so the origins of these fields are unknown.
+            self._fields = {
+                name: self._fields[name] for name in self._fields if name in self._set_by
+            }
+            self._unresolved.clear()
+        elif kind != _JSON or value != self._value:
             older = fields_of(kind, value) or {}
             for name, text in list(self._unresolved.items()):
                 if name not in older or not json_equal(text, older[name]):

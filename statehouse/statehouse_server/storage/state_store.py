@@ -17,7 +17,7 @@ from threading import Lock
 import msgspec
 from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError, entry_digest
 
-from statehouse_server.core import codec, feature_levels, limits
+from statehouse_server.core import codec, feature_levels, large_values, limits
 from statehouse_server.core.access import Access
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.apply.retention import watermarks
@@ -38,6 +38,7 @@ from statehouse_server.storage.table_rows import EngineView, StoreFailedError, S
 from statehouse_server.storage.views import StateView
 
 _TRIMMED_TABLES = (
+    Table.PARTS,
     Table.RECORDS,
     Table.EVENTS,
     Table.AGENT_EVENTS,
@@ -47,6 +48,7 @@ _TRIMMED_TABLES = (
     Table.RESULT_EXPIRIES,
     Table.SESSIONS,
     Table.PINS,
+    Table.UPLOADS,
     Table.TIMES,
 )
 """Ordered by how much space a compaction typically frees."""
@@ -192,6 +194,10 @@ class StateStore:
             logs = set(database.wal_files())
             compaction.flush(database)
             compaction.compact(database, Table.RECORDS, ranges)
+            compaction.compact(database, Table.PARTS, ranges)
+            # The digests in an upload's manifest would confirm a guess of the value.
+            uploads = KeyRange(large_values.OPEN, large_values.OPEN * 2)
+            compaction.compact(database, Table.UPLOADS, [uploads])
             return logs | database.obsolete_files() | self._directory.previous_databases
 
     def compact_trimmed(self) -> set[Path]:

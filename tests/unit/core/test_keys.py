@@ -96,4 +96,5 @@ def test_table_names_never_change():
         *("RESULTS", "RESULT_EXPIRIES", "SESSIONS", "AGENTS", "NAMESPACES"),
         *("FORKS", "RUNS", "CAUSES", "LIVE", "EXPIRIES", "LEASES", "GENERATIONS", "ERASURES"),
         *("TRIMMED", "PINS", "ATTRIBUTE_INDEX", "IDEMPOTENCY_KEYS", "TTLS"),
+        *("PARTS", "UPLOADS"),
     ]

@@ -124,9 +124,9 @@ def test_hostile_text_is_checked_in_linear_time(value):
 
 
 def test_values_have_a_kind_and_a_size():
-    validation.check_value(Kind.BYTES, b"\xff" * limits.VALUE_BYTES_MAX)
-    error = rejection(validation.check_value, Kind.BYTES, b"x" * (limits.VALUE_BYTES_MAX + 1))
-    assert error.limit.name == "value_bytes_max"
+    validation.check_value(Kind.BYTES, b"\xff" * limits.PART_BYTES_MAX)
+    error = rejection(validation.check_value, Kind.BYTES, b"x" * (limits.PART_BYTES_MAX + 1))
+    assert error.limit.name == "part_bytes_max"
     assert "kind 9" in rejection(validation.check_value, 9, b"").message
     assert "deletes" in rejection(validation.check_value, Kind.TOMBSTONE, b"x").message
 
@@ -286,7 +286,7 @@ def test_validated_transaction_passes_the_engines_shape_check():
     assert "acknowledged_through 2" in validation.shape_error(
         Submission(0, 2, b""), valid, has_system=False
     )
-    invalid = transaction(Operation("n", "a", "k", 3, b""), sequence=1)
-    assert "unknown kind 3" in validation.shape_error(
+    invalid = transaction(Operation("n", "a", "k", 4, b""), sequence=1)
+    assert "unknown kind 4" in validation.shape_error(
         Submission(0, 0, b""), invalid, has_system=False
     )

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import grpc
 import pytest
+from statehouse._values import manifests
 from statehouse_proto import frames, local_socket
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import common_pb2, state_pb2
@@ -39,7 +40,17 @@ V1_NAMES = {
 
 NAMES = {"namespace": "ns", "agent_id": "a", "key": "k", "name": "n2"}
 BAD = "\x00"
+UPLOADED = {
+    "namespace": "ns",
+    "agent_id": "a",
+    "key": "k",
+    "manifest": manifests.encode(b"1", True),
+}
+WRITES = {"Commit", "BeginUpload", "UploadPart", "AbortUpload"}
 VALID_FIELDS = {
+    "BeginUpload": {"values": [UPLOADED]},
+    "UploadPart": {"upload_id": bytes(14)},
+    "AbortUpload": {"upload_id": bytes(14)},
     "GetMany": {"keys": ["k"]},
     "ReadMany": {"queries": [{"namespace": "ns", "agent_id": "a", "key": "k"}]},
     "Commit": {"operations": [operation("a", "k", None)]},
@@ -52,6 +63,9 @@ VALID_FIELDS = {
     "GetIdempotencyKey": {"idempotency_key": {"namespace": "ns", "key": "k"}},
 }
 INVALID_FIELDS = {
+    "BeginUpload": {"values": [UPLOADED | {"manifest": b"short"}]},
+    "UploadPart": {"upload_id": b"short"},
+    "AbortUpload": {"upload_id": b"short"},
     "ReadMany": {"queries": [{"namespace": BAD, "agent_id": "a", "key": "k"}]},
     "Commit": {"operations": [operation("a", "k", None, BAD)]},
     "AddMember": {"peer_address": BAD},
@@ -220,7 +234,7 @@ def test_quota_is_the_same_on_every_path_and_counts_rejected_calls(tmp_path, mon
                 with pytest.raises(CallError, match="PERMISSION_DENIED"):
                     await over_grpc(user, name, valid(name))
             for name in V2:
-                user = writer if name == "Commit" else reader
+                user = writer if name in WRITES else reader
                 assert await outcome(user, name, valid(name)) == "OVERLOADED", name
             # The two quotas are independent.
             assert await outcome(writer, "Get", valid("Get")) == "NOT_PERMITTED"

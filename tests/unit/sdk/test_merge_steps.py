@@ -4,7 +4,7 @@ import pytest
 from statehouse._merge import steps as merge_steps
 from statehouse._merge.ancestry import ALL_KEYS, KeyRange
 from statehouse.errors import TooLargeError
-from statehouse.limits import TRANSACTION_OPERATIONS_MAX, VALUE_BYTES_MAX
+from statehouse.limits import PART_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.merge import MergedKey
 
 from tests.unit.sdk.test_ancestry import ancestry
@@ -47,12 +47,12 @@ def test_large_merge_is_rejected_or_split():
     ]
 
 
-LARGE = merged_keys(5, "x" * (VALUE_BYTES_MAX - 9))
+LARGE = merged_keys(5, "x" * (PART_BYTES_MAX - 9))
 
 
 def test_large_values_also_split_a_merge():
     steps = plan_steps(
-        merged_keys(5, "x" * (VALUE_BYTES_MAX - 9)), SOURCE, TARGET, ALL_KEYS, atomic=False
+        merged_keys(5, "x" * (PART_BYTES_MAX - 9)), SOURCE, TARGET, ALL_KEYS, atomic=False
     )
     assert [len(step.written) for step in steps] == [2, 2, 1]
 

@@ -182,7 +182,9 @@ def test_non_atomic_merge_resumes_after_an_interruption(merge_on, monkeypatch):
     merge_on(scenario)
 
 
-def test_oversized_merge_error_gives_advice(merge_on):
+def test_oversized_merge_error_gives_advice(merge_on, monkeypatch):
+    monkeypatch.setattr("statehouse.limits.UPLOAD_BYTES_MAX", 900_000)
+
     async def scenario(client):
         for key in "abcd":
             await write(client, "s", **{key: "x" * 1_000_000})

@@ -122,7 +122,7 @@ class TestBuffering:
 
     def test_oversized_transaction_is_rejected_before_sending(self, fake, tx):
         for number in range(4):
-            tx.write("a", f"k{number}", b"x" * 1024 * 1000)
+            tx.append("a", f"k{number}", b"x" * 1024 * 1000)
         with pytest.raises(TransactionAbortedError) as caught:
             tx.commit()
         assert isinstance(caught.value.cause, TooLargeError)

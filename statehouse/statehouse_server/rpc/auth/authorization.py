@@ -8,7 +8,7 @@ from functools import cache, cached_property
 from itertools import islice
 from typing import Final, Protocol
 
-from statehouse_proto.v2.state_pb2 import CommitRequest
+from google.protobuf.message import Message
 
 from statehouse_server.core import access, system_records
 from statehouse_server.core.apply.retention.pins import MERGED, merged_agent
@@ -78,7 +78,7 @@ class Caller:
         """Count a call or stream in flight; raises RequestError if the user has too many."""
         yield
 
-    def charge_commit(self, request: CommitRequest) -> None:
+    def charge_commit(self, request: Message) -> None:
         """Count a transaction, valid or not. Raises RequestError if it exceeds a quota."""
 
     def authorize(self, transaction: Transaction) -> None:
@@ -400,7 +400,7 @@ class KnownCaller(Caller):
             retry_after_ms=math.ceil(exceeded.wait_s * 1000),
         )
 
-    def charge_commit(self, request: CommitRequest) -> None:
+    def charge_commit(self, request: Message) -> None:
         # A leader that is ready has applied every change of the rules that was acknowledged.
         self._controller.backend.require_leading()
         permissions = self.permissions()

@@ -77,12 +77,18 @@ def write_agent(request: Any) -> Iterable[Requirement]:
     return (Requirement(WRITE, request.namespace, request.agent_id),)
 
 
+def write_uploaded(request: Any) -> Iterable[Requirement]:
+    return [Requirement(WRITE, value.namespace, value.agent_id) for value in request.values]
+
+
 READING_ACTIONS: Final = frozenset({Action.ADD.value, Action.ATTACH.value})
 
 BY_OPERATION: Final[RequirementsOf] = nothing
 """Determined per transaction by `requirements_of`."""
 BY_ROW: Final[RequirementsOf] = nothing
 """The service filters out, or rejects, what the caller may not read."""
+BY_UPLOAD: Final[RequirementsOf] = nothing
+"""Only the user who began the upload can refer to it, and only while they may write."""
 BY_LEADER: Final[RequirementsOf] = nothing
 """Checked by the leader, on the v2 call that this is translated to."""
 

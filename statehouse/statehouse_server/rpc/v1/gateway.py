@@ -330,6 +330,8 @@ def _operation(operation: Operation) -> state_pb2.Operation:
 
 
 def _struct(value: common_pb2.Value, key: str) -> Struct:
+    if value.HasField("large"):
+        return values.struct_of(Kind.LARGE, value.large.manifest, key)
     if value.WhichOneof("kind") == "raw":
         return values.struct_of(Kind.BYTES, value.raw, key)
     return values.struct_of(Kind.JSON, value.json, key)

@@ -66,6 +66,8 @@ def _number(number: float, path: str) -> int | float:
 
 def struct_of(kind: int, value: bytes, key: str) -> Struct:
     """Convert a stored value to a Struct, or raise if that would lose information."""
+    if kind == Kind.LARGE:
+        raise _unsupported(key, "a large value, which is stored in parts")
     if kind != Kind.JSON:
         raise _unsupported(key, "raw bytes")
     plain = _decode(value)

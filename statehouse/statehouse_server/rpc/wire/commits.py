@@ -116,6 +116,9 @@ def _operation(index: int, message: state_pb2.Operation) -> tuple[Operation, boo
         kind, content = (_JSON, value.json) if field_name == "json" else (_BYTES, value.raw)
         fields = kind, content, action, ttl_us, value.attachment
         return Operation(namespace, agent_id, key, *fields), is_system_record
+    if field_name == "large":
+        fields = Kind.LARGE.value, value.large.manifest, action, ttl_us, value.attachment
+        return Operation(namespace, agent_id, key, *fields), is_system_record
     if is_system_record:
         if action or ttl_us:
             raise invalid_argument(

@@ -22,7 +22,7 @@ from statehouse_server.core.model import (
 from statehouse_server.rpc.wire import state
 
 _NO_METADATA = Metadata()
-_TOMBSTONE = Kind.TOMBSTONE.value
+_TOMBSTONE, _LARGE = Kind.TOMBSTONE.value, Kind.LARGE.value
 # A tag holds a field's number and type: 0 is a varint, 2 is length-delimited.
 _HASH_TAGS = b"\x32" + varint(HASH_BYTES)
 _VALUE_TAGS = {Kind.JSON.value: b"\x0a", Kind.BYTES.value: b"\x12"}
@@ -93,7 +93,8 @@ _timestamp = lru_cache(maxsize=16)(varint)
 def _operation(row: EventOperationRow, value: bytes) -> bytes:
     """Encode an operation as a field of an event."""
     names = _names(row.namespace, row.agent_id, row.key)
-    if not names or value is ERASED or value is TRIMMED_VALUE or type(value) is AttachedValue:
+    is_plain = type(value) is not AttachedValue and row.kind != _LARGE
+    if not (names and is_plain) or value is ERASED or value is TRIMMED_VALUE:
         message = state_pb2.EventOperation()
         state.fill_event_operation(message, operation_with_value(row, value))
         return _length_delimited(b"\x2a", message.SerializeToString())

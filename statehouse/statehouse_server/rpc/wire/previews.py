@@ -6,13 +6,13 @@ from typing import Any, TypeVar
 from msgspec import structs
 from statehouse_proto.v2 import common_pb2
 
-from statehouse_server.core import system_records
+from statehouse_server.core import large_values, system_records
 from statehouse_server.core.codec import ERASED, TRIMMED_VALUE, AttachedValue
 from statehouse_server.core.model import Context, Event, Kind, Record
 from statehouse_server.core.query_results import DiffRow, VersionRow
 
 Row = TypeVar("Row")
-_JSON = Kind.JSON.value
+_JSON, _LARGE = Kind.JSON.value, Kind.LARGE.value
 
 
 class Preview(bytes):
@@ -20,6 +20,18 @@ class Preview(bytes):
 
     size_bytes: int
     """The size of the whole value."""
+
+
+class _LargePreview(bytes):
+    """The manifest of a large value, of which the client is to fetch only the first bytes."""
+
+    max_bytes: int
+
+
+def fill_large(message: common_pb2.Value, manifest: bytes) -> None:
+    message.large.manifest = manifest
+    if isinstance(manifest, _LargePreview):
+        message.large.preview_bytes = manifest.max_bytes
 
 
 def fill_preview(message: common_pb2.Value, kind: int, value: Preview) -> None:
@@ -71,11 +83,23 @@ def truncate_event(event: Event, max_bytes: int, full_key: str = "") -> Event:
 def _truncate(kind: int, value: bytes, max_bytes: int) -> bytes:
     if type(value) is AttachedValue:
         value = bytes(value)
-    if len(value) <= max_bytes or value is ERASED or value is TRIMMED_VALUE:
+    if not value or value is ERASED or value is TRIMMED_VALUE:
+        return value
+    if kind == _LARGE:
+        return _truncate_large(value, max_bytes)
+    if len(value) <= max_bytes:
         return value
     start = value[:max_bytes]
     if kind == _JSON:
         start = start.decode(errors="ignore").encode()
     preview = Preview(start)
     preview.size_bytes = len(value)
+    return preview
+
+
+def _truncate_large(manifest: bytes, max_bytes: int) -> bytes:
+    if large_values.decode_manifest(manifest).size_bytes <= max_bytes:
+        return manifest
+    preview = _LargePreview(manifest)
+    preview.max_bytes = max_bytes
     return preview

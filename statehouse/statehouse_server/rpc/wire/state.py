@@ -24,11 +24,12 @@ from statehouse_server.core.model import (
     ReadRow,
     Record,
 )
-from statehouse_server.rpc.wire.previews import Preview, fill_preview
+from statehouse_server.rpc.wire.previews import Preview, fill_large, fill_preview
 from statehouse_server.rpc.wire.system_records import fill_system_change, names_to_wire
 
 _NO_METADATA = Metadata()
 _TOMBSTONE, _JSON, _BYTES = Kind.TOMBSTONE.value, Kind.JSON.value, Kind.BYTES.value
+_LARGE = Kind.LARGE.value
 _OPERATION_OVERHEAD_BYTES = 16
 
 
@@ -65,6 +66,8 @@ def fill_record(message: state_pb2.Record, key: str, record: Record | None) -> N
         message.value.json = value
     elif kind == _BYTES:
         message.value.raw = value
+    elif kind == _LARGE:
+        fill_large(message.value, value)
     if type(value) is AttachedValue:
         message.value.attachment = value.attachment
 
@@ -139,7 +142,11 @@ def fill_event_operation(message: state_pb2.EventOperation, operation: EventOper
         message.erased = True
     elif isinstance(operation.value, Preview):
         fill_preview(message.value, operation.kind, operation.value)
-    elif operation.kind == _JSON or (operation.kind == _BYTES and operation.value is OMITTED):
+    elif operation.kind == _LARGE and operation.value:
+        fill_large(message.value, operation.value)
+    elif operation.kind in (_JSON, _LARGE) or (
+        operation.kind == _BYTES and operation.value is OMITTED
+    ):
         # Empty JSON is invalid, so clients read it as omitted. Empty bytes would be a value.
         message.value.json = operation.value
     elif operation.kind == _BYTES:

@@ -57,6 +57,7 @@ CODES: Mapping[Reason, grpc.StatusCode] = {
     Reason.NOT_PERMITTED: _Code.PERMISSION_DENIED,
     Reason.IDEMPOTENCY_KEY_REUSED: _Code.FAILED_PRECONDITION,
     Reason.ALREADY_COMMITTED: _Code.ALREADY_EXISTS,
+    Reason.UPLOAD_CLOSED: _Code.NOT_FOUND,
 }
 """Each reason's gRPC code; never UNKNOWN."""
 

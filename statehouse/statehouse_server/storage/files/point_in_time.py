@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from statehouse_server.core import access, codec, generations, system_records
+from statehouse_server.core import access, codec, generations, large_values, system_records
 from statehouse_server.core.apply import idempotency
 from statehouse_server.core.apply.agents import Agents
 from statehouse_server.core.apply.attribute_indexer import AttributeIndexer
@@ -397,12 +397,18 @@ class _Rollback:
                 self._rules.add(key)
             if row.key in system_records.CHANGING_ATTRIBUTES:
                 self._reindexed.add(agent)
+            if row.kind == Kind.LARGE:
+                self._delete_parts(record_key(key, *record))
             deletes.append((Table.RECORDS, record_key(key, *record)))
             deletes.append((Table.AGENT_EVENTS, agent + encoded_ts))
             self._set_key(agent, key)
             self._set_agent(agent)
             if row.key == system_records.REMOVED:
                 self._restore_timers(agent)
+
+    def _delete_parts(self, record: bytes) -> None:
+        row = self._database.get(Table.RECORDS, record)
+        self._deletes += [] if row is None else large_values.rows_of(self._database, record, row)
 
     def _restore_timers(self, agent: bytes) -> None:
         """Restores the leases and TTLs that a removal ended, which no event lists."""

@@ -46,6 +46,7 @@ from statehouse_server.storage.event_values import Match, key_of_record
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.mvcc.erasures import Erasures
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
+from statehouse_server.storage.mvcc.parts import verify_parts
 from statehouse_server.storage.table_rows import MissingRowError, Row, Rows, YieldPoint
 
 _PROGRESS_YIELDS = 16
@@ -55,6 +56,7 @@ _HEADER = codec.RECORD_HEADER_BYTES
 """The length of a record header, in bytes."""
 
 _TOMBSTONE = Kind.TOMBSTONE.value
+_LARGE = Kind.LARGE.value
 _AFTER_ALL_KEYS = b"\xff"
 
 _RULES_AGENT = terminated(system_records.RULES)
@@ -254,6 +256,8 @@ class Verification:
                     actual += bool(kind) and not is_explained
                 elif is_trimmed(row):
                     actual += not self._rules.may_trim(key)
+                elif kind == _LARGE:
+                    actual += not (yield from verify_parts(self._rows, key, row))
                 actual += hash(secret + key + codec.record_summary(row))
                 if due(len(row)):
                     yield self._progress()
@@ -291,6 +295,8 @@ class Verification:
             try:
                 for operation in operations:
                     size_bytes += self._check_record(operation, body)
+                    if operation.kind == _LARGE:
+                        yield from self._check_parts(operation, body)
             except _FAULTS as fault:
                 yield self._row(body.commit_ts, str(fault))
                 return
@@ -324,6 +330,15 @@ class Verification:
         if codec.is_erased(row) and not self._erasures.account_for(key, row):
             raise _MismatchError(f"the value of {version} is erased, and no erasure covers it")
         return len(row)
+
+    def _check_parts(self, operation: EventOperationRow, body: EventBody) -> Iterator[None]:
+        key = key_of_record(operation, body.commit_ts)
+        row = self._rows.get(Table.RECORDS, key)
+        if row is not None and not (yield from verify_parts(self._rows, key, row)):
+            raise _MismatchError(
+                f"a part of version {operation.version} of key {operation.key!r} is missing or "
+                "has the wrong hash"
+            )
 
     def _find_orphan(self, ranges: _Ranges) -> Iterator[VerifyRow | None]:
         """Finds the first record without an event."""

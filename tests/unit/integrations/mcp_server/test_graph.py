@@ -211,7 +211,7 @@ def test_import_keeps_the_observations_and_fields_of_every_line(statehouse, tmp_
 
 def test_import_lists_skipped_items_and_fails(statehouse, tmp_path):
     other_type = ADA | {"entityType": "language", "observations": ["compiled"]}
-    too_large = ADA | {"name": "Bob", "observations": ["x" * 1_100_000]}
+    too_large = ADA | {"name": "Bob", "observations": ["x" * 2**26]}
     result = run_import(tmp_path, ADA, other_type, too_large, LONDON)
     assert result.exit_code == 1
     assert "line 2, 'Ada': entityType 'language'" in result.stderr

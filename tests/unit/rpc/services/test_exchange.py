@@ -232,7 +232,7 @@ def test_failing_call_does_not_affect_others(tmp_path):
             replies = await stream.round_trip(
                 commit(1),
                 commit(2, preconditions=[{**KEY, "version": 9}]),
-                commit(3, text='"' + "x" * limits.VALUE_BYTES_MAX + '"'),
+                commit(3, text='"' + "x" * limits.PART_BYTES_MAX + '"'),
                 commit(4, key=""),
                 get(5, version=1, at={"commit_ts": 1}),
                 get(6, at={"commit_ts": 99}),
@@ -257,7 +257,7 @@ def test_failing_call_does_not_affect_others(tmp_path):
                 9: "TOO_LARGE",
             }
             assert replies[2].error.conflicts[0].actual_version == 1
-            assert replies[3].error.limit.name == "value_bytes_max"
+            assert replies[3].error.limit.name == "part_bytes_max"
             assert replies[2].code == grpc.StatusCode.ABORTED.value[0]
 
     run(scenario)

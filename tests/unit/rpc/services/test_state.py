@@ -127,7 +127,7 @@ def test_reads_of_many_keys_are_bounded_in_number_and_bytes(tmp_path):
             keys = ["k"] * (limits.GET_MANY_KEYS_MAX + 1)
             error = await node.expect_error("state", "GetMany", **AGENT, keys=keys)
             assert error.details.limit.name == "get_many_keys_max"
-            await node.commit(("a", "k", b"x" * limits.VALUE_BYTES_MAX))
+            await node.commit(("a", "k", b"x" * limits.PART_BYTES_MAX))
             error = await node.expect_error("state", "GetMany", **AGENT, keys=["k"] * 5)
             assert error.details.limit.name == "message_bytes_max"
             assert error.code is Code.INVALID_ARGUMENT
@@ -252,7 +252,7 @@ def test_failed_precondition_reports_the_key_and_its_actual_state(tmp_path):
         {"operations": [operation("a", "k", "{nope")]},
         {"operations": [operation("a", "k", "NaN")]},
         {"operations": [operation("a", "k", "[" * 600 + "]" * 600)]},
-        {"operations": [operation("a", "k", b"x" * (limits.VALUE_BYTES_MAX + 1))]},
+        {"operations": [operation("a", "k", b"x" * (limits.PART_BYTES_MAX + 1))]},
         {"operations": [{"namespace": "n", "agent_id": "a", "key": "k", "value": {}}]},
         {"operations": [operation("a", "k", "1")] * 1025},
         {"preconditions": [KEY]},

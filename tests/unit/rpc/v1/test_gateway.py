@@ -330,7 +330,7 @@ def struct_of_number(number):
         ("", {}),
         ("k\n", {}),
         ("k" * 1025, {}),
-        ("k", {"s": "x" * limits.VALUE_BYTES_MAX}),
+        ("k", {"s": "x" * limits.PART_BYTES_MAX}),
         ("k", struct_of_number(float("nan"))),
         ("k", struct_of_number(float("inf"))),
     ],

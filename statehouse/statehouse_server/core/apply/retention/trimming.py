@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec import structs
 
-from statehouse_server.core import codec, limits, system_records
+from statehouse_server.core import codec, large_values, limits, system_records
 from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.retention import watermarks
 from statehouse_server.core.apply.retention.policy import Replacement, RetentionPolicy
@@ -239,6 +239,7 @@ class Trimming:
             return
         self.puts[Table.RECORDS, row_key] = watermarks.trimmed_record(record, with_digest=True)
         self.trimmed.size_bytes += len(record)
+        self._remove_parts(row, row_key, record)
         self._record_trim(row, agent, key, commit_ts, replacement)
 
     def _remove(self, row: EventOperationRow, commit_ts: int, replacement: Replacement) -> None:
@@ -248,11 +249,17 @@ class Trimming:
         row_key = record_key(key, commit_ts, row.version)
         record = self._rows.get(Table.RECORDS, row_key) or b"\x00"
         self.trimmed.size_bytes += len(record) + len(row_key)
+        self._remove_parts(row, row_key, record)
         if self._follows_trimmed_version(agent, key, commit_ts, row.version):
             self.deletes[Table.RECORDS, row_key] = None
         else:
             self.puts[Table.RECORDS, row_key] = watermarks.trimmed_record(record, with_digest=False)
         self._record_trim(row, agent, key, commit_ts, replacement)
+
+    def _remove_parts(self, row: EventOperationRow, row_key: bytes, record: bytes) -> None:
+        if row.kind == Kind.LARGE and (manifest := large_values.manifest_of(record)):
+            self.deletes |= dict.fromkeys(large_values.rows_of(self._rows, row_key, record))
+            self.trimmed.size_bytes += manifest.size_bytes
 
     def _record_trim(
         self,

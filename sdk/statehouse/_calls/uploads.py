@@ -1,0 +1,101 @@
+"""Sends the values that do not fit into a commit ahead of it, in parts."""
+
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from statehouse_proto.v2 import state_pb2 as state
+
+from statehouse import errors, limits
+from statehouse._session.session import Session
+from statehouse._values import manifests
+from statehouse._wire import commits
+
+_WRITES: Final = (state.ACTION_WRITE, state.ACTION_CREATE)
+_UPLOADED_BYTES_MIN: Final = 256
+"""A manifest would save next to nothing on a shorter value."""
+
+
+class LargeValue(NamedTuple):
+    """A value to upload."""
+
+    header: state.UploadValue
+    data: bytes
+
+
+def extract(fields: list[bytes]) -> tuple[list[bytes], list[LargeValue]]:
+    """Replace values in the fields of a commit by manifests, and return both.
+
+    It takes every value above PART_BYTES_MAX, and then the longest ones until the commit fits.
+
+    Raises:
+        TooLargeError: The transaction is too large even so.
+    """
+    fields, size_bytes = list(fields), sum(map(len, fields))
+    large: dict[int, LargeValue] = {}
+    for index in sorted(range(len(fields)), key=lambda index: -len(fields[index])):
+        field, must_shrink = fields[index], size_bytes > limits.TRANSACTION_BYTES_MAX
+        inline_bytes_max = _UPLOADED_BYTES_MIN if must_shrink else limits.PART_BYTES_MAX
+        if len(field) <= inline_bytes_max or not field.startswith(commits.OPERATION):
+            continue
+        [operation] = state.CommitRequest.FromString(field).operations
+        data = operation.value.json or operation.value.raw
+        is_movable = len(data) > inline_bytes_max and operation.action in _WRITES
+        if is_movable or len(data) > limits.PART_BYTES_MAX:
+            large[index] = _replace_value(operation, data)
+            fields[index] = commits.field(commits.OPERATION, operation.SerializeToString())
+            size_bytes += len(fields[index]) - len(field)
+    values = [large[index] for index in sorted(large)]
+    _check_size("the transaction is", size_bytes, "transaction_bytes_max")
+    upload_bytes = sum(len(value.data) for value in values)
+    _check_size("the large values of the transaction are", upload_bytes, "upload_bytes_max")
+    return fields, values
+
+
+def _replace_value(operation: state.Operation, data: bytes) -> LargeValue:
+    manifest = manifests.encode(data, operation.value.HasField("json"))
+    operation.value.large.manifest = manifest
+    header = state.UploadValue(
+        namespace=operation.namespace,
+        agent_id=operation.agent_id,
+        key=operation.key,
+        manifest=manifest,
+    )
+    return LargeValue(header, data)
+
+
+def _check_size(subject: str, size_bytes: int, limit: str) -> None:
+    maximum: int = getattr(limits, limit.upper())
+    if size_bytes > maximum:
+        problem = f"{subject} {size_bytes} bytes"
+        raise errors.TooLargeError.for_limit(limit, maximum, size_bytes, problem, "split it")
+
+
+async def upload(session: Session, values: list[LargeValue]) -> bytes:
+    """Upload the values, and return the id for their commit. Each part has its own timeout.
+
+    Raises:
+        NotFoundError: The cluster closed the upload meanwhile.
+    """
+    request = state.BeginUploadRequest(values=[value.header for value in values])
+    upload_id: bytes = (await session.unary("BeginUpload", request)).upload_id
+    try:
+        for number, value in enumerate(values):
+            for index, data in enumerate(manifests.split(value.data)):
+                part = state.UploadPartRequest(
+                    upload_id=upload_id, value=number, part=index, data=bytes(data)
+                )
+                await session.unary("UploadPart", part)
+    except errors.StatehouseError as error:
+        await abort(session, upload_id, error)
+        raise
+    return upload_id
+
+
+async def abort(session: Session, upload_id: bytes, cause: BaseException | None) -> None:
+    """Discard an upload after a failure, unless that would mean waiting for another timeout.
+
+    The cluster discards idle uploads by itself.
+    """
+    if not isinstance(cause, errors.UnavailableError | errors.OutcomeUnknownError):
+        with suppress(errors.StatehouseError):
+            await session.unary("AbortUpload", state.AbortUploadRequest(upload_id=upload_id))

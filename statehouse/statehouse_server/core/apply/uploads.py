@@ -1,0 +1,209 @@
+"""Collects the parts of large values until a commit adopts them, as in S3's multipart upload.
+
+An upload belongs to one user and holds the large values of one transaction. Its id comes from the
+log entry that opens it, so a delayed duplicate of any command can never reopen it, or change a
+value that was committed. Uploads create no events.
+"""
+
+from collections.abc import Iterator
+from hashlib import sha256
+
+from msgspec import structs
+
+from statehouse_server.core import large_values, limits
+from statehouse_server.core.apply.commits import Commits
+from statehouse_server.core.apply.preconditions import invalid
+from statehouse_server.core.codec import CodecError
+from statehouse_server.core.errors import Reason
+from statehouse_server.core.keys import Table, latest_key, record_key
+from statehouse_server.core.large_values import (
+    OPEN,
+    UPLOAD_ID_BYTES,
+    VALUE_ID_BYTES,
+    OpenValue,
+    decode_manifest,
+    open_key,
+    part_key,
+)
+from statehouse_server.core.model import (
+    BeginUpload,
+    CommitResult,
+    Committed,
+    Kind,
+    Operation,
+    OperationResult,
+    Rejected,
+    Transaction,
+    UploadCommand,
+    UploadPart,
+)
+from statehouse_server.core.view import Delete, Put, View
+
+_CLOSED = Rejected(
+    Reason.UPLOAD_CLOSED.value,
+    "the upload is closed, because it was idle for too long or one of its keys was erased; this "
+    "attempt wrote nothing: upload the values again",
+)
+
+
+class Uploads:
+    """The open uploads as of the last applied command."""
+
+    def __init__(self, view: View, commits: Commits) -> None:
+        self._view = view
+        self._commits = commits
+        self._values: dict[bytes, OpenValue | None] = {}
+        """The changed values by row key; None if closed."""
+        self._rows: dict[tuple[Table, bytes], bytes | None] = {}
+        """The other changed rows; None if deleted."""
+        self.discarded_bytes = 0
+
+    # -- Commands
+
+    def apply(self, command: UploadCommand, user: str) -> CommitResult:
+        """Applies a command of this user."""
+        if isinstance(command, BeginUpload):
+            return self._begin(command, user)
+        if isinstance(command, UploadPart):
+            return self._add_part(command, user)
+        self.close(user, command.upload_id, if_idle=command.if_idle)
+        return self._accepted()
+
+    def _begin(self, command: BeginUpload, user: str) -> CommitResult:
+        held = [value for _, value in self._scan(open_key(user))]
+        values = [OpenValue(new.key, new.manifest, self._commits.time_us) for new in command.values]
+        try:
+            size_bytes = sum(decode_manifest(value.manifest).size_bytes for value in held + values)
+        except CodecError as error:
+            return invalid(str(error))
+        if len(held) + len(values) > limits.USER_UPLOAD_VALUES_MAX:
+            return _too_many("user_upload_values_max", limits.USER_UPLOAD_VALUES_MAX)
+        if size_bytes > limits.USER_UPLOAD_BYTES_MAX:
+            return _too_many("user_upload_bytes_max", limits.USER_UPLOAD_BYTES_MAX)
+        upload_id = next(self._commits.salts)[:UPLOAD_ID_BYTES]
+        for index, value in enumerate(values):
+            self._values[open_key(user, _value_id(upload_id, index))] = value
+        return self._accepted(OperationResult(0, key=upload_id.hex()))
+
+    def _add_part(self, command: UploadPart, user: str) -> CommitResult:
+        if not 0 <= command.value < limits.TRANSACTION_OPERATIONS_MAX:
+            return invalid(f"the upload has no value {command.value}")
+        value_id, index = _value_id(command.upload_id, command.value), command.part
+        value = self._get(open_key(user, value_id))
+        if value is None:
+            return _CLOSED
+        manifest = decode_manifest(value.manifest)
+        if (
+            not 0 <= index < len(manifest.digests)
+            or len(command.data) != manifest.part_bytes(index)
+            or sha256(command.data).digest() != manifest.digests[index]
+        ):
+            return invalid(f"part {index} of value {command.value} does not match its manifest")
+        self._rows[Table.PARTS, part_key(value.key, value_id, index)] = command.data
+        self._values[open_key(user, value_id)] = structs.replace(
+            value,
+            active_at_us=self._commits.time_us,
+            received=tuple(sorted({*value.received, index})),
+        )
+        return self._accepted()
+
+    def _accepted(self, *results: OperationResult) -> Committed:
+        return Committed(self._commits.commit_ts, self._commits.time_us, (), results)
+
+    # -- Commits
+
+    def check(self, transaction: Transaction, user: str, upload_id: bytes) -> Rejected | None:
+        """Returns None if the upload holds every large value of the transaction, in full."""
+        for _, operation, value_id in _large_operations(transaction, upload_id):
+            value = self._get(open_key(user, value_id))
+            if value is None:
+                return _CLOSED
+            key = latest_key(operation.namespace, operation.agent_id, operation.key)
+            if (value.key, value.manifest) != (key, operation.value):
+                return invalid(f"the upload has another value in place of key {operation.key!r}")
+            if len(value.received) < len(decode_manifest(value.manifest).digests):
+                return invalid(f"the upload lacks parts of the value of key {operation.key!r}")
+        return None
+
+    def adopt(
+        self, transaction: Transaction, user: str, upload_id: bytes, result: Committed
+    ) -> None:
+        """Hands the parts over to the versions that a checked transaction has just written."""
+        skipped = {outcome.index for outcome in result.results if outcome.skipped}
+        for index, operation, value_id in _large_operations(transaction, upload_id):
+            if index not in skipped:
+                key = latest_key(operation.namespace, operation.agent_id, operation.key)
+                record = record_key(key, result.commit_ts, result.versions[index])
+                self._rows[Table.UPLOADS, record] = value_id
+                self._values[open_key(user, value_id)] = None
+
+    # -- Closing
+
+    def close(self, user: str, upload_id: bytes, *, if_idle: bool = False) -> None:
+        """Discards the values of an upload that no commit has adopted."""
+        values = self._scan(open_key(user, upload_id)) if len(upload_id) == UPLOAD_ID_BYTES else []
+        active_at_us = max((value.active_at_us for _, value in values), default=0)
+        if not if_idle or large_values.is_idle(active_at_us, self._commits.time_us):
+            for row_key, value in values:
+                self._discard(row_key, value)
+
+    def close_under(self, prefix: bytes) -> None:
+        """Discards every user's open values whose keys have this prefix."""
+        for row_key, value in self._scan(OPEN):
+            if value.key.startswith(prefix):
+                self._discard(row_key, value)
+
+    def _discard(self, row_key: bytes, value: OpenValue) -> None:
+        self._values[row_key] = None
+        manifest = decode_manifest(value.manifest)
+        for index in value.received:
+            self._rows[Table.PARTS, part_key(value.key, row_key[-VALUE_ID_BYTES:], index)] = None
+            self.discarded_bytes += manifest.part_bytes(index)
+
+    # -- Rows
+
+    def _get(self, row_key: bytes) -> OpenValue | None:
+        if row_key in self._values:
+            return self._values[row_key]
+        row = self._view.get(Table.UPLOADS, row_key)
+        return None if row is None else large_values.decode_open_value(row)
+
+    def _scan(self, prefix: bytes) -> list[tuple[bytes, OpenValue]]:
+        values: dict[bytes, OpenValue | None] = {}
+        start = prefix
+        while (row := self._view.first(Table.UPLOADS, start)) and row[0].startswith(prefix):
+            values[row[0]] = large_values.decode_open_value(row[1])
+            start = row[0] + b"\x00"
+        values |= {key: value for key, value in self._values.items() if key.startswith(prefix)}
+        return [(key, value) for key, value in values.items() if value is not None]
+
+    def add_rows(self, puts: list[Put], deletes: list[Delete]) -> None:
+        """Adds the changed rows."""
+        for key, value in self._values.items():
+            self._rows[Table.UPLOADS, key] = value and large_values.encode_open_value(value)
+        for (table, key), row in self._rows.items():
+            if row is None:
+                deletes.append((table, key))
+            else:
+                puts.append((table, key, row))
+
+
+def _value_id(upload_id: bytes, index: int) -> bytes:
+    return upload_id + index.to_bytes(VALUE_ID_BYTES - UPLOAD_ID_BYTES, "big")
+
+
+def _large_operations(
+    transaction: Transaction, upload_id: bytes
+) -> Iterator[tuple[int, Operation, bytes]]:
+    """Yields the index, the operation and the value id of each write of a large value."""
+    large = [entry for entry in enumerate(transaction.operations) if entry[1].kind == Kind.LARGE]
+    for number, (index, operation) in enumerate(large):
+        yield index, operation, _value_id(upload_id, number)
+
+
+def _too_many(limit: str, maximum: int) -> Rejected:
+    return Rejected(
+        Reason.OVERLOADED.value,
+        f"this user's open uploads would exceed {limit} = {maximum}; nothing was written: wait "
+        "until some have been committed, or have been discarded as idle",
+    )

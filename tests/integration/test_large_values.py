@@ -1,0 +1,206 @@
+"""Values above the size of one log entry behave like any other value."""
+
+import asyncio
+import os
+import random
+from datetime import timedelta
+
+import pytest
+from statehouse._calls import uploads
+from statehouse._session import downloads
+from statehouse._session.session import Session
+from statehouse._values import manifests
+from statehouse.limits import PART_BYTES_MAX, VALUE_BYTES_MAX
+from statehouse_proto.v2 import common_pb2, state_pb2
+
+from statehouse import (
+    AsyncStatehouse,
+    ConflictError,
+    Get,
+    NotAnIntegerError,
+    Preview,
+    Scan,
+    Statehouse,
+    StatehouseError,
+    TooLargeError,
+    check_events,
+)
+
+FIRST = {"text": "é" * 600_000, "draft": 1}
+SECOND = random.Random(1).randbytes(2 * PART_BYTES_MAX + 1)
+
+
+@pytest.fixture
+def client(cluster):
+    with Statehouse(cluster.endpoints) as client:
+        yield client
+
+
+def values_in(events):
+    return [op.value for event in events for op in event.operations if op.system_change is None]
+
+
+def test_every_read_returns_the_whole_value(client, agent_id):
+    first_ts = client.put(agent_id, "k", FIRST)
+    client.put(agent_id, "k", SECOND)
+    client.put(agent_id, "small", 1)
+
+    assert client.get(agent_id, "k", verified=True) == SECOND
+    assert client.get(agent_id, "k", at=first_ts, stale=True) == FIRST
+    assert client.get_many(agent_id, ["small", "k"])["k"].value == SECOND
+    assert [row.value for row in client.scan_prefix(agent_id, "")] == [SECOND, 1]
+    row, rows = client.read(Get(agent_id, "k", at=first_ts), Scan(agent_id, "k"))
+    assert (row.value, rows[0].value) == (FIRST, SECOND)
+    assert {type(version.value) for version in client.history(agent_id, "k")} == {dict, bytes}
+    [change] = client.diff(agent_id, first_ts, prefix="k").keys
+    assert (change.before.value, change.after.value) == (FIRST, SECOND)
+    assert client.explain(agent_id, "k").root.operations[0].value == SECOND
+    events = list(client.replay(agent_id, with_proof=True, with_before=True))
+    assert values_in(events) == [FIRST, SECOND, 1]
+    assert events[1].operations[0].before.value == FIRST
+    assert check_events(events).ok
+    assert client.list_keys(agent_id) == ["k", "small"]
+
+
+def test_a_preview_shows_the_start_and_the_real_size(client, agent_id):
+    client.put(agent_id, "k", FIRST)
+    preview = client.get_state(agent_id, "k", preview_bytes=12).value
+    assert isinstance(preview, Preview)
+    assert (preview.start, preview.size_bytes) == ('{"text":"é', 1_200_021)
+    assert client.get_state(agent_id, "k", preview_bytes=2**21).value == FIRST
+
+
+def test_forks_merges_and_rollbacks_copy_the_value(client, agent_id):
+    fork = f"{agent_id}-fork"
+    first_ts = client.put(agent_id, "k", FIRST)
+    client.fork(agent_id, fork)
+    client.put(fork, "other", SECOND)
+    assert values_in(client.replay(fork)) == [FIRST, SECOND]
+    client.merge(fork, agent_id)
+    client.erase(fork, everything=True)
+    assert client.get(agent_id, "other") == SECOND
+    assert client.get(agent_id, "k") == FIRST
+    assert values_in(client.replay(fork)) == [None, None]
+
+    client.put(agent_id, "k", "short")
+    client.rollback(agent_id, first_ts)
+    assert [(row.key, row.value) for row in client.scan_prefix(agent_id, "")] == [("k", FIRST)]
+
+
+def test_a_transaction_may_hold_many_values_that_are_small_one_by_one(client, agent_id):
+    values = [bytes([number]) * 900_000 for number in range(5)]
+    with client.begin_transaction() as tx:
+        for number, value in enumerate(values):
+            tx.put(agent_id, f"k{number}", value, ttl=timedelta(hours=1))
+    assert [row.value for row in client.scan_prefix(agent_id, "k")] == values
+
+
+def test_what_cannot_work_is_a_typed_error(client, agent_id):
+    with pytest.raises(TooLargeError, match="value_bytes_max"):
+        client.put(agent_id, "k", bytes(VALUE_BYTES_MAX + 1))
+    with pytest.raises(TooLargeError, match="part_bytes_max"):
+        client.append(agent_id, "log/", SECOND)
+    tx = client.begin_transaction()
+    tx.put(agent_id, "a", bytes(VALUE_BYTES_MAX))
+    tx.put(agent_id, "b", SECOND)
+    with pytest.raises(StatehouseError, match=r"nothing was committed.*upload_bytes_max"):
+        tx.commit()
+    assert client.list_keys(agent_id) == []
+
+    client.put(agent_id, "k", FIRST)
+    with pytest.raises(NotAnIntegerError, match="large value"):
+        client.increment(agent_id, "k")
+    with pytest.raises(ConflictError), client.begin_transaction() as tx:
+        tx.put(agent_id, "k", SECOND, if_absent=True)
+    assert client.get(agent_id, "k") == FIRST
+
+
+def test_a_write_whose_upload_an_erasure_closes_comes_after_it(
+    cluster, client, agent_id, monkeypatch
+):
+    client.put(agent_id, "k", "old")
+    upload, upload_ids = uploads.upload, []
+
+    async def upload_then_erase(session, values):
+        upload_ids.append(await upload(session, values))
+        if len(upload_ids) == 1:
+            with Statehouse(cluster.endpoints) as other:
+                other.erase(agent_id, key="k")
+        return upload_ids[-1]
+
+    monkeypatch.setattr(uploads, "upload", upload_then_erase)
+    client.put(agent_id, "k", SECOND)
+    assert len(upload_ids) == 2
+    assert client.get(agent_id, "k") == SECOND
+
+
+@pytest.mark.parametrize("read", ["get", "replay"])
+def test_a_read_that_races_an_erasure_reports_the_erasure(client, agent_id, monkeypatch, read):
+    client.put(agent_id, "k", SECOND)
+    get_part = Session._get_part
+
+    def erase_after_first_part(session, request):
+        if request.part == 1:
+            client.erase(agent_id, key="k")
+        return get_part(session, request)
+
+    monkeypatch.setattr(Session, "_get_part", erase_after_first_part)
+    if read == "get":
+        assert not client.get_state(agent_id, "k").exists
+    else:
+        assert next(iter(client.replay(agent_id))).operations[0].erased
+
+
+def test_a_watch_downloads_one_event_at_a_time(cluster, client, agent_id, monkeypatch):
+    start = client.head().commit_ts
+    for _ in range(3):
+        client.put(agent_id, "k", FIRST)
+    load, loads = downloads.load, []
+    monkeypatch.setattr(downloads, "load", lambda *call: loads.append(1) or load(*call))
+
+    async def first_event():
+        async with AsyncStatehouse(cluster.endpoints) as watcher:
+            async for event in watcher.watch(agent_id, after=start):
+                return event
+
+    assert asyncio.run(first_event()).operations[0].value == FIRST
+    assert len(loads) == 1
+
+
+def test_invalid_json_from_a_faulty_writer_reads_as_bytes(client, agent_id):
+    data = b"{" * 300
+    value = common_pb2.Value(large=common_pb2.LargeValue(manifest=manifests.encode(data, True)))
+    names = {"namespace": "default", "agent_id": agent_id, "key": "k"}
+    header = state_pb2.UploadValue(**names, manifest=value.large.manifest)
+    upload_id = client._session.run(uploads.upload, [uploads.LargeValue(header, data)])
+    request = state_pb2.CommitRequest(
+        op_id=state_pb2.OpId(client_id=os.urandom(16), sequence=1, born_at=client.head().commit_ts),
+        operations=[state_pb2.Operation(**names, value=value)],
+        upload_id=upload_id,
+    )
+    client._session.run(Session.unary, "Commit", request)
+    assert client.get(agent_id, "k") == data
+
+
+def test_no_file_of_an_embedded_node_holds_an_erased_part(tmp_path):
+    committed, abandoned = (os.urandom(PART_BYTES_MAX + 64) for _ in range(2))
+    with Statehouse(str(tmp_path / "data")) as client:
+        client.put("a", "k", committed)
+        client.put("b", "k", SECOND)
+        manifest = manifests.encode(abandoned, False)
+        header = state_pb2.UploadValue(
+            namespace="default", agent_id="a", key="x", manifest=manifest
+        )
+        client._session.run(uploads.upload, [uploads.LargeValue(header, abandoned)])
+    needles = [value[at : at + 32] for value in (committed, abandoned) for at in (99, -40)]
+    needles += [manifest[-32:], manifests.encode(committed, False)[-32:]]
+
+    def found():
+        files = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
+        return [needle for needle in needles if any(needle in data for data in files)]
+
+    assert found() == needles
+    with Statehouse(str(tmp_path / "data")) as client:
+        assert client.erase("a", everything=True)
+        assert client.get("b", "k") == SECOND
+    assert found() == []
