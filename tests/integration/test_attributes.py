@@ -3,7 +3,9 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from statehouse.errors import StatehouseError
 from statehouse.models import AttributesChange
+from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, TooLargeError, check_events
@@ -113,6 +115,29 @@ def test_events_carry_the_attributes_until_they_are_erased(client):
     assert operation.system_change == AttributesChange()
     assert check_events(events).ok
     assert found(client) == []
+
+
+def test_attributes_can_be_erased_without_the_keys(client):
+    client.put("a", "k", 1)
+    client.set_attributes("a", {"user": "ann"})
+    for name in ("heir", "masked"):
+        client.fork("a", name)
+    client.erase("masked", key=ATTRIBUTES_KEY)
+    assert (found(client), client.get_attributes("masked")) == (["a", "heir"], {})
+    assert "ann" not in str(list(client.replay("masked")))
+    replaced = client.set_attributes("a", {"user": "bob"})
+    assert client.erase("a", key=ATTRIBUTES_KEY, before=replaced).keys == (ATTRIBUTES_KEY,)
+    assert found(client) == ["a"]
+    for name in ("a", "heir", "masked"):
+        events = list(client.replay(name, with_proof=True))
+        assert "ann" not in str(events)
+        assert check_events(events).ok
+        assert client.get(name, "k") == 1
+    client.erase("a", key=ATTRIBUTES_KEY)
+    assert found(client) == []
+    assert list(client.integrity.verify())[-1].ok
+    with pytest.raises(StatehouseError, match="reserved for attributes"):
+        client.put("a", ATTRIBUTES_KEY, 1)
 
 
 def test_undoing_and_merging_keys_leaves_the_attributes(client):

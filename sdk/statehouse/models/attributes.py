@@ -3,8 +3,12 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Final
 
 from statehouse.models.state import Model
+
+ATTRIBUTES_KEY: Final = ".statehouse/attributes"
+"""Erasing this key erases an agent's attributes, and nothing else."""
 
 Attributes = Mapping[str, str | Sequence[str]]
 """Attribute names, each with one value or several."""

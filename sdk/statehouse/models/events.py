@@ -12,6 +12,7 @@ from statehouse._values.formatting import (
     format_value_summary,
     one_line,
 )
+from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.models.auth import (
     RevocationChange,
     RoleChange,
@@ -165,10 +166,12 @@ class ErasureChange(Model):
         """Return whether this erases a version that the same replay delivered earlier.
 
         Args:
-            key: The key of that version.
+            key: The key of that version. Empty for the agent's attributes.
             commit_ts: The commit that wrote it.
         """
-        is_selected = key == self.key if self.key else key.startswith(self.prefix)
+        is_selected = (
+            (key or ATTRIBUTES_KEY) == self.key if self.key else key.startswith(self.prefix)
+        )
         return is_selected and not (0 < self.before <= commit_ts or 0 < self.through < commit_ts)
 
     def __str__(self) -> str:

@@ -79,7 +79,8 @@ class Mask:
     def covers(self, name: bytes, commit_ts: int) -> bool:
         """Whether the version at `commit_ts` of a key (encoded, without the agent) is masked."""
         if name.startswith(_SYSTEM_PREFIX):
-            return name == system_records.ATTRIBUTES_KEY and commit_ts < self._before.get(b"", 0)
+            before = max(self._before.get(b"", 0), self._before.get(name, 0))
+            return name == system_records.ATTRIBUTES_KEY and commit_ts < before
         return any(
             commit_ts < self._before.get(name[:length], 0) for length in self._prefix_lengths
         )
@@ -116,6 +117,11 @@ class Job(Struct, frozen=True, array_like=True, gc=False):
     """0: the agent's records; n: the keys inherited from its nth ancestor; last: indexed forks."""
     start: bytes = b""
     """The row key at which to resume; empty for the first row at this depth."""
+
+    @property
+    def covers_attributes(self) -> bool:
+        """Whether it erases the agent's attributes, which forks may inherit."""
+        return self.prefix in (b"", system_records.ATTRIBUTES_KEY)
 
 
 encode_job = msgpack.Encoder().encode

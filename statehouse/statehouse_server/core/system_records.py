@@ -41,6 +41,8 @@ ATTRIBUTES: Final = "\x00attributes"
 """The key of an agent's attributes: the only system record that an erasure covers."""
 ATTRIBUTES_KEY: Final = terminated(ATTRIBUTES)
 """The same, encoded as in row keys."""
+ATTRIBUTES_ALIAS: Final = ".statehouse/attributes"
+"""The key by which an erasure selects only the attributes. No value may be written to it."""
 LEASE: Final = "\x00lease\x00"
 """Key prefix of leases; the name follows. The lease with an empty name claims the agent."""
 CURSORS: Final = "\x00cursors"
@@ -100,6 +102,8 @@ class Erasure(Struct, frozen=True, gc=False):
     @property
     def stored_prefix(self) -> bytes:
         """The prefix of the erased keys, encoded as in row keys."""
+        if self.key == ATTRIBUTES_ALIAS:
+            return ATTRIBUTES_KEY
         return terminated(self.key) if self.key else escaped(self.prefix)
 
 

@@ -123,6 +123,8 @@ def _check_preconditions(transaction: Transaction, system_indexes: frozenset[int
 def check_operation(operation: Operation, field: str = "") -> None:
     """Checks one write or delete; `field` prefixes the field names in errors."""
     _check_key(operation.namespace, operation.agent_id, operation.key, field)
+    if operation.key == system_records.ATTRIBUTES_ALIAS:
+        raise invalid_argument(f"{field}key {operation.key!r} is reserved for attributes")
     kind, value = operation.kind, operation.value
     # Raw bytes need only a size check, so avoid formatting the field name.
     if kind != _BYTES or len(value) > limits.PART_BYTES_MAX:

@@ -75,7 +75,7 @@ class AttributeIndexer:
         job = self._new_erasures.get(agent)
         if job is None and (row := self._rows.get(Table.ERASURES, agent)) is not None:
             job = decode_job(row)
-        return job is not None and not job.prefix and commit_ts < job.before
+        return job is not None and job.covers_attributes and commit_ts < job.before
 
     def add_rows(self, puts: list[Put], deletes: list[Delete]) -> None:
         """Adds the changed rows."""

@@ -63,7 +63,10 @@ class _VersionCount:
             self.last_name = name
             self.key_count += 1
             if len(self.keys) < self.keys_max:
-                self.keys.append(last_name(name, 0))
+                is_attributes = name == system_records.ATTRIBUTES_KEY
+                self.keys.append(
+                    system_records.ATTRIBUTES_ALIAS if is_attributes else last_name(name, 0)
+                )
 
 
 class ErasurePreview:
