@@ -142,7 +142,7 @@ async def test_a_conflicting_checkpoint_is_retried_with_its_results(client, save
 
 @pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
 async def test_results_are_stored_if_their_checkpoint_is_not(saver, parent, monkeypatch, error):
-    async def failing_put(*arguments):
+    async def failing_put(*arguments, **_):
         _, results = arguments[-1]()
         assert results
         await asyncio.sleep(0)

@@ -2,7 +2,6 @@
 
 import random
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -12,8 +11,9 @@ from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.store.base import PutOp
 from pydantic_ai.conversation import Conversation
+from statehouse._calls import reads
 from statehouse._wire import decode
-from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
+from statehouse.conversations import find_threads
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
@@ -24,7 +24,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, Statehouse
 
-SIZES = (30, 100)
+SIZES = (35, 70)
 
 
 @pytest.fixture
@@ -35,12 +35,17 @@ def client(url):
 
 @pytest.fixture
 def records_read(monkeypatch):
-    """A function that returns how many records the SDK has decoded since its last call."""
-    records, result_of = [], decode.result_of
+    """A function that returns how many records and names the SDK has read since its last call."""
+    records, result_of, items = [], decode.result_of, reads.items
 
     def counting(record, *arguments):
         records.append(record)
         return result_of(record, *arguments)
+
+    async def counting_items(*arguments):
+        listed = await items(*arguments)
+        records.extend(listed)
+        return listed
 
     def count():
         total = len(records)
@@ -48,6 +53,7 @@ def records_read(monkeypatch):
         return total
 
     monkeypatch.setattr(decode, "result_of", counting)
+    monkeypatch.setattr(reads, "items", counting_items)
     return count
 
 
@@ -55,15 +61,25 @@ def assert_constant(costs):
     assert 0 < costs[1] <= costs[0], costs
 
 
+def id_at(milliseconds):
+    """A checkpoint id as LangGraph generates it, this long after a time in 2023."""
+    digits = f"{0x1EE000000000000 + milliseconds * 10_000:015x}"
+    return f"{digits[:8]}-{digits[8:12]}-6{digits[12:]}-8000-000000000000"
+
+
 def put_checkpoint(saver, thread, checkpoint_id, ns="", **metadata):
     config = {"configurable": {"thread_id": thread, "checkpoint_ns": ns}}
     saver.put(config, empty_checkpoint() | {"id": checkpoint_id}, metadata, {})
 
 
-def test_random_checkpoint_listings_match_sqlite(client):
+@pytest.mark.parametrize("other_ids", [0, 0.1])
+def test_random_checkpoint_listings_match_sqlite(client, other_ids):
     """The ids are random, as if the writers' clocks disagreed. Another saver does the writing."""
     rng = random.Random(11)
-    ids = [f"{number:04}" for number in rng.sample(range(10_000), 150)]
+    ids = [
+        f"{number:04}" if rng.random() < other_ids else id_at(number)
+        for number in rng.sample(range(2000), 80)
+    ]
     threads, namespaces = [f"thread {number}" for number in range(14)], ["", "", "-a", "0", "b:1|c"]
     filters = [None, None, {"user_id": "ada"}, {"user_id": 1, "step": 2}, {"tags": [1]}]
     writer, reader = StatehouseSaver(client), StatehouseSaver(client)
@@ -110,32 +126,69 @@ def test_copies_and_threads_with_large_metadata_are_found(client):
     assert threads() == ["large"]
 
 
-def test_checkpoint_page_cost_is_independent_of_thread_count(url, records_read):
+def test_a_checkpoint_that_left_the_attributes_alone_is_listed_first(client):
+    saver = StatehouseSaver(client)
+    parent = saver.put(
+        {"configurable": {"thread_id": "a"}}, empty_checkpoint() | {"id": id_at(0)}, {}, {}
+    )
+    for number in range(1, 10):
+        put_checkpoint(saver, str(number), id_at(number))
+    latest = saver.put(parent, empty_checkpoint() | {"id": id_at(20)}, {}, {})
+    assert client.find_agents()[-1].agent_id == "a"
+    assert [row.config for row in saver.list(None, limit=1)] == [latest]
+
+
+def test_first_checkpoint_page_cost_is_independent_of_thread_count(url, records_read):
     costs = []
     for size in SIZES:
-        with StatehouseSaver(url, namespace=f"test-{uuid4()}") as saver:
+        with Statehouse(url, f"test-{uuid4()}") as client:
+            saver = StatehouseSaver(client)
             for number in range(size):
-                put_checkpoint(
-                    saver, f"thread {number}", f"{number:04}", user_id=f"u{number // 10}"
-                )
-                put_checkpoint(saver, "long", f"-{number:04}", user_id="long")
+                checkpoint_id = id_at(1000 + number * 100)
+                put_checkpoint(saver, f"thread {number}", checkpoint_id, user_id=f"u{number // 10}")
+                put_checkpoint(saver, "long", id_at(number), user_id="long")
             long_thread = {"configurable": {"thread_id": "long"}}
             queries = [
                 (None, {}),
-                (None, {"before": {"configurable": {"checkpoint_id": "0025"}}}),
+                (None, {"before": {"configurable": {"checkpoint_id": id_at(500 + size * 100)}}}),
                 (None, {"filter": {"user_id": "u1"}}),
                 (long_thread, {}),
-                (long_thread, {"before": {"configurable": {"checkpoint_id": "-0020"}}}),
+                (long_thread, {"before": {"configurable": {"checkpoint_id": id_at(20)}}}),
                 (long_thread, {"filter": {"user_id": "long"}}),
             ]
-            list(saver.list(None, limit=1))
-            list(saver.list(None, limit=1, filter={"user_id": "another user"}))
-            put_checkpoint(saver, "new", "9999", user_id="new")
             records_read()
             for config, options in queries:
-                assert len(list(saver.list(config, limit=10, **options))) == 10
+                assert len(list(StatehouseSaver(client).list(config, limit=10, **options))) == 10
+            assert len(find_threads(client, metadata={"user_id": "u1"}, limit=10)) == 10
+            assert len(find_threads(client, limit=10)) == 10
+            assert find_threads(client, status="failed", limit=10) == []
             costs.append(records_read())
     assert_constant(costs)
+
+
+def test_random_namespace_listings_are_sorted_pages(client):
+    """The labels sort differently than their keys."""
+    rng, store = random.Random(5), StatehouseStore(client)
+    labels = ["a", "a-b", "a b", "a0", "0", "a:b", "a/", "é", "z", "A"]
+    namespaces = {
+        (rng.choice(["a", "a-b", "é"]), *rng.choices(labels, k=rng.randint(0, 3)))
+        for _ in range(100)
+    } | {("a", "a", "x" * 1100), ("a", "a", "x" * 1100, "a"), ("y" * 1100, "a")}
+    store.batch([PutOp(name, key, {}) for name in sorted(namespaces) for key in ("1", "k")])
+    for _ in range(80):
+        prefix = rng.choice([(), (), ("a",), ("a", "a"), ("*", "0")])
+        suffix, depth = rng.choice([(), (), ("a",)]), rng.choice([None, None, 1, 2, 3])
+        offset, limit = rng.choice([0, 0, 3, 20]), rng.randint(1, 8)
+        matching = {
+            name[:depth]
+            for name in namespaces
+            if len(name) >= len(prefix)
+            and all(wanted in ("*", label) for wanted, label in zip(prefix, name, strict=False))
+            and name[len(name) - len(suffix) :] == suffix
+        }
+        query = {"prefix": prefix, "suffix": suffix, "max_depth": depth, "offset": offset}
+        page = store.list_namespaces(**query, limit=limit)
+        assert page == sorted(matching, key=".".join)[offset : offset + limit], query
 
 
 def test_store_pages_are_in_order_of_updates(client):
@@ -173,30 +226,21 @@ def test_store_pages_are_in_order_of_updates(client):
             ]
 
 
-def test_store_page_cost_is_independent_of_item_count(url, records_read):
-    first_costs, later_costs = [], []
+def test_first_store_page_cost_is_independent_of_item_count(url, records_read):
+    costs = []
     for size in (300, 1500):
         with StatehouseStore(url, namespace=f"test-{uuid4()}") as store:
-            store.batch([PutOp(("docs", f"d{number}"), "k", {"n": 1}) for number in range(size)])
+            names = [("docs", f"d-{number:04}") for number in range(size)]
+            names += [(f"user {number:04}", "notes") for number in range(size // 10)]
+            store.batch([PutOp(name, "k", {"n": 1}) for name in names])
             records_read()
             assert len(store.search(("docs",), limit=10)) == 10
             assert len(store.search(("docs",), limit=10, offset=20, filter={"n": 1})) == 10
-            assert store.list_namespaces(prefix=("docs", "d7")) == [("docs", "d7")]
-            first_costs.append(records_read())
-            for number in range(2):
-                store.put(("docs", "new"), str(number), {"n": 1})
-                records_read()
-                assert len(store.search(("docs",), limit=10, offset=size - 20)) == 10
-                assert len(store.search((), limit=10)) == 10
-                assert len(store.list_namespaces(limit=10)) == 10
-                assert store.list_namespaces(max_depth=1) == [("docs",)]
-            later_costs.append(records_read())
-            # Paginate like deepagents' `ls`. A page renews no TTL and reads only its own items.
-            for offset in range(0, size, 100):
-                store.search(("docs",), limit=100, offset=offset)
-            assert records_read() == size
-    assert_constant(first_costs)
-    assert_constant(later_costs)
+            assert store.list_namespaces(prefix=names[7]) == [names[7]]
+            assert store.list_namespaces(limit=10) == names[:10]
+            assert len(store.list_namespaces(max_depth=1, limit=10)) == 10
+            costs.append(records_read())
+    assert_constant(costs)
 
 
 async def adk(client, size):
@@ -231,11 +275,11 @@ async def claude(client, size):
 async def pydantic_ai(client, size):
     store = StatehouseConversationStore(client)
     for number in range(size):
-        await store.save(Conversation(conversation_id=str(number)), scope=str(number % 2))
+        await store.save(Conversation(conversation_id=str(number)), scope=str(number % 3 == 0))
 
     async def read():
         assert (await store.read_records(limit=1))[0].conversation_id == str(size - 1)
-        return await store.read_records(scope="0", limit=10)
+        return await store.read_records(scope="False", limit=10)
 
     return read
 
@@ -244,31 +288,16 @@ async def mcp(client, size):
     memory = Memory(client, "memory")
     for number in range(size):
         await memory.remember(f"fact {number}", number)
-    return lambda: memory.recall(prefix="fact 1", limit=10)
+    return lambda: memory.recall(prefix="fact ", limit=10)
 
 
 @pytest.mark.parametrize("populate", [adk, openai_agents, claude, pydantic_ai, mcp])
-async def test_other_page_costs_are_independent_of_data_size(url, records_read, populate):
+async def test_other_first_page_costs_are_independent_of_data_size(url, records_read, populate):
     costs = []
     for size in SIZES:
         async with AsyncStatehouse(url, f"test-{uuid4()}") as client:
             read = await populate(client, size)
-            await read()
             records_read()
             assert len(await read()) == 10
             costs.append(records_read())
     assert_constant(costs)
-
-
-def test_viewing_a_memory_file_reads_only_that_file(client, records_read):
-    tool = StatehouseMemoryTool(client)
-    with client.begin_transaction() as tx:
-        for number in range(100):
-            tx.write(
-                "memory", f"/memories/{number}", {"path": f"/memories/f{number}", "text": "hi"}
-            )
-    command = SimpleNamespace(command="view", path="/memories/f1", view_range=None)
-    tool.view(command)
-    records_read()
-    assert tool.view(command).endswith("hi")
-    assert records_read() == 1

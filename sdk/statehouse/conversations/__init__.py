@@ -20,12 +20,15 @@ from statehouse.conversations.model import (
     Placeholder,
     ResumePoint,
     Step,
+    Thread,
     TokenUsage,
     ToolCall,
 )
 from statehouse.conversations.reading import decode_commits, list_paths, read
 from statehouse.conversations.sessions import Entry, SessionDecoder
 from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import tag_thread
+from statehouse.conversations.threads import find_threads
 
 __all__ = [
     "AgentCommit",
@@ -42,12 +45,15 @@ __all__ = [
     "SessionDecoder",
     "Source",
     "Step",
+    "Thread",
     "TokenUsage",
     "ToolCall",
     "decode_commits",
+    "find_threads",
     "impact",
     "is_framework_key",
     "list_paths",
     "read",
+    "tag_thread",
     "written_by",
 ]

@@ -1,7 +1,7 @@
 """The interface of decoders, and the list of those that are installed."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pkgutil import resolve_name
 from typing import Final
@@ -9,8 +9,9 @@ from typing import Final
 from statehouse._shared.threads import wait_for_thread
 from statehouse._values.names import NAMES
 from statehouse._values.parts import PARTS
-from statehouse.conversations.model import Conversation, Step
+from statehouse.conversations.model import Conversation, Step, Thread
 from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import LABELS, Labels, ThreadStatus
 from statehouse.models.events import Metadata
 
 _ENTRY_POINT_GROUP: Final = "statehouse.decoders"
@@ -34,10 +35,12 @@ class Decoder(ABC):
         framework: The value of `Conversation.framework`.
         hides_bookkeeping: Whether its commits without steps count as decoded, so that a replay
             leaves them out. Otherwise a replay shows their keys.
+        shares_agent: Whether one agent has many threads, which `threads` lists.
     """
 
     framework: str
     hides_bookkeeping: bool = True
+    shares_agent: bool = False
 
     @abstractmethod
     def owns(self, agent_id: str, key: str) -> bool:
@@ -63,6 +66,24 @@ class Decoder(ABC):
         """Return which steps of a commit can have made a write that links to that commit."""
         return steps
 
+    async def thread_id(self, source: Source) -> str:
+        """Return the framework's id of the thread in an agent. Called for every listed thread."""
+        return source.agent_id
+
+    async def labels(self, source: Source) -> Labels | None:
+        """Return all metadata and tags of a thread, or None if `tag_thread` has stored them."""
+        return None
+
+    async def status(self, source: Source, tagged: ThreadStatus | None) -> ThreadStatus | None:
+        """Return the status of a thread whose attributes have one, or have overflowed."""
+        return tagged
+
+    async def threads(
+        self, source: Source, matches: Callable[[Thread], bool], limit: int | None
+    ) -> list[Thread]:
+        """With `shares_agent`, return at least the `limit` last active threads that match."""
+        return []
+
 
 @cache
 def installed() -> tuple[Decoder, ...]:
@@ -76,7 +97,7 @@ def installed() -> tuple[Decoder, ...]:
 
 def is_framework_key(agent_id: str, key: str, framework: str | None = None) -> bool:
     """Return whether a key's name fits the layout of a framework's integration, or of any."""
-    return key.startswith((PARTS, NAMES)) or any(
+    return key.startswith((PARTS, NAMES, LABELS)) or any(
         decoder.owns(agent_id, key)
         for decoder in installed()
         if framework in (None, decoder.framework)

@@ -515,3 +515,36 @@ def _shortened(text: str, width_max: int | None) -> str:
     if width_max is not None and len(text) > width_max:
         text = text[: width_max - 3] + "..."
     return one_line(text)
+
+
+@dataclass(frozen=True, slots=True)
+class Thread(_Part):
+    """A thread or session that `find_threads` found.
+
+    Attributes:
+        agent_id: Its agent.
+        thread_id: The framework's own id of the thread, session or conversation.
+        framework: Such as `langgraph`.
+        status: `waiting` for a human, `failed`, or None.
+        metadata: The application's scalar metadata as text, with all values of each name. What is
+            not indexed may be missing, unless a filter asked for it.
+        tags: The application's tags.
+        last_activity: When it was last written. For an import, that is usually in its source.
+        path: The `path` for `read`. Empty, unless its agent has other threads too.
+        cursor: Pass this to `find_threads` for the threads after this one.
+    """
+
+    agent_id: str
+    thread_id: str
+    framework: str
+    status: Literal["waiting", "failed"] | None
+    metadata: dict[str, tuple[str, ...]]
+    tags: tuple[str, ...]
+    last_activity: datetime
+    path: str = ""
+    cursor: str = ""
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return all fields as a JSON-compatible dict, with an ISO 8601 time."""
+        metadata = {name: list(values) for name, values in self.metadata.items()}
+        return _Part.to_dict(self) | {"metadata": metadata}

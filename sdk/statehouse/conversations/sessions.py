@@ -4,7 +4,9 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
+from statehouse._values.names import NAMES, is_shortened
 from statehouse._values.parts import decoded, is_reference, join, parts_of_row
 from statehouse.conversations.content import MALFORMED_ERRORS, plain, unreadable
 from statehouse.conversations.decoders import Decoder
@@ -150,6 +152,16 @@ class SessionDecoder(Decoder):
         return replace(
             step, messages=tuple(replace(message, **origin) for message in step.messages)
         )
+
+
+async def last_name(source: Source) -> str:
+    """Return the last of the names in an agent id such as `<framework>/<app>/<session>`."""
+    segment = source.agent_id.rpartition("/")[2]
+    if not is_shortened(segment):
+        return unquote(segment)
+    (row,) = await source.read(source.key(NAMES))
+    name = row.value.get(segment) if isinstance(row.value, dict) else None
+    return name if isinstance(name, str) else segment
 
 
 async def read_value(source: Source, row: StateResult) -> Any:

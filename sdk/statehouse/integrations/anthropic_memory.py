@@ -8,9 +8,6 @@ its key.
 from __future__ import annotations
 
 import posixpath
-from bisect import bisect_left
-from dataclasses import dataclass
-from operator import attrgetter
 from secrets import token_hex
 from types import SimpleNamespace
 from typing import Any, Final
@@ -20,7 +17,6 @@ from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
 from statehouse.integrations._base.large_values import ValueWriter, load_rows, transact
-from statehouse.integrations._base.sorted_index import Entry, Indexes, Source
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
@@ -65,13 +61,12 @@ class StatehouseMemoryTool(ClientOwner, BetaAbstractMemoryTool):
         self._clients = Clients(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
-        self._indexes = Indexes()
 
     def _run(self, command: Any) -> str:
         return self._clients.run(_execute, self._agent_id, command, self._erase_on_delete)
 
     def _read(self, command: Any) -> str:
-        return self._clients.run(_read, self._indexes, self._agent_id, command)
+        return self._clients.run(_read, self._agent_id, command)
 
     view = _read
     create = str_replace = insert = delete = rename = _run
@@ -107,13 +102,12 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
         self._clients = Clients(client)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
-        self._indexes = Indexes()
 
     async def _run(self, command: Any) -> str:
         return await _execute(self._client, self._agent_id, command, self._erase_on_delete)
 
     async def _read(self, command: Any) -> str:
-        return await _read(self._client, self._indexes, self._agent_id, command)
+        return await _read(self._client, self._agent_id, command)
 
     view = _read
     create = str_replace = insert = delete = rename = _run
@@ -127,25 +121,9 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
         return await self._run(_CLEAR_COMMAND)
 
 
-@dataclass(frozen=True)
-class _FilesByPath(Source):
-    """The files in the order of their paths."""
-
-    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
-        loaded = await load_rows(client, agent_id, rows)
-        return [Entry(0, _stored_file(row)[0], agent_id, row.key) for row in loaded]
-
-
-async def _read(client: AsyncStatehouse, indexes: Indexes, agent_id: str, command: Any) -> str:
-    """Run `view`, reading only the file or the directory that it names."""
-    path = _normalize(command.path)
-    index = await indexes.current(client, _FilesByPath(agent_id, f"{_ROOT}/"))
-    file_start, file_end, start, end = (
-        bisect_left(index.ordered, path + suffix, key=attrgetter("rank"))
-        for suffix in ("", "\0", "/", "0")  # "0" follows "/".
-    )
-    entries = index.ordered[file_start:file_end] or index.ordered[start:end]
-    rows = await load_rows(client, agent_id, [row for _, row in await index.read(client, entries)])
+async def _read(client: AsyncStatehouse, agent_id: str, command: Any) -> str:
+    """Run `view`. Paths are in values, so that they can be erased, and all files are read."""
+    rows = await load_rows(client, agent_id, await client.scan_prefix(agent_id, f"{_ROOT}/"))
     return _view(dict(_stored_files(rows).values()), command)
 
 

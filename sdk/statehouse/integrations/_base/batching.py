@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from statehouse import Get, Scan
 from statehouse.errors import UnavailableError
 
 Item = TypeVar("Item")
@@ -155,3 +156,9 @@ def to_bytes(value: Any) -> bytes:
         return msgspec.json.encode(value)
     except (TypeError, ValueError):  # msgspec rejects subclasses of str, and lone surrogates.
         return json.dumps(value).encode()
+
+
+def query_bytes(query: Get | Scan) -> int:
+    """Return the approximate size of a query in a request."""
+    name = query.key if isinstance(query, Get) else query.prefix + query.after
+    return len(f"{query.agent_id}{name}".encode())

@@ -18,7 +18,7 @@ from statehouse.conversations.content import (
 )
 from statehouse.conversations.images import images_of
 from statehouse.conversations.model import Conversation, Message, ResumePoint, Step
-from statehouse.conversations.sessions import Entry, SessionDecoder
+from statehouse.conversations.sessions import Entry, SessionDecoder, last_name
 from statehouse.conversations.source import Source
 from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
 
@@ -41,6 +41,9 @@ class ClaudeDecoder(SessionDecoder):
         main = [""] if await source.has_or_had("summary") else []
         (rows,) = await source.read(source.prefix(_SUBPATH_PREFIX))
         return main + list(map(claude_subpath_of, rows))
+
+    async def thread_id(self, source: Source) -> str:
+        return await last_name(source)
 
     def items_prefix(self, path: str) -> str:
         return f"entry/{claude_subpath(path)}/"

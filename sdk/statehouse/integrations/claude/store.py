@@ -10,7 +10,7 @@ The agent is named `claude/<project>/<session>`. Its keys:
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
@@ -21,6 +21,8 @@ from statehouse import AsyncTransaction, Get, InvalidRequestError, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path, fit_name, is_shortened
 from statehouse._values.parts import parts_of_prefix
+from statehouse.conversations import tag_thread
+from statehouse.conversations.content import as_time
 from statehouse.integrations._base.agent_names import list_names, store_names
 from statehouse.integrations._base.batching import OPERATIONS_MAX, batches, encoded
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
@@ -196,6 +198,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             )
             return
         before = await tx.get_state(agent_id, "summary")
+        _tag(tx, key, entries, is_new=not before.exists)
         summary: SessionSummaryEntry | None = None
         if before.exists:
             (data,) = await load_items(self._client, agent_id, [before])
@@ -227,6 +230,23 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
                 tx.write(agent_id, key, None)
             new_entries.append(item.entry)
         return new_entries
+
+
+def _tag(
+    tx: AsyncTransaction, key: SessionKey, entries: Sequence[Mapping[str, Any]], is_new: bool
+) -> None:
+    """Tag a session. Entries other than messages, such as a new title, keep its status."""
+    messages = [entry for entry in entries if entry.get("type") in ("user", "assistant")]
+    if messages or is_new:
+        last = (messages or entries)[-1]
+        tag_thread(
+            tx,
+            _agent_id(key),
+            _ACTOR,
+            metadata={"project_key": key["project_key"]},
+            status="failed" if last.get("isApiErrorMessage") else None,
+            last_activity=as_time(last.get("timestamp")),
+        )
 
 
 def _with_markers(entries: list[SessionStoreEntry]) -> list[_MarkedEntry]:

@@ -22,7 +22,7 @@ from statehouse.conversations.model import (
     ResumePoint,
     Step,
 )
-from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
+from statehouse.conversations.sessions import Entry, SessionDecoder, last_name, read_value
 from statehouse.conversations.source import Source
 from statehouse.errors import PermissionDeniedError
 from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_of
@@ -44,6 +44,9 @@ class GoogleAdkDecoder(SessionDecoder):
 
     async def paths(self, source: Source) -> list[str]:
         return [""] if _is_session(source.agent_id) and await source.has_or_had("session") else []
+
+    async def thread_id(self, source: Source) -> str:
+        return await last_name(source)
 
     def items_prefix(self, path: str) -> str:
         return "event/"

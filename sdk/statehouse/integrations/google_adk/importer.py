@@ -93,8 +93,8 @@ async def _extend(
     """Append events, each with its changes of the session's own state. Return whether it wrote."""
     names = source.app_name, source.user_id, source.id
     revision = head.commit_ts if head.exists else await _commit(client, partial(_create, source))
-    for event in events:
-        append = partial(_append, source, event, revision)
+    for index, event in enumerate(events, len(source.events) - len(events)):
+        append = partial(_append, source, event, index, revision)
         revision = await _commit(client, append, run_id=event["invocation_id"])
     # Events are ordered by their clocks, so replaying them may not give the source's state.
     corrections = Counts()
@@ -109,17 +109,19 @@ async def _create(source: Session, writer: ValueWriter) -> None:
     """Write the session with the state that no event changes. Other initial values are unknown."""
     changed = {name for event in source.events for name in event.actions.state_delta}
     state = {name: value for name, value in source.state.items() if name not in changed}
-    await records.create(writer, source.model_copy(update={"state": state}))
+    start = {"last_update_time": source.events[0].timestamp} if source.events else {}
+    await records.create(writer, source.model_copy(update={"state": state} | start))
 
 
 async def _append(
-    source: Session, event: dict[str, Any], revision: int, writer: ValueWriter
+    source: Session, event: dict[str, Any], index: int, revision: int, writer: ValueWriter
 ) -> None:
     agent_id = await _require_revision(writer.tx, source, revision)
     await records.write_event(writer, agent_id, event, revision)
     delta = event.get("actions", {}).get("state_delta", {})
     own_changes = {name: value for name, value in delta.items() if name in source.state}
     await records.write_state(writer, source, own_changes)
+    records.tag(writer.tx, source, map(source.events.__getitem__, range(index, -1, -1)))
 
 
 async def _set_update_time(source: Session, revision: int, writer: ValueWriter) -> None:

@@ -15,12 +15,15 @@ object carries the revision that it was read at, in the attribute that ADK's dat
 
 import hashlib
 import json
+from collections.abc import Iterable
+from datetime import UTC, datetime
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, Get, Scan, StateResult
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path
 from statehouse._values.parts import decoded
+from statehouse.conversations import tag_thread
 from statehouse.integrations._base.agent_names import store_names
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.large_values import ValueWriter, load_rows
@@ -35,6 +38,8 @@ with requires_extra("google-adk"):
 ACTOR: Final = "google-adk"
 ROOT: Final = "google-adk"
 AGENT_PATH_DEPTH: Final = 3
+_TIME_S_MAX: Final = 1e11
+"""An application may give an event any timestamp. Beyond this, it is not a date."""
 
 
 def agent_of(*names: str) -> str:
@@ -61,6 +66,33 @@ async def create(writer: ValueWriter, session: Session) -> None:
     writer.tx.write(agent_id, "session", None)
     store_names(writer.tx, agent_id, names)
     await write_state(writer, session, json_safe_state(session.state))
+    tag(writer.tx, session, ())
+
+
+def tag(tx: AsyncTransaction, session: Session, newest_first: Iterable[Event]) -> None:
+    """Tag a session whose events will be these, with the `custom_metadata` of its last run."""
+    metadata: dict[str, Any] = {"user_id": session.user_id, "app_name": session.app_name}
+    last, is_waiting, answered = None, False, set[str | None]()
+    for event in newest_first:
+        last = last or event
+        if event.invocation_id == last.invocation_id:
+            metadata = (event.custom_metadata or {}) | metadata
+        is_waiting = is_waiting or not answered.issuperset(event.long_running_tool_ids or ())
+        if event.author == "user" and event.content:
+            # An answer resumes a run, and any other message starts a new one.
+            if not (responses := event.get_function_responses()):
+                break
+            answered.update(response.id for response in responses)
+    has_failed = last is not None and bool(last.error_code or last.error_message)
+    time = last.timestamp if last else session.last_update_time
+    tag_thread(
+        tx,
+        agent_of(session.app_name, session.user_id, session.id),
+        ACTOR,
+        metadata=metadata,
+        status="failed" if has_failed else "waiting" if is_waiting else None,
+        last_activity=datetime.fromtimestamp(time, UTC) if 0 < time < _TIME_S_MAX else None,
+    )
 
 
 def json_safe_state(state: dict[str, Any]) -> dict[str, Any]:

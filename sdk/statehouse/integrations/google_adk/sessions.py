@@ -7,6 +7,7 @@ import asyncio
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 from uuid import uuid4
 from weakref import WeakValueDictionary, finalize
@@ -264,7 +265,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             return event
         agent_id = agent_of(session.app_name, session.user_id, session.id)
         delta = records.json_safe_state(event.actions.state_delta)
-        append = partial(self._append, session=session, event=records.as_json(event), delta=delta)
+        append = partial(self._append, session=session, new=event, delta=delta)
         # Tasks that share one `Session` object must not make each other stale.
         async with self._locks.setdefault((asyncio.get_running_loop(), agent_id), asyncio.Lock()):
             tx, dedup_record = await transact(
@@ -283,10 +284,11 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             return event
 
     async def _append(
-        self, writer: ValueWriter, session: Session, event: dict[str, Any], delta: dict[str, Any]
+        self, writer: ValueWriter, session: Session, new: Event, delta: dict[str, Any]
     ) -> tuple[AsyncTransaction, Any]:
         """Store the event. Return the transaction and, for a duplicate, its `stored/` record."""
         tx, agent_id = writer.tx, agent_of(session.app_name, session.user_id, session.id)
+        event = records.as_json(new)
         session_record, dedup_record = await tx.read(
             Get(agent_id, "session"), Get(agent_id, records.dedup_key(event))
         )
@@ -304,6 +306,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         for shared_id, row in self._shared_reads.get(id(session), ()):
             tx.observe(shared_id, row)
         await records.write_state(writer, session, delta)
+        records.tag(tx, session, chain([new], reversed(session.events)))
         return tx, None
 
     async def _is_stale(

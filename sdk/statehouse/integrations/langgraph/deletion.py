@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from statehouse import (
@@ -26,7 +27,9 @@ from statehouse.integrations.langgraph.layout import (
     delta_channels,
 )
 from statehouse.integrations.langgraph.reader import ancestors
-from statehouse.integrations.langgraph.records import Codec
+from statehouse.integrations.langgraph.records import Codec, RawCodec
+from statehouse.integrations.langgraph.retagging import retag
+from statehouse.models.attributes import ATTRIBUTES_KEY
 
 Begin = Callable[..., AsyncTransaction]
 
@@ -61,6 +64,7 @@ async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str)
     # Delete children before parents, and values last: an interruption leaves intact checkpoints.
     keys.sort(key=lambda key: (not key.startswith(NEWEST), not key.startswith(CHECKPOINTS)))
     await _delete_keys(client, begin, thread, keys, "thread deleted")
+    await retag(client, RawCodec(), partial(begin, client, thread, reason="thread deleted"), thread)
 
 
 async def erase_thread(client: AsyncStatehouse, thread: str) -> None:
@@ -70,6 +74,10 @@ async def erase_thread(client: AsyncStatehouse, thread: str) -> None:
         erased = await client.erase(thread, prefix=THREAD_KEYS, forks=True, timeout=0, **metadata)
     except NotFoundError:
         return
+    with suppress(NotFoundError):
+        await client.erase(
+            thread, key=ATTRIBUTES_KEY, before=erased.commit_ts, forks=True, timeout=0, **metadata
+        )
     for copy in sorted(await copies_of(client, thread)):
         with suppress(StaleOwnerError):
             await remove_if_empty(client, copy, **metadata)
@@ -103,7 +111,7 @@ async def delete_for_runs(
                     retained |= await _dependencies(client, codec, graph, record)
             if erase:
                 await check_no_copies(client, thread)
-            await _delete(client, begin, thread, to_delete - retained, f"run {run_id}")
+            await _delete(client, codec, begin, thread, to_delete - retained, f"run {run_id}")
             if erase:
                 await erase_deleted(client, codec, begin, thread)
 
@@ -137,7 +145,7 @@ async def prune(
         retained |= {record.key, *await _dependencies(client, codec, graph, record)}
     if erase:
         await check_no_copies(client, thread)
-    await _delete(client, begin, thread, set(keys) - retained, "pruning")
+    await _delete(client, codec, begin, thread, set(keys) - retained, "pruning")
     if erase:
         await erase_deleted(client, codec, begin, thread)
 
@@ -155,7 +163,12 @@ async def _dependencies(
 
 
 async def _delete(
-    client: AsyncStatehouse, begin: Begin, thread: str, checkpoints: set[str], cause: str
+    client: AsyncStatehouse,
+    codec: Codec,
+    begin: Begin,
+    thread: str,
+    checkpoints: set[str],
+    cause: str,
 ) -> None:
     """Delete checkpoints, their pending writes, and channels that no later checkpoint uses."""
     if not checkpoints:
@@ -172,6 +185,7 @@ async def _delete(
             to_delete.append(key)
     to_delete += sorted(checkpoints)
     await _delete_keys(client, begin, thread, to_delete, f"deleted by {cause}")
+    await retag(client, codec, partial(begin, client, thread, reason=f"deleted by {cause}"), thread)
 
 
 async def _delete_keys(

@@ -36,7 +36,9 @@ from statehouse.integrations.langgraph.layout import (
 )
 from statehouse.integrations.langgraph.reader import load_channel, read_channels
 from statehouse.integrations.langgraph.records import Codec, RawCodec
+from statehouse.integrations.langgraph.retagging import retag
 from statehouse.integrations.langgraph.writer import GraphState
+from statehouse.models.attributes import ATTRIBUTES_KEY
 
 Begin = Callable[..., AsyncTransaction]
 
@@ -81,9 +83,9 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
     for key in await client.list_keys(thread, prefix=CHECKPOINTS):
         graph, _ = GraphKeys.of_checkpoint(thread, key)
         state[graph] = await _rewrite_checkpoint(client, begin, graph, key, state.get(graph))
-    await erase_values(
-        client, thread, prefixes=[THREAD_KEYS], before=start, actor="langgraph", reason=_REASON
-    )
+    erase = partial(erase_values, client, thread, actor="langgraph", reason=_REASON)
+    await erase(prefixes=[THREAD_KEYS], before=start)
+    await erase(keys=[ATTRIBUTES_KEY], before=await retag(client, codec, begin, thread))
 
 
 async def _rewrite_rows(

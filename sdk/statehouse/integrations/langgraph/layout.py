@@ -1,12 +1,14 @@
 """The keys of a LangGraph thread, and the records that hold its serialized values."""
 
 import json
+import re
 from base64 import urlsafe_b64encode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple, Self
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -31,12 +33,19 @@ CHECKPOINTS: Final = "langgraph/checkpoint/"
 CHANNELS: Final = "langgraph/channel/"
 WRITES: Final = "langgraph/write/"
 NEWEST: Final = "langgraph/newest/"
+STOPPED: Final = "langgraph/stopped"
+"""Written with each error or interrupt that stops a run, for other commits to depend on."""
 TRANSCRIPTS: Final = "langgraph/transcript/"
 
 # The channels of a task's control writes.
 ERROR: Final = "__error__"
 INTERRUPT: Final = "__interrupt__"
 RESUME: Final = "__resume__"
+HANDLED_ERROR: Final = "__error_source_node__"
+"""Accompanies an error that a handler takes, so that the run continues."""
+
+RUN_TAGS: Final = "run_tags"
+"""In a checkpoint's record: the tags of its run, if it has any."""
 
 BRANCH: Final = "branch:to:"
 """The prefix of the channels that trigger a node."""
@@ -64,6 +73,9 @@ _CHANNEL_BYTES_MAX: Final = NAME_BYTES_MAX - len("/000000")
 # Kinds of imported values that the source did not pass through the application's serializer.
 PLAIN_JSON: Final = "statehouse-json"
 SERIALIZED_LIST: Final = "statehouse-list"
+
+_UUID6: Final = re.compile(r"([0-9a-f]{8})-([0-9a-f]{4})-6([0-9a-f]{3})-")
+_UUID_EPOCH: Final = datetime(1582, 10, 15, tzinfo=UTC)
 
 
 @lru_cache(maxsize=4096)
@@ -171,6 +183,33 @@ def delta_channels(metadata: Mapping[str, Any]) -> Iterable[str]:
     """Return the channels that LangGraph rebuilds from an earlier value and the writes since."""
     channels: Iterable[str] = metadata.get("counters_since_delta_snapshot", ())
     return channels
+
+
+def time_of_id(checkpoint_id: str) -> datetime | None:
+    """Return the time in a version 6 UUID (RFC 9562), or None for any other id."""
+    match = _UUID6.match(checkpoint_id)
+    if match is None:
+        return None
+    return _UUID_EPOCH + timedelta(microseconds=int("".join(match.groups()), 16) // 10)
+
+
+def id_after(time_us: int) -> str:
+    """Return a string above all version 6 UUIDs up to this many microseconds after 1970."""
+    offset_us = (datetime.fromtimestamp(0, UTC) - _UUID_EPOCH) // timedelta(microseconds=1)
+    digits = f"{min((offset_us + time_us) * 10 + 9, 16**15 - 1):015x}"
+    return f"{digits[:8]}-{digits[8:12]}-6{digits[12:]}~"
+
+
+def is_stop_key(key: str) -> bool:
+    """Return whether the key of a pending write is that of an error or an interrupt."""
+    return key.endswith(("/-1", "/-3"))
+
+
+def stop_of(channels: Container[str]) -> Literal["waiting", "failed"] | None:
+    """Return how a task that wrote these channels stopped its run, if it did."""
+    if ERROR in channels:
+        return None if HANDLED_ERROR in channels else "failed"
+    return "waiting" if INTERRUPT in channels else None
 
 
 class Serialized(NamedTuple):

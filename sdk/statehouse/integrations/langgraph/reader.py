@@ -18,6 +18,7 @@ from statehouse.integrations.langgraph.chunks import (
 )
 from statehouse.integrations.langgraph.layout import (
     LARGE_METADATA,
+    RUN_TAGS,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
@@ -170,6 +171,7 @@ def checkpoint_of(
     """Build LangGraph's `CheckpointTuple`."""
     content = dict(record.value)
     del content["values"]
+    content.pop(RUN_TAGS, None)
     graph = graph.named(content.pop("names", None))
     parent_id, metadata = content.pop("parent"), content.pop("metadata")
     values = {name: value for name, (_, value) in channels.items()}

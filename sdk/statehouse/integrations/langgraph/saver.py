@@ -38,7 +38,6 @@ from statehouse.errors import LostValueError
 from statehouse.integrations._base.bridge import location_of, run_blocking
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
 from statehouse.integrations._base.conflicts import retry_conflicts
-from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import (
     checkpoint_ids,
     deletion,
@@ -54,7 +53,7 @@ from statehouse.integrations.langgraph.cache import (
     read_latest,
 )
 from statehouse.integrations.langgraph.group_commit import CheckpointCommit, GroupCommit, TaskResult
-from statehouse.integrations.langgraph.layout import CHECKPOINTS, GraphKeys, Packed
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, RUN_TAGS, GraphKeys, Packed
 from statehouse.integrations.langgraph.listing import find
 from statehouse.integrations.langgraph.reader import (
     delta_history,
@@ -64,6 +63,7 @@ from statehouse.integrations.langgraph.reader import (
 from statehouse.integrations.langgraph.records import Codec, pack_records
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.step_inputs import StepInputs
+from statehouse.integrations.langgraph.tagging import Tagger, labels_of
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
 
@@ -109,7 +109,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         self._clients = Clients(client, head_file=self._head_file, **options)
         self._cache = GraphCache(cache_bytes)
         self._claim: Claim | AsyncClaim | None = None
-        self._indexes = Indexes()
+        self._tagger = Tagger()
         self._random = Random()
         self._group_commit = GroupCommit()
         self.step_inputs = StepInputs()
@@ -181,7 +181,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         check_thread_id(graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
-        new_checkpoint = writer.Checkpoint(checkpoint, full_metadata, parent_id, new_versions)
+        labels = labels_of(graph, config, full_metadata)
+        content = checkpoint | {RUN_TAGS: list(labels.tags)} if labels.tags else checkpoint
+        new_checkpoint = writer.Checkpoint(content, full_metadata, parent_id, new_versions)
         inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
         new_checkpoint = new_checkpoint.with_small_metadata(self.codec)
 
@@ -213,6 +215,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             await checkpoint_ids.check_order(
                 client, graph, checkpoint["id"], parent_id, is_parent_latest=state is not None
             )
+            tag = await self._tagger.for_checkpoint(
+                client, graph, checkpoint["id"], parent_id, labels, is_parent_latest=bool(state)
+            )
             try:
                 return await writer.put(
                     client,
@@ -223,6 +228,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                     new_checkpoint,
                     inputs,
                     begin_with_results,
+                    tag=tag,
                 )
             except ConflictError:
                 self._cache.discard(graph)
@@ -262,8 +268,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             if await self._group_commit.offer(graph, (graph, checkpoint_id, self._claim), result):
                 return
         begin = partial(self._begin, client, graph.thread, reason=reason, extra=inputs.extra)
+        tag = self._tagger.for_task(graph, {channel for channel, _ in writes})
         await self._save_head(
-            client, await writer.put_writes(client, begin, graph.thread, packed, inputs)
+            client, await writer.put_writes(client, begin, graph.thread, packed, inputs, tag)
         )
 
     async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
@@ -277,6 +284,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         """Read a checkpoint, and prepare `step_inputs`: every run begins with this call."""
         saved = await self._read_tuple(client, config)
         self.step_inputs.location = location_of(client)
+        self._tagger.start_run(GraphKeys.of(config), (saved and saved.pending_writes) or ())
         if saved is not None and saved.pending_writes:
             self.step_inputs.resume(GraphKeys.of(config).thread, saved.checkpoint["id"])
         return saved
@@ -405,7 +413,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         Yields:
             The checkpoints, newest first.
         """
-        matches = self._clients.run(find, self.codec, self._indexes, config, filter, before, limit)
+        matches = self._clients.run(find, self.codec, config, filter, before, limit)
         while matches:
             checkpoints, matches = self._clients.run(load_first, self.codec, matches)
             yield from checkpoints
@@ -419,7 +427,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
         """The asyncio version of `list`."""
-        matches = await find(self._client, self.codec, self._indexes, config, filter, before, limit)
+        matches = await find(self._client, self.codec, config, filter, before, limit)
         while matches:
             checkpoints, matches = await load_first(self._client, self.codec, matches)
             for checkpoint in checkpoints:

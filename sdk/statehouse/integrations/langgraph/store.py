@@ -27,12 +27,12 @@ from statehouse import AsyncStatehouse, Backfill, Embedded, InvalidRequestError
 from statehouse.integrations._base.awaitables import AwaitableInt, FinishedFuture
 from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.integrations._base.clients import ClientOrUrl, Clients
-from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
 from statehouse.integrations.langgraph.provenance import calling_step
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, copy_result
+from statehouse.integrations.langgraph.store_namespaces import list_namespaces
 from statehouse.limits import ATTACHMENT_BYTES_MAX
 
 _BACKFILL_BATCH_ITEMS: Final = 64
@@ -80,7 +80,6 @@ class StatehouseStore(SqlReplacement, BaseStore):
         self.embeddings = self._index and self._index.embeddings
         self._clients = Clients(client, **options)
         self._calls = ConcurrentCalls()
-        self._listings = Indexes()
 
     @property
     def supports_ttl(self) -> bool:
@@ -178,7 +177,7 @@ class StatehouseStore(SqlReplacement, BaseStore):
             raise InvalidRequestError("this store has no index=; nothing was written")
         op = SearchOp(namespace_prefix, limit=sys.maxsize)
         validate_op_namespace(op)
-        items = await store_reader.newest(client, Indexes(), op)
+        items = await store_reader.newest(client, op)
         progress, matches = Backfill(len(items)), self._index.embedder.matches
         for start in range(0, len(items), _BACKFILL_BATCH_ITEMS):
             batch = items[start : start + _BACKFILL_BATCH_ITEMS]
@@ -276,15 +275,15 @@ class StatehouseStore(SqlReplacement, BaseStore):
             items = [await item.loaded(client) for item in candidates]
             return (items[0].as_item(Item) if items else None), items
         if isinstance(op, SearchOp) and store_reader.has_query(op):
-            matches = await store_search.search(client, op, self._index, self._listings)
+            matches = await store_search.search(client, op, self._index)
             results = [item.as_item(SearchItem, score=score) for item, score in matches]
             return results, [match.item for match in matches]
         if isinstance(op, SearchOp):
-            page = await store_reader.newest(client, self._listings, op)
+            page = await store_reader.newest(client, op)
             items = [await item.loaded(client) for item in page]
             return [item.as_item(SearchItem) for item in items], items
         if isinstance(op, ListNamespacesOp):
-            return await store_reader.list_namespaces(client, self._listings, op), []
+            return await list_namespaces(client, op), []
         raise InvalidRequestError(f"Unknown operation type: {type(op)}; nothing was written")
 
 

@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 from langgraph.store.base import SearchOp
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse.integrations._base.sorted_index import Indexes
 from statehouse.integrations.langgraph import store_reader
 from statehouse.integrations.langgraph.store_filters import compile_filter
 from statehouse.integrations.langgraph.store_index import StoreIndex
@@ -21,9 +20,7 @@ class Match(NamedTuple):
     score: float | None = None
 
 
-async def search(
-    client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None, listings: Indexes
-) -> list[Match]:
+async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None) -> list[Match]:
     """Return the page of a search that has a query."""
     count, namespace = op.offset + op.limit, op.namespace_prefix
     agents = (
@@ -33,7 +30,7 @@ async def search(
     matches = await _ranked(client, op, agents, count, options)
     if len(matches) < count and index is None:
         # Without an index, the official stores return the newest items, whatever the query.
-        newest = await store_reader.newest(client, listings, op._replace(offset=0, limit=count))
+        newest = await store_reader.newest(client, op._replace(offset=0, limit=count))
         matched_names = {match.item.names for match in matches}
         matches += [Match(item) for item in newest if item.names not in matched_names]
     return [Match(await item.loaded(client), score) for item, score in matches[op.offset : count]]

@@ -29,6 +29,7 @@ from statehouse.integrations.langgraph.records import (
     write_parts,
 )
 from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
+from statehouse.integrations.langgraph.tagging import Tag, no_tag
 
 Begin = Callable[[], AsyncTransaction]
 BeginWithResults = Callable[[], tuple[AsyncTransaction, dict[str, bytes]]]
@@ -131,6 +132,7 @@ async def put(
     new: Checkpoint,
     inputs: Inputs = NO_INPUTS,
     begin_with_results: BeginWithResults | None = None,
+    tag: Tag = no_tag,
 ) -> tuple[Any, GraphState]:
     """Commit a checkpoint, and return the transaction and the graph's new state.
 
@@ -183,6 +185,7 @@ async def put(
             record = key.rsplit(".", 2)[0]
             tx.require(thread, record, unchanged_since=state.read_at)
     _require_parts(tx, thread, part_commits)
+    tag(tx)
     commit_ts = await tx.commit()
     remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
     rows = {} if state is None else {key: state.rows[key] for key in referenced & state.rows.keys()}
@@ -200,6 +203,7 @@ async def put_writes(
     thread: str,
     packed: Sequence[Packed],
     inputs: Inputs = NO_INPUTS,
+    tag: Tag = no_tag,
 ) -> Any:
     """Commit the result of `pack_writes`, and return the transaction."""
 
@@ -213,6 +217,7 @@ async def put_writes(
             write = tx.write if is_error_or_interrupt(key) else tx.create
             write(thread, key, value)
         _require_parts(tx, thread, part_commits)
+        tag(tx)
         await tx.commit()  # Conflicts if a concurrent checkpoint deleted the parts as orphans.
         return tx
 

@@ -13,9 +13,7 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import groupby
 from operator import attrgetter
 from secrets import token_hex
 from typing import Any, Final
@@ -31,9 +29,9 @@ from statehouse import (
     StateResult,
 )
 from statehouse._search.text import text_of
+from statehouse.conversations.recency import Updated, newest
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.deletion import PENDING, finish_erasures, schedule_erasure
-from statehouse.integrations._base.sorted_index import Entry, Indexes, Source
 from statehouse.integrations.mcp_server.index import NameIndex
 
 _FACT_PREFIX: Final = "fact/"
@@ -41,18 +39,6 @@ _GENERATED_KEY: Final = re.compile(
     rf"({_FACT_PREFIX}|entity/|relation/|/memories/|{PENDING})[0-9a-f]{{32}}"
 )
 """Keys that are ids, not names: those of facts, and of integrations that may share the agent."""
-
-
-@dataclass(frozen=True)
-class _Facts(Source):
-    """The facts with their keys, most recently written first."""
-
-    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
-        return [
-            Entry(0, -row.commit_ts, agent_id, row.key, name)
-            for row in rows
-            if (name := _fact_key(row))
-        ]
 
 
 class Memory:
@@ -71,7 +57,6 @@ class Memory:
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
         self._index = NameIndex(self._client, agent_id, _fact_key, [""], [_FACT_PREFIX])
-        self._listings = Indexes()
         self._lock = asyncio.Lock()
         """Serializes writes, which share the index and could conflict."""
 
@@ -219,15 +204,18 @@ class Memory:
         self, prefix: str, limit: int, at: int | str | datetime | None
     ) -> list[StateResult]:
         """Return the last written facts whose keys have a prefix."""
-        source = _Facts(self._agent_id, "")
-        if at is None:
-            index = await self._listings.current(self._client, source)
-            entries = _first_facts(index.ordered, prefix, limit)
-            return [row for _, row in await index.read(self._client, entries)]
-        rows = await self._client.scan_prefix(self._agent_id, "", at=at)
-        ordered = sorted(await source.entries(self._client, self._agent_id, rows))
-        by_key = {row.key: row for row in rows}
-        return [by_key[entry.key] for entry in _first_facts(ordered, prefix, limit)]
+
+        async def select(rows: list[Any]) -> list[Updated[None]]:
+            # After a merge, several keys may hold one fact, and the last write wins.
+            by_name = {
+                name: Updated(row.committed_at, row, None)
+                for row in sorted(rows, key=attrgetter("commit_ts", "key"))
+                if (name := _fact_key(row)) and name.startswith(prefix)
+            }
+            return list(by_name.values())
+
+        found = await newest(self._client, self._agent_id, "", limit, select, at=at)
+        return [updated.row for updated in found]
 
     async def _replay_fact(self, key: str, limit: int) -> tuple[set[str], list[dict[str, Any]]]:
         """Return the keys that ever stored a fact, and its last `limit` changes, oldest first."""
@@ -254,17 +242,6 @@ class Memory:
         rows = await self._client.scan_prefix(self._agent_id, "")
         stored = {fact["key"] for row in rows if row.key not in keys and (fact := _fact(row))}
         return stored & deleted
-
-
-def _first_facts(entries: Iterable[Entry], prefix: str, limit: int) -> list[Entry]:
-    """Select facts. After a merge, several keys may hold one fact, and the last write wins."""
-    by_name: dict[str, Entry] = {}
-    for _, same_commit in groupby(entries, attrgetter("rank")):
-        if len(by_name) >= limit:
-            break
-        facts = {entry.detail: entry for entry in same_commit if entry.detail.startswith(prefix)}
-        by_name |= {name: entry for name, entry in facts.items() if name not in by_name}
-    return list(by_name.values())[:limit]
 
 
 def _fact(version: StateResult | Operation) -> dict[str, Any]:

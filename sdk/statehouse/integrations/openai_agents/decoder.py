@@ -3,7 +3,9 @@
 from dataclasses import replace
 from typing import Any, Final
 
+from statehouse._values.names import NAMES, is_shortened
 from statehouse.conversations.content import (
+    as_dict,
     as_text,
 )
 from statehouse.conversations.model import (
@@ -31,6 +33,13 @@ class OpenAIAgentsDecoder(SessionDecoder):
             return []
         entries, _ = await self.scan(source, "item/", 1, None)
         return [""] if entries else []
+
+    async def thread_id(self, source: Source) -> str:
+        if is_shortened(source.agent_id):
+            (row,) = await source.read(source.key(NAMES))
+            if isinstance(name := as_dict(row.value).get(source.agent_id), str):
+                return name
+        return source.agent_id.removeprefix(_AGENT_PREFIX)
 
     def items_prefix(self, path: str) -> str:
         return "item/"

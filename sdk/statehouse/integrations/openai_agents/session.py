@@ -5,14 +5,16 @@ The agent is named `openai-agents/<session id>`. Its keys are `item/<order>`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
-from statehouse import StateResult
+from statehouse import AsyncTransaction, StateResult
 from statehouse._shared.extras import requires_extra
-from statehouse._values.names import fit_name
+from statehouse._values.names import NAMES, fit_name, is_shortened
+from statehouse.conversations import tag_thread
+from statehouse.conversations.content import as_dict, as_text
 from statehouse.integrations._base.batching import OPERATIONS_MAX, encoded
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
@@ -60,6 +62,9 @@ class StatehouseSession(ClientOwner):
         session_settings: Its `limit` is the default for `get_items`.
         erase_on_delete: Whether `clear_session`, `pop_item` and compaction also erase the items
             that they remove from history, and from forks of the session.
+        metadata: What `find_threads` finds the session by, such as `{"user_id": "u217"}`. If this
+            or `tags` is given, the next write replaces the stored metadata and tags.
+        tags: Tags to find the session by.
         db_path: Another name for `client`, as in `SQLiteSession`.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
@@ -71,6 +76,8 @@ class StatehouseSession(ClientOwner):
         session_settings: SessionSettings | dict[str, Any] | None = None,
         *,
         erase_on_delete: bool = False,
+        metadata: Mapping[str, Any] | None = None,
+        tags: Sequence[str] | None = None,
         db_path: ClientOrUrl = None,
         **options: Any,
     ) -> None:
@@ -79,6 +86,7 @@ class StatehouseSession(ClientOwner):
         self._clients = Clients(one_location(client=client, db_path=db_path), **options)
         self._agent_id = fit_name(f"openai-agents/{session_id}")
         self._erase_on_delete = erase_on_delete
+        self._metadata, self._tags = metadata, tags
 
     @classmethod
     def from_url(
@@ -186,6 +194,19 @@ class StatehouseSession(ClientOwner):
 
     async def _add(self, writer: ValueWriter, items: list[TResponseInputItem]) -> None:
         await writer.append(self._agent_id, _ITEM_PREFIX, [encoded(item)[0] for item in items])
+        self._tag(writer.tx, items)
+
+    def _tag(self, tx: AsyncTransaction, last_items: Sequence[Any]) -> None:
+        if is_shortened(self._agent_id):
+            tx.create(self._agent_id, NAMES, {self._agent_id: self.session_id})
+        tag_thread(
+            tx,
+            self._agent_id,
+            _ACTOR,
+            metadata=self._metadata,
+            tags=self._tags,
+            status="waiting" if _has_open_call(last_items) else None,
+        )
 
     async def _delete(
         self, change: Callable[[ValueWriter], Awaitable[Result]], reason: str
@@ -220,6 +241,7 @@ class StatehouseSession(ClientOwner):
             return None
         (item,) = await load_items(self._client, self._agent_id, last)
         await self._delete_last(writer, last)
+        self._tag(writer.tx, [])
         return item
 
     async def _delete_last(self, writer: ValueWriter, rows: list[StateResult]) -> None:
@@ -229,6 +251,22 @@ class StatehouseSession(ClientOwner):
             writer.tx.delete(self._agent_id, row.key)
         if self._erase_on_delete:
             schedule_erasure(writer.tx, self._agent_id, keys=[row.key for row in rows])
+
+
+def _has_open_call(items: Sequence[Any]) -> bool:
+    """The runner stores a tool call together with its output, unless it waits for approval."""
+    calls = set()
+    for item in map(as_dict, items):
+        match item.get("type"):
+            case "function_call":
+                calls.add(as_text(item.get("call_id")))
+            case "function_call_output":
+                calls.discard(as_text(item.get("call_id")))
+            case "mcp_approval_request":
+                calls.add(as_text(item.get("id")))
+            case "mcp_approval_response":
+                calls.discard(as_text(item.get("approval_request_id")))
+    return bool(calls)
 
 
 def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:

@@ -1,7 +1,7 @@
 """The decoder for conversation stores of Pydantic AI."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import quote, unquote
@@ -27,9 +27,12 @@ from statehouse.conversations.model import (
     ResumePoint,
     Role,
     Step,
+    Thread,
 )
+from statehouse.conversations.recency import Updated, newest
 from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import Labels
 from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_record_key
 from statehouse.models.state import StateResult
 
@@ -43,6 +46,7 @@ class PydanticAIDecoder(SessionDecoder):
 
     framework = "pydantic-ai"
     hides_bookkeeping = False  # A commit without steps can change the title.
+    shares_agent = True
 
     def owns(self, agent_id: str, key: str) -> bool:
         return _STORE_KEY.fullmatch(key) is not None
@@ -53,6 +57,37 @@ class PydanticAIDecoder(SessionDecoder):
         if not first or not {"head_id", "revision"} <= as_dict(first[0].value).keys():
             return []
         return [await _conversation_id(source, key) for key in await source.keys(PYDANTIC_RECORDS)]
+
+    async def threads(
+        self, source: Source, matches: Callable[[Thread], bool], limit: int | None
+    ) -> list[Thread]:
+        async def select(rows: list[StateResult]) -> list[Updated[Thread]]:
+            threads = [(row, await self._thread(source, row)) for row in rows]
+            return [
+                Updated(thread.last_activity, row, thread)
+                for row, thread in threads
+                if thread and matches(thread)
+            ]
+
+        found = await newest(source.client, source.agent_id, PYDANTIC_RECORDS, limit, select)
+        return [updated.item for updated in found]
+
+    async def _thread(self, source: Source, row: Any) -> Thread | None:
+        record = as_dict(await read_value(source, row))
+        if not (name := as_text(record.get("conversation_id"))):
+            return None
+        deferred = as_dict(record.get("deferred_tool_requests"))
+        labels = Labels.of([as_dict(record.get("metadata")), {"scope": record.get("scope")}])
+        return Thread(
+            agent_id=source.agent_id,
+            thread_id=name,
+            framework=self.framework,
+            status="waiting" if deferred.get("approvals") or deferred.get("calls") else None,
+            metadata=dict(labels.metadata),
+            tags=(),
+            last_activity=row.committed_at,
+            path=name,
+        )
 
     def items_prefix(self, path: str) -> str:
         return f"line/{quote(path, safe='')}/"

@@ -14,22 +14,22 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from itertools import islice
 from secrets import token_hex
 from typing import Any, Final
 from urllib.parse import quote
 
-from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
+from statehouse import AsyncTransaction, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import fit_segment
+from statehouse.conversations import tag_thread
+from statehouse.conversations.recency import Updated, newest
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import delete_job, erase_values
 from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
-from statehouse.integrations._base.sorted_index import Entry, Indexes, Source
 from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_record_key
 
 with requires_extra("pydantic-ai"):
@@ -57,25 +57,6 @@ class _LostEntryError(LostValueError, LookupError):
     """Pydantic AI expects a LookupError, and reads again if the conversation changed meanwhile."""
 
 
-@dataclass(frozen=True)
-class _Records(Source):
-    """The conversations, most recently saved first, optionally grouped by their scope."""
-
-    by_scope: bool
-
-    def group(self, scope: str | None) -> int:
-        """Return the group of a scope's conversations."""
-        return hash(scope) if self.by_scope else 0
-
-    async def entries(self, client: AsyncStatehouse, agent_id: str, rows: list[Any]) -> list[Entry]:
-        entries = []
-        for row, fields in zip(rows, await load_items(client, agent_id, rows), strict=True):
-            record = _decoded(_RECORD_ADAPTER, fields)
-            rank = -record.updated_at.timestamp()
-            entries.append(Entry(self.group(record.scope), rank, agent_id, row.key, record.scope))
-        return entries
-
-
 class StatehouseConversationStore(ClientOwner, ConversationStore):
     """A `ConversationStore` for Pydantic AI.
 
@@ -100,7 +81,6 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         self._clients = Clients(client, **options)
         self._agent_id = agent_id
         self._erase_on_delete = erase_on_delete
-        self._indexes = Indexes()
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """Read a conversation without its messages.
@@ -126,11 +106,17 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         Returns:
             Their records, the most recently saved first.
         """
-        source = _Records(self._agent_id, PYDANTIC_RECORDS, by_scope=scope is not None)
-        index = await self._indexes.current(self._client, source)
-        group = index.group(source.group(scope))
-        entries = islice((entry for entry in group if scope in (None, entry.detail)), limit)
-        return [await self._record(row) for _, row in await index.read(self._client, entries)]
+
+        async def select(rows: list[StateResult]) -> list[Updated[ConversationRecord]]:
+            records = [(row, await self._record(row)) for row in rows]
+            return [
+                Updated(record.updated_at, row, record)
+                for row, record in records
+                if scope in (None, record.scope)
+            ]
+
+        found = await newest(self._client, self._agent_id, PYDANTIC_RECORDS, limit, select)
+        return [updated.item for updated in found]
 
     async def write_record(
         self,
@@ -374,6 +360,8 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         if stored:
             record = replace(record, title=stored.title, metadata=stored.metadata)
         self._put_record(writer, record)
+        if not stored:  # The decoder reads each conversation's metadata and status from its record.
+            tag_thread(tx, self._agent_id, "pydantic-ai")
 
     def _put_record(self, writer: ValueWriter, record: ConversationRecord) -> None:
         fields = _encoded(_RECORD_ADAPTER, record)

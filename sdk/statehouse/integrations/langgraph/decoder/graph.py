@@ -1,17 +1,16 @@
 """Reads the checkpoints, channel values and task results of one graph in a thread."""
 
 import base64
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from itertools import groupby
 from typing import Any, Final
 from urllib.parse import unquote
 
 import msgspec
 
-from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, as_text, as_time
+from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, as_list, as_text, as_time
 from statehouse.conversations.model import Placeholder
 from statehouse.conversations.source import Rows, Source
 from statehouse.errors import LostValueError
@@ -26,8 +25,10 @@ from statehouse.integrations.langgraph.layout import (
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
+    is_stop_key,
     join_of,
     stored_writes,
+    time_of_id,
     unpack_records,
 )
 from statehouse.models.state import StateResult
@@ -48,9 +49,6 @@ _RESERVED_CHANNELS: Final = frozenset(
 _BRANCH_CHANNELS_FORMAT: Final = 3
 """The first checkpoint format without a channel for each node and for each conditional edge."""
 
-_UUID6: Final = re.compile(r"([0-9a-f]{8})-([0-9a-f]{4})-6([0-9a-f]{3})-")
-_UUID_EPOCH: Final = datetime(1582, 10, 15, tzinfo=UTC)
-
 
 class _CheckpointRecord(msgspec.Struct):
     """The fields of a checkpoint's record that decoding relies on."""
@@ -62,6 +60,7 @@ class _CheckpointRecord(msgspec.Struct):
     metadata: Any = None
     channel_versions: Any = None
     versions_seen: Any = None
+    run_tags: Any = None
 
 
 @dataclass(slots=True)
@@ -85,6 +84,7 @@ class Checkpoint:
     """LangGraph's version of the checkpoint format."""
     next_nodes: list[str] = field(default_factory=list)
     """The nodes that its edges start, once `GraphReader.load_next_nodes` has read them."""
+    tags: list[Any] = field(default_factory=list)
 
     @property
     def stored_channels(self) -> list[str]:
@@ -179,7 +179,7 @@ class GraphReader:
         ]
         queries = [self.source.key(self.keys.checkpoint(name), at) for name, at in missing]
         for (name, _), row in zip(missing, await self.source.get(queries), strict=True):
-            self._checkpoints[name] = _checkpoint_of(name, row)
+            self._checkpoints[name] = checkpoint_of(name, row)
         return await self._expand_imported([self._checkpoints[name] for name, _ in references])
 
     async def _expand_imported(self, checkpoints: list[Checkpoint]) -> list[Checkpoint]:
@@ -256,7 +256,7 @@ class GraphReader:
     def _cache_checkpoints(self, rows: Rows) -> None:
         for row in rows:
             checkpoint_id = self._id_of(row.key)
-            self._checkpoints[checkpoint_id] = _checkpoint_of(checkpoint_id, row)
+            self._checkpoints[checkpoint_id] = checkpoint_of(checkpoint_id, row)
 
     def _id_of(self, key: str) -> str:
         return unquote(key.removeprefix(self.keys.checkpoints))
@@ -328,7 +328,7 @@ class GraphReader:
         parts = [row for row in rows if "." in row.key.rpartition("/")[2]]
         records = [row for row in rows if "." not in row.key.rpartition("/")[2]]
         for row in list(records):
-            if row.version > 1 and row.key.endswith(("/-1", "/-3")):
+            if row.version > 1 and is_stop_key(row.key):
                 records += [old for old in await self.source.earlier_versions(row) if old.exists]
         records.sort(key=lambda row: row.commit_ts)
         by_commit = groupby(records, lambda row: row.commit_ts)
@@ -376,7 +376,8 @@ def _task_of(task_id: str, records: list[Any], parts: Rows) -> Task:
     return Task(task_id, path, records[0].commit_ts, ended_at, values, as_text(imported_node))
 
 
-def _checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpoint:
+def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpoint:
+    """Decode a checkpoint's record."""
     if isinstance(row, Placeholder):
         return Checkpoint(checkpoint_id, loss=row)
     if not row.exists:
@@ -387,24 +388,17 @@ def _checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkp
         return Checkpoint(
             id=checkpoint_id,
             commit_ts=row.commit_ts,
-            created_at=as_time(record.ts) or _time_of_id(checkpoint_id),
+            created_at=as_time(record.ts) or time_of_id(checkpoint_id),
             parent_id=record.parent,
             descriptors=record.values,
             versions=as_dict(record.channel_versions),
             versions_seen=as_dict(record.versions_seen),
             metadata=_metadata_of(record.metadata),
             format=record.v,
+            tags=as_list(record.run_tags),
         )
     except MALFORMED_ERRORS:
         return Checkpoint(checkpoint_id, row.commit_ts, loss=Placeholder.of("malformed"))
-
-
-def _time_of_id(checkpoint_id: str) -> datetime | None:
-    """Return the time in a version 6 UUID (RFC 9562). Encryption hides `ts`, but not the id."""
-    match = _UUID6.match(checkpoint_id)
-    if match is None:
-        return None
-    return _UUID_EPOCH + timedelta(microseconds=int("".join(match.groups()), 16) // 10)
 
 
 def _check_descriptors(record: _CheckpointRecord) -> None:

@@ -11,6 +11,8 @@ from statehouse._values.names import is_shortened, name_or_segment
 from statehouse.conversations import Decoder
 from statehouse.conversations.model import Conversation, Message, Placeholder, Step
 from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import Labels, ThreadStatus
+from statehouse.integrations.langgraph.decoder import summary
 from statehouse.integrations.langgraph.decoder.changes import Edge, MessageChannel
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader
 from statehouse.integrations.langgraph.decoder.serialization import is_message_list
@@ -52,6 +54,18 @@ class LangGraphDecoder(Decoder):
         if task_ids := write.extra.get(BACKGROUND_TASKS, "").split():
             return [step for step in steps if step.id.partition("@")[0] in task_ids]
         return [step for step in steps if step.name == write.extra.get("node")] or steps
+
+    async def thread_id(self, source: Source) -> str:
+        """Return the `thread_id`, which differs from the agent's id if that is shortened."""
+        return await summary.thread_id(source)
+
+    async def labels(self, source: Source) -> Labels:
+        """Return the metadata and tags of all checkpoints."""
+        return await summary.labels(source)
+
+    async def status(self, source: Source, tagged: ThreadStatus | None) -> ThreadStatus | None:
+        """Read the status from the tasks: the attribute stays until the next checkpoint."""
+        return await summary.status(source)
 
     async def paths(self, source: Source) -> list[str]:
         """Return the graphs in a thread."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
 from statehouse._values.names import fit_name
+from statehouse.conversations.tagging import Labels
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph import writer
@@ -22,10 +23,12 @@ from statehouse.integrations.langgraph.layout import (
     StoredWrite,
     quoted,
     stored_writes,
+    time_of_id,
     unpack_records,
 )
 from statehouse.integrations.langgraph.reader import read_channels
 from statehouse.integrations.langgraph.records import RawCodec
+from statehouse.integrations.langgraph.tagging import Tagger
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 
 _CODEC: Final = RawCodec()
@@ -77,6 +80,7 @@ class _ThreadCopier:
         self._source = source
         self._is_continued = is_continued
         self._states: dict[GraphKeys, writer.GraphState] = {}
+        self._tagger = Tagger()
 
     async def copy(self, graph: GraphKeys, checkpoint_id: str, counts: Counts) -> bool:
         """Copy a checkpoint and its writes. Return False if the thread must not be written.
@@ -127,9 +131,17 @@ class _ThreadCopier:
         begin = partial(self._begin, run_id=str(checkpoint.metadata.get("run_id") or ""))
         while True:
             state = self._states.pop(graph, None)
+            tag = await self._tagger.for_checkpoint(
+                self._client,
+                graph,
+                checkpoint.content["id"],
+                checkpoint.parent_id,
+                Labels.of([checkpoint.metadata]),
+                is_parent_latest=state is not None,
+            )
             with suppress(ConflictError):
                 _, self._states[graph] = await writer.put(
-                    self._client, _CODEC, begin, graph, state, checkpoint
+                    self._client, _CODEC, begin, graph, state, checkpoint, tag=tag
                 )
                 break
         if not (await self._is_stored(graph, checkpoint)):
@@ -145,7 +157,9 @@ class _ThreadCopier:
                 replace(record, header=record.header | {IMPORTED_NODE: nodes.get(task, "")})
                 for record in writer.pack_writes(_CODEC, prefix, numbered, path)
             ]
-            await writer.put_writes(self._client, self._begin, graph.thread, packed)
+            channels = {write.channel for write in writes if write.task == task}
+            tag = self._tagger.for_task(graph, channels, time_of_id(checkpoint_id))
+            await writer.put_writes(self._client, self._begin, graph.thread, packed, tag=tag)
         if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
             raise ValueError("Statehouse has different pending writes for it")
 

@@ -1,0 +1,57 @@
+"""Reads what `find_threads` needs to know about a thread beyond its attributes."""
+
+from statehouse._values.names import is_shortened
+from statehouse.conversations.content import as_dict
+from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import Labels, ThreadStatus
+from statehouse.integrations.langgraph.decoder.graph import GraphReader, checkpoint_of
+from statehouse.integrations.langgraph.layout import (
+    CHECKPOINTS,
+    LARGE_METADATA,
+    RESUME,
+    GraphKeys,
+    stop_of,
+)
+
+
+async def thread_id(source: Source) -> str:
+    """Return the id that the application gave the thread."""
+    if is_shortened(source.agent_id):
+        (rows,) = await source.read(source.prefix(CHECKPOINTS, limit=1))
+        match rows and rows[0].value:
+            case {"names": [str(name), _]}:
+                return GraphKeys(source.agent_id, "").named([name, ""]).thread_id
+    return source.agent_id
+
+
+async def labels(source: Source) -> Labels:
+    """Return the metadata and tags of all checkpoints."""
+    metadata, tags = [], []
+    (rows,) = await source.read(source.prefix(CHECKPOINTS))
+    for row in rows:
+        graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, row.key)
+        checkpoint = checkpoint_of(checkpoint_id, row)
+        metadata.append(checkpoint.metadata)
+        tags += checkpoint.tags
+        if LARGE_METADATA in checkpoint.descriptors:
+            (large,) = await GraphReader(source, graph.ns).values([(checkpoint, LARGE_METADATA)])
+            metadata.append(as_dict(large))
+    return Labels.of(metadata, tags)
+
+
+async def status(source: Source) -> ThreadStatus | None:
+    """Return how the tasks of the latest checkpoint stopped. A failure takes precedence.
+
+    A subgraph's error or interrupt is also that of the task that called it.
+    """
+    reader = GraphReader(source, "")
+    head = await reader.latest(1)
+    if head is None or head.loss:
+        return None
+    (attempts,) = await reader.tasks([head])
+    last_stops = {
+        task.id: stop_of(channels)
+        for task in sorted(attempts, key=lambda task: task.commit_ts)
+        if (channels := {name for name, _ in task.writes} - {RESUME})
+    }
+    return min(filter(None, last_stops.values()), default=None)

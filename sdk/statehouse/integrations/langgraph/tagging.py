@@ -1,0 +1,159 @@
+"""Keeps the attributes of a thread up to date, in the commits of its checkpoints and tasks.
+
+Listings rely on three invariants:
+
+- The attributes have the indexed metadata and tags of every checkpoint, or have overflowed.
+- No checkpoint's id is more than `SORT_KEY_LAG_US_MAX` later than the sort key, unless the thread
+  is `UNORDERED`. The lag lets quick steps leave the attributes alone.
+- If a task of the outer graph's latest checkpoint failed or was interrupted, `status` says so.
+
+The attributes may claim more than is true, because listings check the threads that they select.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
+from statehouse.conversations.tagging import (
+    FRAMEWORK,
+    STATUS,
+    UNORDERED,
+    Labels,
+    Pair,
+    sort_key_of,
+)
+from statehouse.integrations.langgraph.layout import (
+    ERROR,
+    INTERRUPT,
+    STOPPED,
+    GraphKeys,
+    is_stop_key,
+    stop_of,
+    time_of_id,
+)
+
+NAME: Final = "langgraph"
+SORT_KEY_LAG_US_MAX: Final = 25_000
+
+_REMEMBERED_MAX: Final = 10_000
+
+Tag = Callable[[AsyncTransaction], None]
+"""Adds the update of the attributes to a transaction."""
+
+
+def no_tag(tx: AsyncTransaction) -> None:
+    """The `Tag` of a commit that leaves the attributes alone."""
+
+
+def labels_of(graph: GraphKeys, config: Mapping[str, Any], metadata: Mapping[str, Any]) -> Labels:
+    """Return the labels of a checkpoint. A subgraph's tags include LangGraph's own."""
+    return Labels.of([metadata], () if graph.ns else config.get("tags") or ())
+
+
+@dataclass(frozen=True, slots=True)
+class _Tagged:
+    """What a run has last stored in the attributes, and its graph's latest checkpoint."""
+
+    checkpoint_id: str
+    pairs: list[Pair]
+    sort_key: int
+
+
+class Tagger:
+    """Decides which commits of one saver update the attributes."""
+
+    def __init__(self) -> None:
+        self._tagged: dict[GraphKeys, _Tagged] = {}
+        self._stopped: set[str] = set()
+        """Threads whose status the next checkpoint may have to clear."""
+
+    def start_run(self, graph: GraphKeys, pending_writes: Iterable[Any]) -> None:
+        """Note that a graph's checkpoint was read, as every run does first."""
+        self._tagged.pop(graph, None)
+        if not graph.ns and any(write[1] in (ERROR, INTERRUPT) for write in pending_writes):
+            self._note_stop(graph.thread)
+
+    async def for_checkpoint(
+        self,
+        client: AsyncStatehouse,
+        graph: GraphKeys,
+        checkpoint_id: str,
+        parent_id: str | None,
+        labels: Labels,
+        *,
+        is_parent_latest: bool,
+    ) -> Tag:
+        """Return the update for one attempt to commit a checkpoint.
+
+        `is_parent_latest` means that the commit fails if the graph has changed since the parent.
+        """
+        pairs, time = labels.indexed_pairs(), time_of_id(checkpoint_id)
+        sort_key = sort_key_of(time) if time else None
+        is_unknown = parent_id is not None and not is_parent_latest
+        may_have_status = not graph.ns and (is_unknown or graph.thread in self._stopped)
+        last = self._tagged.get(graph) if is_parent_latest else None
+        if (
+            last is not None
+            and (last.checkpoint_id, last.pairs) == (parent_id, pairs)
+            and sort_key is not None
+            and sort_key <= last.sort_key + SORT_KEY_LAG_US_MAX
+            and not may_have_status
+        ):
+            self._tagged[graph] = _Tagged(checkpoint_id, pairs, last.sort_key)
+            return no_tag
+        if len(self._tagged) >= _REMEMBERED_MAX:
+            self._tagged.clear()
+        self._tagged[graph] = _Tagged(checkpoint_id, pairs, sort_key or 0)
+        own = {FRAMEWORK: [NAME]} | ({} if time else {UNORDERED: ["true"]})
+        cleared_at = await self._resumed_at(client, graph, checkpoint_id) if may_have_status else 0
+
+        def tag(tx: AsyncTransaction) -> None:
+            if cleared_at:
+                tx.require(graph.thread, STOPPED, unchanged_since=cleared_at)
+            status: dict[str, list[str]] = {STATUS: []} if cleared_at else {}
+            tx.update_attributes(
+                graph.thread, set=own | status, add=labels.attributes(), sort_key=sort_key
+            )
+
+        return tag
+
+    def for_task(self, graph: GraphKeys, channels: set[str], time: datetime | None = None) -> Tag:
+        """Return the update for a task's writes. Parallel tasks add to the status in any order."""
+        status = None if graph.ns else stop_of(channels)
+        if status is None:
+            return no_tag
+        self._note_stop(graph.thread)
+        sort_key = sort_key_of(time) if time else None
+
+        def tag(tx: AsyncTransaction) -> None:
+            tx.write(graph.thread, STOPPED, None)
+            tx.update_attributes(
+                graph.thread, set={FRAMEWORK: NAME}, add={STATUS: status}, sort_key=sort_key
+            )
+
+        return tag
+
+    async def _resumed_at(
+        self, client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str
+    ) -> int:
+        """Return a commit_ts at which the status was that of an older checkpoint, or else 0.
+
+        LangGraph commits in the background, so a task's interrupt may precede its checkpoint.
+        """
+        self._stopped.discard(graph.thread)
+        marker, writes = await client.read(
+            Get(graph.thread, STOPPED),
+            Scan(graph.thread, graph.all_writes, after=graph.writes(checkpoint_id)),
+            preview_bytes=0,
+        )
+        if any(is_stop_key(row.key) for row in writes):
+            self._note_stop(graph.thread)
+            return 0
+        return int(marker.served_at)
+
+    def _note_stop(self, thread: str) -> None:
+        if len(self._stopped) >= _REMEMBERED_MAX:
+            self._stopped.clear()
+        self._stopped.add(thread)

@@ -1,0 +1,296 @@
+"""`find_threads` finds what each integration wrote, and agrees with the framework on its status."""
+
+import operator
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, TypedDict
+from uuid import uuid4
+
+import pytest
+from google.adk.events.event import Event
+from google.genai import types
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.graph import START, StateGraph
+from langgraph.types import Command, interrupt
+from pydantic_ai import DeferredToolRequests
+from pydantic_ai.conversation import Conversation
+from pydantic_ai.messages import ToolCallPart
+from statehouse.conversations import find_threads
+from statehouse.integrations.claude import StatehouseSessionStore
+from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.langgraph import StatehouseSaver, tagging
+from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+
+from statehouse import AsyncStatehouse, Statehouse
+
+
+@pytest.fixture
+def namespace():
+    return f"test-{uuid4()}"
+
+
+@pytest.fixture
+def client(url, namespace):
+    with Statehouse(url, namespace) as client:
+        yield client
+
+
+@pytest.fixture
+async def async_client(url, namespace):
+    async with AsyncStatehouse(url, namespace) as client:
+        yield client
+
+
+class State(TypedDict):
+    log: Annotated[list, operator.add]
+
+
+def graph_of(saver, *nodes):
+    """A graph that runs the nodes in parallel."""
+    builder = StateGraph(State)
+    for number, node in enumerate(nodes):
+        builder.add_node(f"node{number}", node).add_edge(START, f"node{number}")
+    return builder.compile(checkpointer=saver)
+
+
+def answer(state):
+    return {"log": ["done"]}
+
+
+def ask(state):
+    return {"log": [interrupt("approve?")]}
+
+
+def config_of(thread, tags=(), **metadata):
+    return {"configurable": {"thread_id": thread}, "metadata": metadata, "tags": list(tags)}
+
+
+def run(saver, thread, node=answer, tags=(), **metadata):
+    graph_of(saver, node).invoke({"log": []}, config_of(thread, tags, **metadata))
+
+
+def ids(client, **filters):
+    return [thread.thread_id for thread in find_threads(client, **filters)]
+
+
+def status_of(client, thread="t"):
+    """Return the status, after checking that the filters agree with it."""
+    (found,) = [item for item in find_threads(client) if item.thread_id == thread]
+    for status in ("waiting", "failed"):
+        assert (thread in ids(client, status=status)) == (found.status == status)
+    return found.status
+
+
+def test_threads_are_found_by_the_metadata_and_tags_of_any_run(client):
+    saver, long_id = StatehouseSaver(client), "é" * 900
+    run(saver, "a", user_id="ada", status="gold", run_id="r1", tags=["vip"])
+    run(saver, long_id, user_id=7, note="n" * 300)
+    run(saver, "a", user_id="bob")
+    assert ids(client) == ["a", long_id]
+    for filters in ({"user_id": "ada"}, {"user_id": "bob", "status": "gold"}, {"run_id": "r1"}):
+        assert ids(client, metadata=filters) == ["a"]
+    assert ids(client, metadata={"user_id": "7", "note": "n" * 300}) == [long_id]
+    assert ids(client, metadata={"run_id": "r2"}) == []
+    (thread,) = find_threads(client, tags=["vip"], framework="langgraph")
+    assert thread.metadata == {"user_id": ("ada", "bob"), "status": ("gold",)}
+    assert (thread.tags, thread.status) == (("vip",), None)
+    assert abs(thread.last_activity - datetime.now(UTC)) < timedelta(minutes=10)
+    assert all("run_tags" not in row.checkpoint for row in saver.list(None))
+
+
+def test_a_thread_whose_metadata_overflows_is_never_missed(client):
+    saver, many = StatehouseSaver(client), {f"name{number}": number for number in range(40)}
+    run(saver, "full", **many, user_id="ada")
+    run(saver, "full", ask, tags=["late"], ticket="t1", **dict.fromkeys(many, -1))
+    run(saver, "other", user_id="bob")
+    assert client.get_attributes("full")["user_id"] == ["ada"]
+    for filters in ({"name39": 39}, {"ticket": "t1"}):
+        assert ids(client, metadata=filters) == ["full"]
+        assert {
+            row.config["configurable"]["thread_id"] for row in saver.list(None, filter=filters)
+        } == {"full"}
+    assert ids(client, tags=["late"], status="waiting") == ["full"]
+    assert ids(client, metadata={"user_id": "bob"}) == ["other"]
+    assert ids(client, status="failed") == []
+
+
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_status_follows_interrupts_failures_and_resumes(client, durability, is_async):
+    errors = [KeyError("once")]
+
+    def ask_then_fail_once(state):
+        update = ask(state)
+        if errors:
+            raise errors.pop()
+        return update
+
+    async def invoke(argument):
+        # Each call has a new saver, as if another process made it.
+        graph = graph_of(StatehouseSaver(client), graph_of(None, ask_then_fail_once), answer)
+        if is_async:
+            await graph.ainvoke(argument, config_of("t"), durability=durability)
+        else:
+            graph.invoke(argument, config_of("t"), durability=durability)
+
+    await invoke({"log": []})
+    assert status_of(client) == "waiting"
+    with pytest.raises(KeyError):
+        await invoke(Command(resume="yes"))
+    assert status_of(client) == "failed"
+    await invoke(Command(resume="yes"))
+    assert status_of(client) is None
+    assert "status" not in client.get_attributes("t")
+
+
+def test_a_thread_waits_until_all_parallel_interrupts_are_answered_or_its_state_is_updated(client):
+    graph, config = graph_of(StatehouseSaver(client), ask, ask), config_of("t")
+    first, second = graph.invoke({"log": []}, config)["__interrupt__"]
+    graph.invoke(Command(resume={first.id: 1}), config)
+    assert status_of(client) == "waiting"
+    graph.invoke(Command(resume={second.id: 2}), config)
+    assert status_of(client) is None
+    graph.invoke({"log": []}, config)
+    assert status_of(client) == "waiting"
+    graph.update_state(config, {"log": ["manual"]}, as_node="node0")
+    assert not graph.get_state(config).interrupts
+    assert status_of(client) is None
+
+
+@pytest.mark.parametrize("is_during_attempt", [False, True])
+def test_a_checkpoint_that_commits_after_its_interrupt_keeps_the_status(
+    client, monkeypatch, is_during_attempt
+):
+    saver, checkpoint = StatehouseSaver(client), None
+    run(saver, "t", ask)
+    parent, checkpoint = saver.get_tuple(config_of("t")).config, empty_checkpoint()
+    child = {"configurable": parent["configurable"] | {"checkpoint_id": checkpoint["id"]}}
+    stops = [lambda: StatehouseSaver(client).put_writes(child, [("__interrupt__", "again?")], "1")]
+    for_checkpoint = tagging.Tagger.for_checkpoint
+
+    async def then_stop(*arguments, **options):
+        tag = await for_checkpoint(*arguments, **options)
+        if stops:
+            stops.pop()()
+        return tag
+
+    if not is_during_attempt:
+        stops.pop()()
+    monkeypatch.setattr(tagging.Tagger, "for_checkpoint", then_stop)
+    saver.put(parent, checkpoint, {"source": "loop"}, {})
+    assert status_of(client) == "waiting"
+
+
+def test_quick_steps_do_not_rewrite_the_attributes(client, monkeypatch):
+    monkeypatch.setattr(tagging, "SORT_KEY_LAG_US_MAX", 10**10)
+    saver = StatehouseSaver(client)
+    for _ in range(3):
+        run(saver, "t", user_id="ada")
+    operations = [item for event in client.replay("t") for item in event.operations]
+    assert sum(item.system_change is not None for item in operations) == 3
+
+
+def test_copies_are_listed_and_deleted_threads_are_not(client):
+    saver = StatehouseSaver(client)
+    run(saver, "t", ask, user_id="ada")
+    saver.copy_thread("t", "copy")
+    assert set(ids(client, metadata={"user_id": "ada"}, status="waiting")) == {"t", "copy"}
+    graph_of(saver, ask).invoke(Command(resume=1), config_of("copy"))
+    assert ids(client, status="waiting") == ["t"]
+    client.put("copy", "own key", 1)
+    saver.delete_thread("t")
+    assert ids(client) == ["copy"]
+    saver.delete_thread("copy")
+    assert ids(client) == []
+    run(saver, "t", user_id="bob")
+    assert ids(client, metadata={"user_id": "ada"}) == []
+
+
+def test_deleting_a_run_restores_the_earlier_status_and_metadata(client):
+    saver = StatehouseSaver(client)
+    run(saver, "t", ask, user_id="ada", run_id="first")
+    run(saver, "t", user_id="bob", run_id="second")
+    saver.delete_for_runs(["second"])
+    assert (status_of(client), ids(client, metadata={"user_id": "bob"})) == ("waiting", [])
+    saver.delete_for_runs(["first"])
+    assert ids(client) == []
+
+
+@pytest.mark.parametrize("deletion", ["delete_thread", "prune"])
+def test_erasing_deletes_leave_no_metadata_in_history(client, deletion):
+    saver = StatehouseSaver(client, erase_on_delete=True)
+    run(saver, "t", ticket="secret")
+    run(saver, "t", user_id="ada")
+    client.put("t", "own key", 1)
+    if deletion == "prune":
+        saver.prune(["t"])
+    else:
+        saver.copy_thread("t", "copy")
+        run(saver, "copy")
+        saver.delete_thread("t")
+    assert "secret" not in str([event.to_dict() for event in client.replay()])
+    assert ids(client, metadata={"user_id": "ada"}) == (["t"] if deletion == "prune" else [])
+    assert client.get("t", "own key") == 1
+
+
+async def test_adk_sessions(client, async_client):
+    service = StatehouseSessionService(async_client)
+    session = await service.create_session(app_name="shop", user_id="ada", session_id="a/b")
+
+    async def append(author, part, **fields):
+        content = types.Content(parts=[types.Part(**part)])
+        event = Event(author=author, content=content, invocation_id="run", **fields)
+        await service.append_event(session, event)
+        return status_of(client, "a/b")
+
+    assert ids(client, metadata={"user_id": "ada"}, framework="google-adk") == ["a/b"]
+    assert await append("user", {"text": "hi"}, custom_metadata={"plan": "gold"}) is None
+    call = {"id": "1", "name": "approve"}
+    assert await append("bot", {"function_call": call}, long_running_tool_ids={"1"}) == "waiting"
+    assert await append("bot", {"function_response": call}) == "waiting"
+    assert await append("user", {"function_response": call}) is None
+    assert await append("bot", {"text": ""}, error_code="SAFETY") == "failed"
+    assert ids(client, metadata={"plan": "gold", "app_name": "shop"}) == ["a/b"]
+    await service.delete_session(app_name="shop", user_id="ada", session_id="a/b")
+    assert ids(client) == []
+
+
+async def test_openai_agents_sessions(client, async_client):
+    name = "s" * 2000
+    session = StatehouseSession(name, async_client, metadata={"user_id": "ada"}, tags=["vip"])
+    await session.add_items([{"type": "function_call", "call_id": "1"}])
+    assert status_of(client, name) == "waiting"
+    session = StatehouseSession(name, async_client)
+    await session.add_items([{"type": "function_call_output", "call_id": "1"}])
+    assert status_of(client, name) is None
+    assert ids(client, metadata={"user_id": "ada"}, tags=["vip"]) == [name]
+    await session.clear_session()
+    assert ids(client) == []
+
+
+async def test_claude_sessions(client, async_client):
+    store, key = StatehouseSessionStore(async_client), {"project_key": "p", "session_id": "t"}
+    await store.append(key, [{"type": "assistant", "isApiErrorMessage": True}])
+    await store.append(key, [{"type": "custom-title", "customTitle": "Refund"}])
+    assert status_of(client) == "failed"
+    await store.append(key, [{"type": "user"}])
+    assert status_of(client) is None
+    assert ids(client, metadata={"project_key": "p"}, framework="claude-agent-sdk") == ["t"]
+
+
+async def test_pydantic_ai_conversations_are_paged_among_other_threads(client, async_client):
+    store, saver = StatehouseConversationStore(async_client), StatehouseSaver(client)
+    requests = DeferredToolRequests(approvals=[ToolCallPart("pay")])
+    await store.save(Conversation(conversation_id="p1", deferred_tool_requests=requests))
+    run(saver, "t")
+    await store.save(Conversation(conversation_id="p2"), scope="ada")
+    assert status_of(client, "p1") == "waiting"
+    (thread,) = await find_threads(async_client, metadata={"scope": "ada"})
+    assert (thread.agent_id, thread.path) == ("pydantic-ai", "p2")
+    paged, cursor = [], None
+    while page := find_threads(client, limit=1, cursor=cursor):
+        paged, cursor = paged + page, page[0].cursor
+    assert paged == find_threads(client)
+    assert sorted(thread.thread_id for thread in paged) == ["p1", "p2", "t"]
+    await store.delete("p1")
+    assert ids(client, framework="pydantic-ai") == ["p2"]
