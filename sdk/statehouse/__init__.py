@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from statehouse._async.integrity import AsyncIntegrity
     from statehouse._async.labels import AsyncLabels
     from statehouse._async.leases import AsyncLease, AsyncLeases
+    from statehouse._async.ownership import AsyncOwnerships
     from statehouse._async.queue import AsyncQueue, AsyncTask
     from statehouse._async.retention import AsyncRetention
     from statehouse._async.subscription import AsyncSubscription
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from statehouse._sync.integrity import Integrity
     from statehouse._sync.labels import Labels
     from statehouse._sync.leases import Lease, Leases
+    from statehouse._sync.ownership import Ownerships
     from statehouse._sync.queue import Queue, Task
     from statehouse._sync.retention import Retention
     from statehouse._sync.subscription import Subscription
@@ -136,6 +138,7 @@ if TYPE_CHECKING:
     from statehouse.models.impact import Impact
     from statehouse.models.leases import LeaseHolder, LeaseToken
     from statehouse.models.merge import Merge, MergedKey
+    from statehouse.models.ownership import Ownership
     from statehouse.models.queue import DeadLetter
     from statehouse.models.retention import (
         ErasureStatus,
@@ -168,6 +171,7 @@ __all__ = [
     "AsyncLabels",
     "AsyncLease",
     "AsyncLeases",
+    "AsyncOwnerships",
     "AsyncQueue",
     "AsyncRetention",
     "AsyncStatehouse",
@@ -250,6 +254,8 @@ __all__ = [
     "Operation",
     "OutcomeUnknownError",
     "OverloadedError",
+    "Ownership",
+    "Ownerships",
     "PermissionDeniedError",
     "PointOutOfRangeError",
     "Preview",
@@ -325,6 +331,7 @@ if not TYPE_CHECKING:
         "models.merge",
         "models.queue",
         "models.retention",
+        "models.ownership",
         "models.events",
         "models.search",
         "_search.embedder",
@@ -334,6 +341,7 @@ if not TYPE_CHECKING:
         "_sync.cluster",
         "_sync.leases",
         "_sync.labels",
+        "_sync.ownership",
         "_sync.cursors",
         "_sync.effects",
         "_sync.retention",
@@ -347,6 +355,7 @@ if not TYPE_CHECKING:
         "_async.cluster",
         "_async.leases",
         "_async.labels",
+        "_async.ownership",
         "_async.cursors",
         "_async.effects",
         "_async.retention",

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import astuple
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -346,6 +347,9 @@ def _system_record(operation: Operation) -> tuple[str, str, bytes]:
         case "lease":
             key, is_absent = f"\0lease\0{system_change.name}", not system_change.ttl_us
             value = [system_change.holder, system_change.ttl_us]
+        case "ownership":
+            name, *value = astuple(system_change)
+            key = f"\0owner\0{name}"
         case "cursor":
             agent_id, key = "\0cursors", system_change.name
             value = [system_change.position, system_change.agent_id, system_change.prefix]

@@ -5,7 +5,7 @@ from urllib.parse import quote, urlencode
 
 import pytest
 
-from statehouse import Statehouse
+from statehouse import Ownership, Statehouse
 from tests.helpers.console import Browser, leader_url, running_console
 
 
@@ -263,8 +263,10 @@ def test_search_redirects_to_the_matching_page(browser, client, agent_id, query)
 @pytest.mark.parametrize("action", ["write", "delete"])
 def test_managed_keys_cannot_be_edited(browser, client, agent_id, action):
     key = "langgraph/channel//draft/000000"
-    client.put(agent_id, key, "saved")
+    with client.begin_transaction() as tx:
+        tx.put(agent_id, key, "saved")
+        tx.own(agent_id, Ownership("LangGraph thread", ["langgraph/*"]))
     fields = form(value='"edited"', version="1", reason="by hand")
     path = f"/change?do={action}&id={agent_id}&key={quote(key)}"
-    assert "part of a LangGraph thread" in browser.get(path, fields, origin=browser.base).text
+    assert "part of its LangGraph thread" in browser.get(path, fields, origin=browser.base).text
     assert client.get(agent_id, key) == "saved"

@@ -22,6 +22,7 @@ from statehouse import (
     Head,
     HistoryRewrittenError,
     InvalidRequestError,
+    Ownership,
     PointOutOfRangeError,
     Queue,
     Scan,
@@ -149,6 +150,8 @@ READS_AT_A_POINT = {
     "head": lambda c: c.head(),
     "history": lambda c: values(c.history("a", "k", end_ts=c.head().commit_ts + 100)),
     "labels.list": lambda c: c.labels.list("a"),
+    "ownerships.list": lambda c: c.ownerships.list("a"),
+    "ownerships.check": lambda c: type(error_of(c.ownerships.check, "a", ["turn/1"])),
     "list_keys": lambda c: c.list_keys("a"),
     "read": lambda c: (values(c.read(Get("a", "k"))), values(c.read(Scan("a"))[0])),
     "read_state_at": lambda c: c.read_state_at("a", "k", None).value,
@@ -321,6 +324,7 @@ def test_pinned_client_reads_its_point_and_rejects_everything_else(client, given
     expected = {name: read(client) for name, read in READS_AT_A_POINT.items()}
     client.put("a", "k", "no water")
     client.put("a", "later", 1)
+    transact(client, lambda tx: tx.own("a", Ownership("chat", ["turn/*"])))
     client.set_attributes("a", {"user": "ann"})
     client.labels.set("a", "old")
     fail_a_task(client)

@@ -16,6 +16,7 @@ from statehouse import (
     EmbeddingError,
     InvalidRequestError,
     ManagedKeyError,
+    Ownership,
     Statehouse,
     TooLargeError,
     check_events,
@@ -322,7 +323,9 @@ def test_a_backfill_keeps_concurrent_writes_and_expiry_times(client, agent_id):
 
 
 def test_a_backfill_leaves_the_keys_of_integrations_alone(client, agent_id):
-    client.put(agent_id, "langgraph/channel/x", "dog")
+    with client.begin_transaction() as tx:
+        tx.put(agent_id, "turn/1", "dog")
+        tx.own(agent_id, Ownership("chat", ["turn/*"]))
     with pytest.raises(ManagedKeyError):
         client.backfill_embeddings(agent_id, EMBEDDER)
 

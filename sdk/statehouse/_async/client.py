@@ -9,12 +9,12 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Collection,
     Hashable,
     Iterable,
     Mapping,
     Sequence,
 )
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -33,6 +33,7 @@ from statehouse._async.effects import Action, AsyncEffects, EffectStore, OnUnkno
 from statehouse._async.integrity import AsyncIntegrity
 from statehouse._async.labels import AsyncLabels
 from statehouse._async.leases import AsyncLease, AsyncLeases
+from statehouse._async.ownership import AsyncOwnerships
 from statehouse._async.retention import AsyncRetention
 from statehouse._async.subscription import AsyncSubscription
 from statehouse._async.transaction import AsyncTransaction
@@ -42,8 +43,8 @@ from statehouse._calls import (
     forks,
     history,
     impact,
-    managed,
     merging,
+    ownership,
     reads,
     replay,
     retention,
@@ -51,20 +52,12 @@ from statehouse._calls import (
 )
 from statehouse._calls.attachments import Attacher, touch
 from statehouse._calls.backfill import BackfillJob
-from statehouse._calls.managed import (
-    CHECKPOINTS,
-    PENDING_WRITES,
-    check_erasable,
-    check_erasable_before,
-    check_no_references,
-    check_unmanaged,
-)
 from statehouse._calls.scope import Scope, unknown_option_error
 from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import AsyncSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
-from statehouse._values import callbacks
+from statehouse._values import callbacks, parts
 from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Attached
 from statehouse._wire import attributes as wire_attributes
@@ -79,7 +72,6 @@ from statehouse.errors import (
     CursorMovedError,
     InvalidRequestError,
     NotFoundError,
-    PermissionDeniedError,
 )
 from statehouse.limits import METADATA_CAUSES_MAX
 from statehouse.models.attributes import Attributes, FoundAgent, SortKey
@@ -106,6 +98,7 @@ from statehouse.models.history import (
 )
 from statehouse.models.impact import Impact
 from statehouse.models.merge import Merge, Resolver, Strategy
+from statehouse.models.ownership import GenericOperation, Ownership
 from statehouse.models.retention import ErasureStatus
 from statehouse.models.search import Backfill, SearchHit, SearchMode
 from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
@@ -344,6 +337,11 @@ class AsyncStatehouse:
     def labels(self) -> AsyncLabels:
         """Named points in an agent's history."""
         return AsyncLabels(self._session, self._scope)
+
+    @cached_property
+    def ownerships(self) -> AsyncOwnerships:
+        """The keys that integrations own."""
+        return AsyncOwnerships(self._session, self._scope)
 
     @cached_property
     def cursors(self) -> AsyncCursors:
@@ -1420,7 +1418,7 @@ class AsyncStatehouse:
             raise InvalidRequestError(
                 f"commit {commit_ts} wrote no key of agent {agent_id!r}; check with `replay`"
             )
-        check_unmanaged("revert", agent_id, versions)
+        ownerships = await self._check_owners("revert", agent_id, commit_ts - 1, versions)
         reason = metadata.get("reason") or f"revert of commit {commit_ts}"
         fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
         async with self._begin(fields) as tx:
@@ -1437,9 +1435,13 @@ class AsyncStatehouse:
                     tx.require(agent_id, key, unchanged_since=commit_ts)
                 else:
                     tx.require(agent_id, key, version=version)
-            check_no_references("revert", agent_id, {k: row.value for k, row in before.items()})
+            parts.check_no_references(
+                "revert", agent_id, {k: row.value for k, row in before.items()}
+            )
             advice = "write the correct values directly"
             await self._write_back(tx, agent_id, before, commit_ts - 1, advice)
+            for declaration in ownerships:
+                tx.own(agent_id, declaration)
         return tx.commit_ts
 
     async def rollback(
@@ -1481,8 +1483,8 @@ class AsyncStatehouse:
         if not diff:
             return None
         keys = [change.key for change in diff.keys]
-        operation: managed.Operation = "partial rollback" if prefix else "rollback"
-        check_unmanaged(operation, agent_id, keys)
+        operation: GenericOperation = "partial rollback" if prefix else "rollback"
+        ownerships = await self._check_owners(operation, agent_id, diff.a, keys)
         causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
         reason = metadata.get("reason") or f"rollback to commit {diff.a}"
         fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
@@ -1490,10 +1492,21 @@ class AsyncStatehouse:
             # This also guards against concurrent writes to keys that did not differ or exist.
             tx._require_unwritten(agent_id, prefix, diff.b)
             before = await self.get_many(agent_id, keys, at=diff.a, verified=True, stale=False)
-            check_no_references(operation, agent_id, {k: row.value for k, row in before.items()})
+            parts.check_no_references(
+                operation, agent_id, {k: row.value for k, row in before.items()}
+            )
             advice = "exclude the key with prefix=, or delete it first"
             await self._write_back(tx, agent_id, before, diff.a, advice)
+            for declaration in ownerships:
+                tx.own(agent_id, declaration)
         return tx.commit_ts
+
+    async def _check_owners(
+        self, operation: GenericOperation, agent_id: str, at: int, keys: Collection[str]
+    ) -> list[Ownership]:
+        """Check that keys may be restored, and return the declarations to restore with them."""
+        target, source = (self.namespace, agent_id), (agent_id, at)
+        return await self._session.run(ownership.check_copy, operation, target, source, keys)
 
     async def _write_back(
         self,
@@ -2369,9 +2382,7 @@ class AsyncStatehouse:
             checked_name(prefix, "prefix", empty=True),
             checked_number(before, "before"),
         )
-        check_erasable(checked_name(agent_id, "agent_id"), target.key or target.prefix)
-        if before and not key and PENDING_WRITES.startswith(prefix):
-            await self._check_pending_writes(agent_id, before)
+        checked_name(agent_id, "agent_id")
         request = erasure.ErasureRequest(
             self.namespace,
             agent_id,
@@ -2382,19 +2393,11 @@ class AsyncStatehouse:
             remove,
             claims,
         )
+        callbacks.check_function(on_progress, "on_progress")
+        await self._session.run(ownership.check_erasure, self.namespace, agent_id, target)
         if dry_run:
             return await self._session.run(erasure.dry_run, request)
-        callbacks.check_function(on_progress, "on_progress")
         return await self._session.run(erasure.erase, request, checked_wait_s(timeout), on_progress)
-
-    async def _check_pending_writes(self, agent_id: str, before: int) -> None:
-        async def scan(prefix: str) -> list[StateResult]:
-            return await self.scan_prefix(agent_id, prefix, stale=False, preview_bytes=0)
-
-        # Skip the check for a caller who has the erase permission but not the read permission.
-        with suppress(PermissionDeniedError):
-            if writes := await scan(PENDING_WRITES):
-                check_erasable_before(agent_id, before, writes, await scan(CHECKPOINTS))
 
     # -- Verification -----------------------------------------------------------------------------
 

@@ -6,9 +6,8 @@ from typing import Any, Final
 
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._calls import reads
+from statehouse._calls import ownership, reads
 from statehouse._calls.attachments import Attacher
-from statehouse._calls.managed import check_unmanaged
 from statehouse._search.embedder import Embedder
 from statehouse._session.session import Session
 from statehouse._values.embedding import fields_of, pack
@@ -36,7 +35,9 @@ class BackfillJob:
         """Embed every record that has no embedding from this model. Rerun it to resume."""
         request = self._request(state.ListKeysRequest, prefix=self.prefix)
         keys = await reads.items(session, request, "keys")
-        check_unmanaged("edit", self.target.agent_id, keys)
+        namespace, agent_id = self.target.namespace, self.target.agent_id
+        ownerships = await ownership.declared_at(session, namespace, agent_id)
+        ownership.check(ownerships, "edit", agent_id, keys)
         progress = Backfill(len(keys))
         for start in range(0, len(keys), _BATCH_RECORDS):
             batch = keys[start : start + _BATCH_RECORDS]

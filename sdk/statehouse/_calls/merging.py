@@ -11,8 +11,7 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
-from statehouse._calls import history, reads, replay
-from statehouse._calls.managed import check_no_references, check_unmanaged
+from statehouse._calls import history, ownership, reads, replay
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._merge.ancestry import (
     Ancestor,
@@ -28,6 +27,7 @@ from statehouse._merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._session.session import Session
 from statehouse._values.embedding import Attached
+from statehouse._values.parts import check_no_references
 from statehouse._wire import requests
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.diff import ABSENT, Diff, value_or_absent
@@ -35,6 +35,7 @@ from statehouse.models.events import ErasureChange
 from statehouse.models.history import Lineage
 from statehouse.models.leases import HeldLease
 from statehouse.models.merge import Merge, MergedKey
+from statehouse.models.ownership import Ownership
 from statehouse.models.state import At
 
 Bases = tuple[State, ...]
@@ -92,6 +93,8 @@ class _MergeState:
         """The versions of the target's labels, including deleted ones, which are not listed."""
         self._ancestries: dict[State, Ancestry] = {}
         self._source_attachments: dict[str, bytes] = {}
+        self._ownerships: list[Ownership] = []
+        """The source's declarations that the target needs for the merged keys."""
 
     def learn_versions(self, error: errors.ConflictError) -> None:
         """Record the versions of the labels that caused a conflict."""
@@ -113,7 +116,10 @@ class _MergeState:
         for bases, ranges in groups.items():
             keys += await self._changes(bases, ranges, source, target)
         keys.sort(key=lambda change: change.key)
-        check_unmanaged("merge", request.target, (change.key for change in keys))
+        names = [change.key for change in keys]
+        self._ownerships = await ownership.check_copy(
+            self._session, "merge", (request.namespace, request.target), source, names
+        )
         check_no_references("merge", request.target, {change.key: change.source for change in keys})
         outcome = merge(keys, request.choices)
         if request.dry_run:
@@ -130,6 +136,7 @@ class _MergeState:
                 namespace=request.namespace,
                 atomic=request.atomic,
                 attachments=attachments,
+                reserved=len(self._ownerships),
             )
             for step in steps:
                 await self._commit(step, attachments, base, source, head_ts)
@@ -385,6 +392,8 @@ class _MergeState:
                 tx.write(request.target, merged.key, value, ttl=ttl, if_unchanged_since=head_ts)
         for label in step.labels:
             tx._buffer_system_change(request.target, label, if_version=versions.get(label.name, 0))
+        for declaration in self._ownerships:
+            tx.own(request.target, declaration)
         advice = "merge again to resume"
         try:
             self._commit_ts = await committed(self._session, tx, "the merge", advice)
@@ -395,7 +404,7 @@ class _MergeState:
             raise
         self._written += step.written
         names = [label.name for label in step.labels]
-        versions.update(zip(names, tx.versions[len(step.written) :], strict=True))
+        versions.update(zip(names, tx.versions[len(step.written) :], strict=False))
 
     async def _ttls(self, step: MergeStep, source: State) -> dict[str, timedelta]:
         """Return the source's TTL for each value that is merged unchanged."""

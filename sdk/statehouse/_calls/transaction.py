@@ -35,6 +35,7 @@ from statehouse.models.events import (
 )
 from statehouse.models.history import Head
 from statehouse.models.leases import HeldLease
+from statehouse.models.ownership import Ownership
 from statehouse.models.search import SearchHit
 from statehouse.models.state import Get, Scan, StateResult
 
@@ -534,6 +535,29 @@ class BaseTransaction:
         self._operations.append(commits.field(commits.OPERATION, message.SerializeToString()))
         self._attribute_updates += 1
 
+    def own(self, agent_id: str, ownership: Ownership, *, namespace: str | None = None) -> None:
+        """Buffer the declaration that an integration owns some keys of an agent.
+
+        Merges, rollbacks, reverts, loads and the editing commands then reject what would corrupt
+        those keys, in any process. Forks inherit the declaration, and removing the agent ends it.
+        It replaces one with the same name. If that is equal, no version is added, so an
+        integration may declare its keys in every transaction.
+
+        Args:
+            agent_id: The agent.
+            ownership: The keys, and the operations that they allow.
+            namespace: Overrides the transaction's namespace.
+
+        Raises:
+            InvalidRequestError: An argument is invalid, or the transaction is full. It stays
+                usable.
+            TransactionError: The transaction has ended, or its outcome is unknown.
+        """
+        self._check_usable()
+        if not isinstance(ownership, Ownership):
+            raise errors.InvalidRequestError(f"ownership is {ownership!r:.60}; pass an Ownership")
+        self._buffer_system_change(agent_id, ownership, namespace=namespace)
+
     def remove_agent(self, agent_id: str) -> None:
         """Buffer the removal of an agent, conditional on this transaction's reads.
 
@@ -661,6 +685,8 @@ class BaseTransaction:
     def _record_commit(self, response: state.CommitResponse) -> int:
         if self._results is not None:
             for result in response.results:
+                if result.operation not in self._results:
+                    continue  # A repeated ownership declaration.
                 outcome: OperationResult = not result.skipped
                 if result.HasField("key"):
                     outcome = result.key

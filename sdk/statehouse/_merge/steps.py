@@ -39,15 +39,16 @@ def merge_steps(
     namespace: str,
     atomic: bool,
     attachments: Mapping[str, bytes] | None = None,
+    reserved: int = 0,
 ) -> list[MergeStep]:
     """Plan the commits that write these keys in order, and so merge the whole range.
 
-    Each commit labels only the keys merged so far, so an interrupted merge can be resumed. Raises
-    TooLargeError.
+    Each commit labels only the keys merged so far, so an interrupted merge can be resumed. It
+    leaves room for `reserved` other operations. Raises TooLargeError.
     """
     ancestors = _new_ancestors(source, target, keys)
     replaced = [name for name, old in target.merged.items() if _is_replaced(name, old, ancestors)]
-    capacity = TRANSACTION_OPERATIONS_MAX - len(ancestors) - len(replaced)
+    capacity = TRANSACTION_OPERATIONS_MAX - len(ancestors) - len(replaced) - reserved
     if atomic:
         _check_capacity(len(written), capacity)
         chunks = [written]

@@ -51,7 +51,7 @@ _READ_METHODS: Final = (
     " Resolve Versions Activity RecentAgents RecentRuns Blame Explain Impact Diff ListLabels"
     " Lineage GetCursor ListCursors ListRules PreviewRule Verify ListAccess CheckAccess"
     " ReplayAccess PreviewErasure ListErasures Status CopyState RecordBackup"
-    " GetAttributes FindAgents GetIdempotencyKey GetPart"
+    " GetAttributes FindAgents GetIdempotencyKey ListOwnerships GetPart"
 )
 
 RULES: Final[dict[str, Rule]] = {

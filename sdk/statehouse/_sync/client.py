@@ -8,13 +8,13 @@ import os
 import time
 from collections.abc import (
     Callable,
+    Collection,
     Hashable,
     Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -31,8 +31,8 @@ from statehouse._calls import (
     forks,
     history,
     impact,
-    managed,
     merging,
+    ownership,
     reads,
     replay,
     retention,
@@ -40,14 +40,6 @@ from statehouse._calls import (
 )
 from statehouse._calls.attachments import Attacher, touch
 from statehouse._calls.backfill import BackfillJob
-from statehouse._calls.managed import (
-    CHECKPOINTS,
-    PENDING_WRITES,
-    check_erasable,
-    check_erasable_before,
-    check_no_references,
-    check_unmanaged,
-)
 from statehouse._calls.scope import Scope, unknown_option_error
 from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
@@ -61,10 +53,11 @@ from statehouse._sync.effects import Action, Effects, EffectStore, OnUnknown
 from statehouse._sync.integrity import Integrity
 from statehouse._sync.labels import Labels
 from statehouse._sync.leases import Lease, Leases
+from statehouse._sync.ownership import Ownerships
 from statehouse._sync.retention import Retention
 from statehouse._sync.subscription import Subscription
 from statehouse._sync.transaction import Transaction
-from statehouse._values import callbacks
+from statehouse._values import callbacks, parts
 from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Attached
 from statehouse._wire import attributes as wire_attributes
@@ -79,7 +72,6 @@ from statehouse.errors import (
     CursorMovedError,
     InvalidRequestError,
     NotFoundError,
-    PermissionDeniedError,
 )
 from statehouse.limits import METADATA_CAUSES_MAX
 from statehouse.models.attributes import Attributes, FoundAgent, SortKey
@@ -106,6 +98,7 @@ from statehouse.models.history import (
 )
 from statehouse.models.impact import Impact
 from statehouse.models.merge import Merge, Resolver, Strategy
+from statehouse.models.ownership import GenericOperation, Ownership
 from statehouse.models.retention import ErasureStatus
 from statehouse.models.search import Backfill, SearchHit, SearchMode
 from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
@@ -344,6 +337,11 @@ class Statehouse:
     def labels(self) -> Labels:
         """Named points in an agent's history."""
         return Labels(self._session, self._scope)
+
+    @cached_property
+    def ownerships(self) -> Ownerships:
+        """The keys that integrations own."""
+        return Ownerships(self._session, self._scope)
 
     @cached_property
     def cursors(self) -> Cursors:
@@ -1416,7 +1414,7 @@ class Statehouse:
             raise InvalidRequestError(
                 f"commit {commit_ts} wrote no key of agent {agent_id!r}; check with `replay`"
             )
-        check_unmanaged("revert", agent_id, versions)
+        ownerships = self._check_owners("revert", agent_id, commit_ts - 1, versions)
         reason = metadata.get("reason") or f"revert of commit {commit_ts}"
         fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
         with self._begin(fields) as tx:
@@ -1431,9 +1429,13 @@ class Statehouse:
                     tx.require(agent_id, key, unchanged_since=commit_ts)
                 else:
                     tx.require(agent_id, key, version=version)
-            check_no_references("revert", agent_id, {k: row.value for k, row in before.items()})
+            parts.check_no_references(
+                "revert", agent_id, {k: row.value for k, row in before.items()}
+            )
             advice = "write the correct values directly"
             self._write_back(tx, agent_id, before, commit_ts - 1, advice)
+            for declaration in ownerships:
+                tx.own(agent_id, declaration)
         return tx.commit_ts
 
     def rollback(
@@ -1475,8 +1477,8 @@ class Statehouse:
         if not diff:
             return None
         keys = [change.key for change in diff.keys]
-        operation: managed.Operation = "partial rollback" if prefix else "rollback"
-        check_unmanaged(operation, agent_id, keys)
+        operation: GenericOperation = "partial rollback" if prefix else "rollback"
+        ownerships = self._check_owners(operation, agent_id, diff.a, keys)
         causes = {change.before.commit_ts for change in diff.keys if change.before is not None}
         reason = metadata.get("reason") or f"rollback to commit {diff.a}"
         fields = {"caused_by": _latest_causes(causes), **metadata, "reason": reason}
@@ -1484,10 +1486,21 @@ class Statehouse:
             # This also guards against concurrent writes to keys that did not differ or exist.
             tx._require_unwritten(agent_id, prefix, diff.b)
             before = self.get_many(agent_id, keys, at=diff.a, verified=True, stale=False)
-            check_no_references(operation, agent_id, {k: row.value for k, row in before.items()})
+            parts.check_no_references(
+                operation, agent_id, {k: row.value for k, row in before.items()}
+            )
             advice = "exclude the key with prefix=, or delete it first"
             self._write_back(tx, agent_id, before, diff.a, advice)
+            for declaration in ownerships:
+                tx.own(agent_id, declaration)
         return tx.commit_ts
+
+    def _check_owners(
+        self, operation: GenericOperation, agent_id: str, at: int, keys: Collection[str]
+    ) -> list[Ownership]:
+        """Check that keys may be restored, and return the declarations to restore with them."""
+        target, source = (self.namespace, agent_id), (agent_id, at)
+        return self._session.run(ownership.check_copy, operation, target, source, keys)
 
     def _write_back(
         self,
@@ -2363,9 +2376,7 @@ class Statehouse:
             checked_name(prefix, "prefix", empty=True),
             checked_number(before, "before"),
         )
-        check_erasable(checked_name(agent_id, "agent_id"), target.key or target.prefix)
-        if before and not key and PENDING_WRITES.startswith(prefix):
-            self._check_pending_writes(agent_id, before)
+        checked_name(agent_id, "agent_id")
         request = erasure.ErasureRequest(
             self.namespace,
             agent_id,
@@ -2376,19 +2387,11 @@ class Statehouse:
             remove,
             claims,
         )
+        callbacks.check_function(on_progress, "on_progress")
+        self._session.run(ownership.check_erasure, self.namespace, agent_id, target)
         if dry_run:
             return self._session.run(erasure.dry_run, request)
-        callbacks.check_function(on_progress, "on_progress")
         return self._session.run(erasure.erase, request, checked_wait_s(timeout), on_progress)
-
-    def _check_pending_writes(self, agent_id: str, before: int) -> None:
-        def scan(prefix: str) -> list[StateResult]:
-            return self.scan_prefix(agent_id, prefix, stale=False, preview_bytes=0)
-
-        # Skip the check for a caller who has the erase permission but not the read permission.
-        with suppress(PermissionDeniedError):
-            if writes := scan(PENDING_WRITES):
-                check_erasable_before(agent_id, before, writes, scan(CHECKPOINTS))
 
     # -- Verification -----------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from statehouse._values.names import RESERVED, fit_name, fit_prefix
-from statehouse.errors import LostValueError
+from statehouse.errors import LostValueError, ManagedKeyError
 
 PARTS: Final = f"{RESERVED}part/"
 REFERENCE: Final = "$statehouse_parts"
@@ -80,3 +80,14 @@ def join(agent_id: str, row: Any, parts: Sequence[Any]) -> Any:
 def decoded(value: Any) -> Any:
     """Return the item in a value. Items that are not valid JSON are stored as bytes."""
     return json.loads(value) if isinstance(value, bytes) else value
+
+
+def check_no_references(operation: str, agent_id: str, values: dict[str, Any]) -> None:
+    """Raise ManagedKeyError if an operation would copy a reference without its parts."""
+    for key, value in values.items():
+        if operation != "rollback" and is_reference(value):
+            raise ManagedKeyError(
+                f"key {key!r} of agent {agent_id!r} refers to the parts of a large value, which"
+                f" this {operation} would not copy; nothing was written. Instead: fork the agent"
+                " at that point, or write the value again through the integration"
+            )

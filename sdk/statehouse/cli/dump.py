@@ -20,7 +20,6 @@ from typing import IO, Any, NamedTuple
 import click
 from statehouse_platform.files import allow_rename, sync, sync_directory
 
-from statehouse._calls.managed import check_unmanaged
 from statehouse._values.embedding import Attached
 from statehouse.cli import history_file, output
 from statehouse.cli.settings import (
@@ -185,8 +184,8 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
     changed = [entry for entry in entries if _differs(entry, before)]
     # After an interrupted load, the agent has only keys from the file.
     has_only_dump_keys = len(before.records) == len(entries) - len(changed)
-    check_unmanaged(
-        "load" if has_only_dump_keys else "merge", agent, (entry.key for entry in changed)
+    settings.client.ownerships.check(
+        agent, (entry.key for entry in changed), "load" if has_only_dump_keys else "merge"
     )
     commits = _write(settings, agent, changed, before)
     summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}

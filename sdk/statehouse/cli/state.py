@@ -174,7 +174,7 @@ def put(settings: Settings, agent: str, key: str, value: Any, **options: Any) ->
     """
     if options["if_absent"] and options["if_version"] is not None:
         raise click.UsageError("--if-version and --if-absent are mutually exclusive")
-    tx = settings.client.begin_transaction(**settings.metadata)
+    tx = _begin_edit(settings, agent, key)
     tx.write(agent, key, value, **options)
     _commit(tx, f"get {agent} {key}")
     _show_write(settings, tx, agent, key, f"wrote {key}")
@@ -189,7 +189,7 @@ def create(settings: Settings, agent: str, key: str, value: Any, ttl: float | No
 
     Exits with code 1 if it exists.
     """
-    tx = settings.client.begin_transaction(**settings.metadata)
+    tx = _begin_edit(settings, agent, key)
     tx.create(agent, key, value, ttl=ttl)
     _commit(tx, f"get {agent} {key}")
     if not tx.results[0]:
@@ -205,7 +205,7 @@ def create(settings: Settings, agent: str, key: str, value: Any, ttl: float | No
 @reason_option
 def append(settings: Settings, agent: str, prefix: str, value: Any, ttl: float | None) -> None:
     """Write VALUE to the next sequential key under PREFIX."""
-    tx = settings.client.begin_transaction(**settings.metadata)
+    tx = _begin_edit(settings, agent, f"{prefix}{0:016}-0000")
     tx.append(agent, prefix, value, ttl=ttl)
     _commit(tx, f"keys {agent} --prefix {prefix}")
     key = str(tx.results[0])
@@ -220,7 +220,7 @@ def increment(settings: Settings, agent: str, key: str, amount: int) -> None:
 
     AMOUNT defaults to 1 and may be negative. A missing key starts at 0.
     """
-    tx = settings.client.begin_transaction(**settings.metadata)
+    tx = _begin_edit(settings, agent, key)
     tx.increment(agent, key, amount)
     _commit(tx, f"get {agent} {key}")
     total = tx.results[0]
@@ -240,7 +240,7 @@ def delete(settings: Settings, agent: str, key: str, if_version: int | None) -> 
 
     Exits with code 1 if the key does not exist.
     """
-    tx = settings.client.begin_transaction(**settings.metadata)
+    tx = _begin_edit(settings, agent, key)
     # Reading in the transaction makes the commit fail if the key changes in between.
     if not tx.get_state(agent, key).exists:
         tx.abort()
@@ -248,6 +248,12 @@ def delete(settings: Settings, agent: str, key: str, if_version: int | None) -> 
     tx.delete(agent, key, if_version=if_version)
     _commit(tx, f"get {agent} {key}")
     _show_write(settings, tx, agent, key, f"deleted {key}")
+
+
+def _begin_edit(settings: Settings, agent: str, key: str) -> Transaction:
+    """Begin a transaction that changes a key, unless an integration owns it."""
+    settings.client.ownerships.check(agent, [key])
+    return settings.client.begin_transaction(**settings.metadata)
 
 
 def _commit(tx: Transaction, check_command: str) -> None:

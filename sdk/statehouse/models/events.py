@@ -18,6 +18,7 @@ from statehouse.models.auth import (
     RoleChange,
     UserChange,
 )
+from statehouse.models.ownership import Ownership
 from statehouse.models.state import (
     Model,
     Snapshot,
@@ -251,6 +252,7 @@ SystemChange = (
     | RemovalChange
     | ErasureChange
     | LeaseChange
+    | Ownership
     | RuleChange
     | AttributesChange
     | UserChange

@@ -21,6 +21,7 @@ from statehouse import (
     ConflictError,
     InvalidValueError,
     OutcomeUnknownError,
+    Ownership,
     Statehouse,
     Transaction,
     TransactionAbortedError,
@@ -31,6 +32,16 @@ from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.recorder.connection import ClientOrUrl, connect
 
 LOG: Final = logging.getLogger("statehouse.recorder")
+
+# Requests are stored as differences to earlier ones, and the run's key holds the totals.
+_OWNERSHIP: Final = Ownership(
+    "recorded runs",
+    keys=[f"runs/*/{key}" for key in ("recorder", "calls/*", "requests/*", "responses/*")],
+    advice=(
+        "select your own keys with prefix=, roll back the whole agent, or continue from a call with"
+        " the recorder's fork()"
+    ),
+)
 
 WAIT_TIMEOUT_S: Final = 2.0
 """Longer than a leader failover."""
@@ -243,6 +254,8 @@ class RunWriter:
             except InvalidValueError as error:
                 LOG.warning("%s: %s cannot be recorded: %s", self, key, error)
                 write(agent_id, run_key + key, {"lost": str(error)})
+        if "" in rows:
+            tx.own(agent_id, _OWNERSHIP)
         commit_ts = self._send(tx)
         if "" in rows:
             self._since = commit_ts

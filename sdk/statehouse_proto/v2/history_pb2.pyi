@@ -754,6 +754,65 @@ class ListLabelsResponse(_message.Message):
 Global___ListLabelsResponse: _TypeAlias = ListLabelsResponse  # noqa: Y015
 
 @_typing.final
+class ListOwnershipsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    AGENT_ID_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    AT_FIELD_NUMBER: _builtins.int
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    agent_id: _builtins.str
+    consistency: _common_pb2.Consistency.ValueType
+    at_least: _builtins.int
+    @_builtins.property
+    def at(self) -> _common_pb2.Point:
+        """Unset: the latest commit."""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        agent_id: _builtins.str = ...,
+        consistency: _common_pb2.Consistency.ValueType = ...,
+        at: _common_pb2.Point | None = ...,
+        at_least: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at", b"at", "at_least", b"at_least", "consistency", b"consistency", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOwnershipsRequest: _TypeAlias = ListOwnershipsRequest  # noqa: Y015
+
+@_typing.final
+class ListOwnershipsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNERSHIPS_FIELD_NUMBER: _builtins.int
+    SERVED_AT_FIELD_NUMBER: _builtins.int
+    served_at: _builtins.int
+    @_builtins.property
+    def ownerships(self) -> _containers.RepeatedCompositeFieldContainer[_state_pb2.OwnershipChange]:
+        """In byte order of their names."""
+
+    def __init__(
+        self,
+        *,
+        ownerships: _abc.Iterable[_state_pb2.OwnershipChange] | None = ...,
+        served_at: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ownerships", b"ownerships", "served_at", b"served_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOwnershipsResponse: _TypeAlias = ListOwnershipsResponse  # noqa: Y015
+
+@_typing.final
 class LineageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -171,6 +171,7 @@ class SystemChange(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     REVOCATION_FIELD_NUMBER: _builtins.int
+    OWNERSHIP_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     UPDATE_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
@@ -199,6 +200,8 @@ class SystemChange(_message.Message):
     @_builtins.property
     def revocation(self) -> Global___RevocationChange: ...
     @_builtins.property
+    def ownership(self) -> Global___OwnershipChange: ...
+    @_builtins.property
     def attributes(self) -> Global___AttributesChange:
         """Only in events."""
 
@@ -219,16 +222,17 @@ class SystemChange(_message.Message):
         user: Global___UserChange | None = ...,
         role: Global___RoleChange | None = ...,
         revocation: Global___RevocationChange | None = ...,
+        ownership: Global___OwnershipChange | None = ...,
         attributes: Global___AttributesChange | None = ...,
         update_attributes: Global___AttributesUpdate | None = ...,
         if_version: _builtins.int = ...,
         if_version_given: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "update_attributes", b"update_attributes", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "kind", b"kind", "label", b"label", "lease", b"lease", "ownership", b"ownership", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "update_attributes", b"update_attributes", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "if_version", b"if_version", "if_version_given", b"if_version_given", "kind", b"kind", "label", b"label", "lease", b"lease", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "update_attributes", b"update_attributes", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "cursor", b"cursor", "erasure", b"erasure", "fork", b"fork", "if_version", b"if_version", "if_version_given", b"if_version_given", "kind", b"kind", "label", b"label", "lease", b"lease", "ownership", b"ownership", "removal", b"removal", "revocation", b"revocation", "role", b"role", "rule", b"rule", "update_attributes", b"update_attributes", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["label", "fork", "cursor", "lease", "removal", "erasure", "rule", "user", "role", "revocation", "attributes", "update_attributes"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["label", "fork", "cursor", "lease", "removal", "erasure", "rule", "user", "role", "revocation", "ownership", "attributes", "update_attributes"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -380,6 +384,59 @@ class ForkChange(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForkChange: _TypeAlias = ForkChange  # noqa: Y015
+
+@_typing.final
+class OwnershipChange(_message.Message):
+    """Declares keys of the agent that generic operations must not rewrite. Clients enforce it; the node
+    only stores it, and forks inherit it. It replaces the declaration with the same name. If that is
+    equal, the operation is skipped, like a create of an existing key.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ALLOWS_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    CHILD_PREFIX_FIELD_NUMBER: _builtins.int
+    PARENT_PREFIX_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    advice: _builtins.str
+    """What to do instead of another operation."""
+    child_prefix: _builtins.str
+    """A key "<child_prefix><id>/..." may only be erased together with "<parent_prefix><id>"."""
+    parent_prefix: _builtins.str
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Shell-style patterns for whole key names."""
+
+    @_builtins.property
+    def allows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Any of "merge", "rollback", "partial rollback", "revert", "load" and "edit"."""
+
+    @_builtins.property
+    def history(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Key prefixes that are read as of the commit that wrote another key."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        allows: _abc.Iterable[_builtins.str] | None = ...,
+        advice: _builtins.str = ...,
+        history: _abc.Iterable[_builtins.str] | None = ...,
+        child_prefix: _builtins.str = ...,
+        parent_prefix: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "allows", b"allows", "child_prefix", b"child_prefix", "history", b"history", "keys", b"keys", "name", b"name", "parent_prefix", b"parent_prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnershipChange: _TypeAlias = OwnershipChange  # noqa: Y015
 
 @_typing.final
 class CursorChange(_message.Message):

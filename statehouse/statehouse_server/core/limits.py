@@ -53,6 +53,9 @@ ATTRIBUTE_VALUE_BYTES_MAX: Final = 256
 TRANSACTION_ATTRIBUTE_UPDATES_MAX: Final = 128
 """Operations that set or update attributes in one transaction."""
 
+OWNERSHIP_BYTES_MAX: Final = 4096
+"""Bytes of one declaration of the keys that an integration owns."""
+
 JSON_DEPTH_MAX: Final = 512
 """Levels of nesting of a JSON value."""
 

@@ -9,6 +9,7 @@ fork     an agent's parent and fork point      [parent, commit_ts]
 erasure  erases values of an agent             [key, prefix, before]
 removal  removes an agent and its keys         null
 lease    a lock on a name, or the whole agent  [holder, ttl_us]
+owner    keys that an integration owns         the fields of `Ownership` after its name
 cursor   a named consumer's position             [position, agent or "", prefix]
 rule     retention for agent and key prefixes  [versions, duration_us]
 attributes  the pairs by which an agent is found  [[[name, value], ...], sort_key]
@@ -45,6 +46,8 @@ ATTRIBUTES_ALIAS: Final = ".statehouse/attributes"
 """The key by which an erasure selects only the attributes. No value may be written to it."""
 LEASE: Final = "\x00lease\x00"
 """Key prefix of leases; the name follows. The lease with an empty name claims the agent."""
+OWNER: Final = "\x00owner\x00"
+"""Key prefix of ownership declarations; the name follows."""
 CURSORS: Final = "\x00cursors"
 """The agent whose keys are the names of a namespace's cursors."""
 
@@ -67,6 +70,9 @@ _decode_fork = msgspec.json.Decoder(tuple[str, int]).decode
 _decode_erasure = msgspec.json.Decoder(tuple[str, str, int]).decode
 _decode_lease = msgspec.json.Decoder(tuple[str, int]).decode
 _decode_cursor = msgspec.json.Decoder(tuple[int, str, str]).decode
+_Names = tuple[str, ...]
+_decode_ownership = msgspec.json.Decoder(tuple[_Names, _Names, str, _Names, str, str]).decode
+_OPERATIONS = ("merge", "rollback", "partial rollback", "revert", "load", "edit")
 _decode_scope = msgspec.json.Decoder(tuple[str, str]).decode
 _decode_attributes = msgspec.json.Decoder(Attributes).decode
 _decode_attributes_update = msgspec.json.Decoder(AttributesUpdate).decode
@@ -116,6 +122,18 @@ class Lease(Struct, frozen=True, gc=False):
     ttl_us: int = 0
 
 
+class Ownership(Struct, frozen=True, gc=False):
+    """Keys that an integration owns. Only clients interpret it; see `OwnershipChange`."""
+
+    name: str
+    keys: tuple[str, ...]
+    allows: tuple[str, ...] = ()
+    advice: str = ""
+    history: tuple[str, ...] = ()
+    child_prefix: str = ""
+    parent_prefix: str = ""
+
+
 class Cursor(Struct, frozen=True, gc=False):
     """The position and scope of a named consumer."""
 
@@ -152,6 +170,7 @@ SystemRecord = (
     Label
     | Fork
     | Removal
+    | Ownership
     | Erasure
     | Lease
     | Cursor
@@ -191,6 +210,11 @@ def operation_of(namespace: str, agent_id: str, system_record: SystemRecord) -> 
         return Operation(
             namespace, agent_id, key, _JSON, _encode((system_record.holder, system_record.ttl_us))
         )
+    if isinstance(system_record, Ownership):
+        name, *fields = structs.astuple(system_record)
+        # As a create, so that repeating a declaration adds nothing to the history.
+        create = Action.CREATE.value
+        return Operation(namespace, agent_id, OWNER + name, _JSON, _encode(fields), create)
     if isinstance(system_record, Rule):
         key = _encode((system_record.agent_prefix, system_record.key_prefix)).decode()
         if system_record.deleted:
@@ -322,6 +346,8 @@ def decode_system_record(agent_id: str, key: str, kind: int, value: bytes) -> Sy
         return erasure_of(value) if kind == _JSON else erasure_of(b"")
     if key.startswith(LEASE):
         return _lease_of(key[len(LEASE) :], kind, value)
+    if key.startswith(OWNER):
+        return ownership_of(key, kind, value)
     if not key.startswith(LABEL):
         raise ValueError(f"key {key!r} is not a valid system record")
     name = key[len(LABEL) :]
@@ -364,6 +390,23 @@ def rule_of(key: str, kind: int, value: bytes) -> Rule:
     return Rule(agent_prefix, key_prefix, versions, duration_us)
 
 
+def ownership_of(key: str, kind: int, value: bytes) -> Ownership:
+    """Decodes an ownership declaration."""
+    name = key[len(OWNER) :]
+    subject = f"the ownership {name[:_SUBJECT_CHARS_MAX]!r}"
+    if len(value) > limits.OWNERSHIP_BYTES_MAX:
+        raise ValueError(
+            f"{subject} has {len(value)} bytes, above ownership_bytes_max = "
+            f"{limits.OWNERSHIP_BYTES_MAX}; use fewer patterns"
+        )
+    ownership = Ownership(name, *_decoded(_decode_ownership, kind, value, subject))
+    if unknown := set(ownership.allows).difference(_OPERATIONS):
+        raise ValueError(f"{subject} allows {min(unknown)!r:.60}, which is none of {_OPERATIONS}")
+    if bool(ownership.child_prefix) != bool(ownership.parent_prefix):
+        raise ValueError(f"{subject} needs both child_prefix and parent_prefix, or neither")
+    return ownership
+
+
 def _lease_of(name: str, kind: int, value: bytes) -> Lease:
     if kind == _TOMBSTONE:
         return Lease(name)
@@ -398,6 +441,8 @@ def display_name(agent_id: str, key: str) -> str:
         return "claim"
     if key.startswith(LEASE):
         return f"lease {key[len(LEASE) :]}"
+    if key.startswith(OWNER):
+        return f"ownership {key[len(OWNER) :]}"
     return f"label {key[len(LABEL) :]}" if key.startswith(LABEL) else key
 
 

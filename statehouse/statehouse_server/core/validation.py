@@ -260,6 +260,8 @@ def action_error(operation: Operation, transaction: Transaction) -> str | None:
         return None if is_valid else "is not a valid update of attributes"
     if action not in _ACTIONS and action != Action.TOUCH:
         return f"has the unknown action {action}"
+    if operation.key.startswith(system_records.OWNER) and action == Action.CREATE and not ttl_us:
+        return None
     if system_records.is_system_record(operation.agent_id, operation.key):
         return "is a system record, which allows only plain writes"
     if action == Action.TOUCH:
@@ -339,6 +341,11 @@ def _check_system_record(operation: Operation, field: str) -> None:
         check_attributes([(name, "") for name in system_record.remove], f"{path}remove")
         check_attributes(system_record.set, f"{path}set")
         check_attributes(system_record.add, f"{path}add")
+    elif isinstance(system_record, system_records.Ownership):
+        check_name(system_record.name, field, "system_change.ownership.name")
+        prefixes = *system_record.history, system_record.child_prefix, system_record.parent_prefix
+        for prefix in filter(None, prefixes):
+            check_name(prefix, field, "system_change.ownership's prefix")
     elif isinstance(system_record, system_records.Erasure):
         check_erasure(system_record, f"{field}system_change.")
     elif isinstance(system_record, system_records.Lease):

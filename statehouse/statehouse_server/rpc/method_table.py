@@ -222,6 +222,13 @@ def history_methods(history: HistoryService, recent: RecentActivity) -> list[Met
             requirements.read_agent,
         ),
         MethodSpec(
+            method["ListOwnerships"],
+            history.list_ownerships,
+            validators.check_agent,
+            requirements.read_agent_if_labeled,
+            pass_caller=True,
+        ),
+        MethodSpec(
             method["Lineage"],
             history.lineage,
             validators.check_agent,

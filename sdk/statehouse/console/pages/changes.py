@@ -20,7 +20,6 @@ from statehouse import (
     StatehouseError,
     StateResult,
 )
-from statehouse._calls.managed import check_unmanaged
 from statehouse._values import codec
 from statehouse.console import formatting
 from statehouse.console.formatting import number_in
@@ -73,7 +72,7 @@ async def _label(context: RequestContext, form: Form, options: dict[str, Any]) -
 
 async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
     agent_id, key = context.text("id"), context.text("key") or form.get("name", "")
-    check_unmanaged("edit", agent_id, [key])
+    await context.client.ownerships.check(agent_id, [key])
     try:
         value = codec.parse_json(form.get("value", ""))
     except (ValueError, RecursionError) as error:
@@ -87,7 +86,7 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
 
 async def _delete(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
     agent_id, key = context.text("id"), context.text("key")
-    check_unmanaged("edit", agent_id, [key])
+    await context.client.ownerships.check(agent_id, [key])
     async with context.client.begin_transaction(**options) as tx:
         tx.delete(agent_id, key, **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)

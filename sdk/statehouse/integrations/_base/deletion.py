@@ -24,11 +24,20 @@ from statehouse import (
     AsyncTransaction,
     ConflictError,
     NotFoundError,
+    Ownership,
     TransactionAbortedError,
 )
 
 PENDING: Final = "pending-erasure/"
 """The prefix of erasure jobs: records of what is deleted but not yet erased."""
+
+ERASURE_JOBS: Final = Ownership(
+    "pending erasure jobs",
+    keys=[f"{PENDING}*", "deleted/*/" + "?" * 32],
+    allows=[],
+    advice="use a point before or after that delete; if it was interrupted, repeat it",
+)
+"""A job erases what is older than its own commit, so a copy of it would erase newer values."""
 
 
 async def delete_agent(
@@ -100,11 +109,12 @@ def schedule_erasure(
 ) -> None:
     """Record in a transaction that the earlier values of these keys must be erased.
 
-    This uses one operation. Call `finish_erasures` after the commit.
+    This uses two operations. Call `finish_erasures` after the commit.
     """
     job = {"keys": list(keys), "prefixes": list(prefixes)}
     if any(job.values()):
         tx.write(agent_id, PENDING + token_hex(16), job)
+        tx.own(agent_id, ERASURE_JOBS)
 
 
 async def finish_erasures(client: AsyncStatehouse, agent_id: str, **metadata: Any) -> None:

@@ -17,7 +17,7 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote
 
-from statehouse import AsyncTransaction, Get, InvalidRequestError, StateResult
+from statehouse import AsyncTransaction, Get, InvalidRequestError, Ownership, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path, fit_name, is_shortened
 from statehouse._values.parts import parts_of_prefix
@@ -43,6 +43,11 @@ with requires_extra("claude"):
 
 _ACTOR: Final = "claude-agent-sdk"
 _ROOT: Final = "claude"
+_OWNERSHIP: Final = Ownership(
+    "Claude Agent SDK session",
+    keys=["summary", "entry/*", "subpath/*", "uuid/*"],
+    advice="fork or roll back the whole agent, or use the SDK's fork_session",
+)
 _TRANSCRIPT_KINDS: Final = ("entry", "uuid")
 """Deleted in this order, so that an entry never exists without its marker and its parts."""
 
@@ -192,6 +197,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             return
         await writer.append(agent_id, f"entry/{subpath}/", [encoded(entry)[0] for entry in entries])
         store_names(tx, agent_id, [key["project_key"], key["session_id"]])
+        tx.own(agent_id, _OWNERSHIP)
         if subpath:
             tx.create(
                 agent_id, f"subpath/{subpath}", key["subpath"] if is_shortened(subpath) else None

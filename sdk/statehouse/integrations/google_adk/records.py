@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Ownership, Scan, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path
 from statehouse._values.parts import decoded
@@ -35,6 +35,11 @@ with requires_extra("google-adk"):
     from google.adk.sessions import Session, State
     from google.adk.sessions._session_util import make_json_safe_state
 
+_OWNERSHIP: Final = Ownership(
+    "Google ADK session",
+    keys=["session", "event/*", "state/*", "stored/*"],
+    advice="fork or roll back the whole agent, or append an event with a state_delta",
+)
 ACTOR: Final = "google-adk"
 ROOT: Final = "google-adk"
 AGENT_PATH_DEPTH: Final = 3
@@ -65,6 +70,7 @@ async def create(writer: ValueWriter, session: Session) -> None:
         )
     writer.tx.write(agent_id, "session", None)
     store_names(writer.tx, agent_id, names)
+    writer.tx.own(agent_id, _OWNERSHIP)
     await write_state(writer, session, json_safe_state(session.state))
     tag(writer.tx, session, ())
 

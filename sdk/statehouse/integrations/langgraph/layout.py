@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from statehouse import Ownership
 from statehouse._values.names import (
     SUFFIX_BYTES,
     fit_name,
@@ -36,6 +37,21 @@ NEWEST: Final = "langgraph/newest/"
 STOPPED: Final = "langgraph/stopped"
 """Written with each error or interrupt that stops a run, for other commits to depend on."""
 TRANSCRIPTS: Final = "langgraph/transcript/"
+
+OWNERSHIP: Final = Ownership(
+    "LangGraph thread",
+    keys=[f"{prefix}*" for prefix in (CHANNELS, CHECKPOINTS, NEWEST, TRANSCRIPTS, WRITES)],
+    allows=["load"],
+    advice=(
+        "to go back or to copy, fork the thread at that point or invoke the graph with an earlier"
+        " checkpoint_id; to change its state, use graph.update_state()"
+    ),
+    # A checkpoint's values are read as of the commit that wrote its record.
+    history=[CHANNELS, TRANSCRIPTS],
+    # An erased pending write would look like one that never existed.
+    child_prefix=WRITES,
+    parent_prefix=CHECKPOINTS,
+)
 
 # The channels of a task's control writes.
 ERROR: Final = "__error__"

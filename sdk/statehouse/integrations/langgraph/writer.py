@@ -17,6 +17,7 @@ from statehouse.integrations.langgraph import message_lists, transcripts
 from statehouse.integrations.langgraph.chunks import Layout, split
 from statehouse.integrations.langgraph.layout import (
     LARGE_METADATA,
+    OWNERSHIP,
     WRITES,
     GraphKeys,
     Packed,
@@ -186,6 +187,8 @@ async def put(
             tx.require(thread, record, unchanged_since=state.read_at)
     _require_parts(tx, thread, part_commits)
     tag(tx)
+    if state is None or new.parent_id is None:
+        tx.own(thread, OWNERSHIP)
     commit_ts = await tx.commit()
     remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
     rows = {} if state is None else {key: state.rows[key] for key in referenced & state.rows.keys()}

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
-from statehouse import AsyncTransaction, StateResult
+from statehouse import AsyncTransaction, Ownership, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import NAMES, fit_name, is_shortened
 from statehouse.conversations import tag_thread
@@ -34,6 +34,11 @@ Result = TypeVar("Result")
 
 _ACTOR: Final = "openai-agents"
 _ITEM_PREFIX: Final = "item/"
+_OWNERSHIP: Final = Ownership(
+    "OpenAI Agents SDK session",
+    keys=[f"{_ITEM_PREFIX}*"],
+    advice="fork or roll back the whole agent, or use the session's pop_item/add_items",
+)
 _REPLACED_ITEMS_MAX: Final = 500
 """Each item needs a delete and a write, and a transaction allows 1,024 operations."""
 
@@ -194,6 +199,7 @@ class StatehouseSession(ClientOwner):
 
     async def _add(self, writer: ValueWriter, items: list[TResponseInputItem]) -> None:
         await writer.append(self._agent_id, _ITEM_PREFIX, [encoded(item)[0] for item in items])
+        writer.tx.own(self._agent_id, _OWNERSHIP)
         self._tag(writer.tx, items)
 
     def _tag(self, tx: AsyncTransaction, last_items: Sequence[Any]) -> None:

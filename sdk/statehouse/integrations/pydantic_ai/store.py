@@ -20,7 +20,7 @@ from secrets import token_hex
 from typing import Any, Final
 from urllib.parse import quote
 
-from statehouse import AsyncTransaction, Get, Scan, StateResult
+from statehouse import AsyncTransaction, Get, Ownership, Scan, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import fit_segment
 from statehouse.conversations import tag_thread
@@ -28,7 +28,7 @@ from statehouse.conversations.recency import Updated, newest
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
-from statehouse.integrations._base.deletion import delete_job, erase_values
+from statehouse.integrations._base.deletion import ERASURE_JOBS, delete_job, erase_values
 from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
 from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_record_key
 
@@ -44,6 +44,11 @@ with requires_extra("pydantic-ai"):
 
 _ACTOR: Final = "pydantic-ai"
 _ERASURE_JOB_PREFIX: Final = "deleted/"
+_OWNERSHIP: Final = Ownership(
+    "Pydantic AI conversation store",
+    keys=["line/*", "entry/*"],
+    advice="fork or roll back the whole agent, or use the store's branch and fork",
+)
 _JOB_NAME_BYTES_MAX: Final = 983
 """The longest conversation id that leaves room for the rest of an erasure job's key."""
 _DELETION_METADATA: Final[dict[str, Any]] = {"actor": _ACTOR, "reason": "conversation deleted"}
@@ -214,6 +219,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                     "lines": await self._last_positions_by_line([stored]),
                 }
                 tx.write(self._agent_id, _jobs_prefix(conversation_id) + token_hex(16), job)
+                tx.own(self._agent_id, ERASURE_JOBS)
 
         await transact(self._client, delete, **_DELETION_METADATA)
         if self._erase_on_delete:
@@ -364,6 +370,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             tag_thread(tx, self._agent_id, "pydantic-ai")
 
     def _put_record(self, writer: ValueWriter, record: ConversationRecord) -> None:
+        writer.tx.own(self._agent_id, _OWNERSHIP)
         fields = _encoded(_RECORD_ADAPTER, record)
         # The conversation decoder recognizes a store by these fields.
         header = {name: fields[name] for name in ("head_id", "revision")}

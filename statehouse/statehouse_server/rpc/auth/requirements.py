@@ -32,6 +32,11 @@ def read_keys(request: Any) -> Iterable[Requirement]:
     return ()
 
 
+def read_agent_if_labeled(request: Any) -> Iterable[Requirement]:
+    """Resolving a label requires read permission. The service checks the rest."""
+    return read_agent(request) if request.at.HasField("label") else ()
+
+
 def read_agent_or_all(request: Any) -> Iterable[Requirement]:
     """Require read permission on one agent, or on the whole namespace."""
     return (Requirement(READ, request.namespace, request.agent_id, bool(request.agent_id)),)

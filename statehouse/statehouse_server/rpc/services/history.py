@@ -15,9 +15,11 @@ from msgspec import structs
 from statehouse_proto.v2 import history_pb2, state_pb2
 
 from statehouse_server.core import ancestry
+from statehouse_server.core.access import WRITE
 from statehouse_server.core.apply.retention.pins import MERGE_PREFIXES
 from statehouse_server.core.apply.retention.trimming import Trimmed
 from statehouse_server.core.errors import RequestError
+from statehouse_server.core.limits import OWNERSHIP_BYTES_MAX
 from statehouse_server.core.model import Origin
 from statehouse_server.core.query_results import (
     CommittedErasure,
@@ -29,9 +31,10 @@ from statehouse_server.core.query_results import (
     LabelRow,
     VersionRow,
 )
-from statehouse_server.core.system_records import Erasure
+from statehouse_server.core.system_records import Erasure, Ownership
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.auth.filtering import redact
+from statehouse_server.rpc.auth.permissions import Requirement
 from statehouse_server.rpc.auth.requirements import read_namespace
 from statehouse_server.rpc.backend import StateView
 from statehouse_server.rpc.backpressure.streaming import limit_rows
@@ -45,7 +48,11 @@ from statehouse_server.rpc.wire.previews import (
     truncate_rows,
     truncate_version,
 )
-from statehouse_server.rpc.wire.system_records import rule_from_wire, rule_to_wire
+from statehouse_server.rpc.wire.system_records import (
+    ownership_to_wire,
+    rule_from_wire,
+    rule_to_wire,
+)
 
 _FORKS_MAX = 1000
 _EXPLAIN_LIMIT_DEFAULT = 1000
@@ -91,6 +98,25 @@ class HistoryService:
                 for prefix in (MERGE_PREFIXES if request.merges_only else [""])
             )
             async for message in self._reads.stream(rows, lambda row: len(row.name), build):
+                yield message
+
+    async def list_ownerships(
+        self, request: history_pb2.ListOwnershipsRequest, caller: Caller = UNRESTRICTED
+    ) -> AsyncGenerator[bytes, None]:
+        names = request.namespace, request.agent_id
+        async with self._reads.view(request, request.at) as view:
+            # Whoever may change the keys must be able to learn who owns them.
+            if not (caller.may_read(*names) or caller.may_erase(*names)):
+                caller.check([Requirement(WRITE, *names)])
+
+            def build(rows: list[Ownership]) -> history_pb2.ListOwnershipsResponse:
+                return history_pb2.ListOwnershipsResponse(
+                    ownerships=map(ownership_to_wire, rows), served_at=view.commit_ts
+                )
+
+            at = self._reads.resolve(view, request, "at", LabelScope(*names))
+            rows = view.ownerships(*names, at)
+            async for message in self._reads.stream(rows, lambda _: OWNERSHIP_BYTES_MAX, build):
                 yield message
 
     # -- Versions and differences

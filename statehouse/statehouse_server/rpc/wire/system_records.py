@@ -33,6 +33,7 @@ from statehouse_server.core.system_records import (
     Fork,
     Label,
     Lease,
+    Ownership,
     Removal,
     Rule,
     SystemRecord,
@@ -128,6 +129,17 @@ def _record_from_wire(message: state_pb2.SystemChange) -> SystemRecord:
                 *[getattr(fields, field) for field in kind.__struct_fields__]
             )
             return record
+    if message.HasField("ownership"):
+        owned = message.ownership
+        return Ownership(
+            owned.name,
+            tuple(owned.keys),
+            tuple(owned.allows),
+            owned.advice,
+            tuple(owned.history),
+            owned.child_prefix,
+            owned.parent_prefix,
+        )
     if message.HasField("user"):
         user = message.user
         tokens = [Token(token.token_id, token.digest, token.expires_at_us) for token in user.tokens]
@@ -169,6 +181,8 @@ def _record_to_wire(record: SystemRecord) -> state_pb2.SystemChange:
         pairs = pairs_to_wire(record.pairs)
         change = state_pb2.AttributesChange(attributes=pairs, sort_key=record.sort_key)
         return state_pb2.SystemChange(attributes=change)
+    if isinstance(record, Ownership):
+        return state_pb2.SystemChange(ownership=ownership_to_wire(record))
     if isinstance(record, User):
         return state_pb2.SystemChange(user=user_to_wire(record))
     if isinstance(record, Role):
@@ -193,6 +207,10 @@ def rule_from_wire(rule: state_pb2.RuleChange) -> Rule:
 
 def rule_to_wire(rule: Rule) -> state_pb2.RuleChange:
     return state_pb2.RuleChange(**structs.asdict(rule))
+
+
+def ownership_to_wire(ownership: Ownership) -> state_pb2.OwnershipChange:
+    return state_pb2.OwnershipChange(**structs.asdict(ownership))
 
 
 def user_to_wire(user: User) -> state_pb2.UserChange:
