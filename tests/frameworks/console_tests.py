@@ -1,5 +1,6 @@
 """What the console shows of threads that LangGraph has just written."""
 
+import json
 import re
 from contextvars import copy_context
 
@@ -14,6 +15,7 @@ from statehouse.testing import Server
 
 from statehouse import Statehouse, conversations
 from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
+from tests.helpers.embeddings import DIMS, bag_of_words
 
 
 @pytest.fixture(scope="module")
@@ -126,3 +128,17 @@ def test_an_erased_memory_is_labelled(browser, client, storage):
     for path in ("/agent?id=reader", "/impact?id=store/secrets&key=:ada&version=1"):
         page = get(browser, path)
         assert ("nuts" in page, "<em>erased</em>" in page) == (False, True)
+
+
+def test_a_restored_memory_keeps_its_vector_and_an_edited_one_is_found(browser, client):
+    store = StatehouseStore(client, index={"embed": bag_of_words, "dims": DIMS, "fields": ["text"]})
+    for key, text in (("drink", "green tea"), ("pet", "dog"), ("pet", "none")):
+        store.put(("restored",), key, {"text": text})
+    form = "/change?do=write&id=store/restored&key=:pet&from=1"
+
+    for text, has_vector in (("dog", True), ("a hound", False)):
+        shown = client.get_state("store/restored", ":pet")
+        value = json.dumps({"text": text})
+        submit(browser, form, value=value, version=shown.version, served_at=shown.served_at)
+        assert bool(client.get_state("store/restored", ":pet").embedding) == has_vector
+        assert store.search(("restored",), query="puppy")[0].value == {"text": text}

@@ -213,7 +213,7 @@ def test_store_items_keep_their_times_and_never_replace_newer_ones(statehouse, t
         official.conn.execute("UPDATE store SET created_at = '2025-01-02 03:04:05'")
         assert run(file) == (0, "2 store items imported, 0 already present, 1 expired\n")
         assert store.get(ada, "likes").created_at == datetime(2025, 1, 2, 3, 4, 5, tzinfo=UTC)
-        assert statehouse.get("store/memories", "ada/:mood")["ttl_minutes"] == 60
+        assert statehouse.touch("store/memories", "ada/:mood", "ada/:likes") == ["ada/:mood"]
         official.put(ada, "likes", {"is": 2})
         store.put(ada, "mood", {"is": 3})
         code, output = run(file)

@@ -15,7 +15,7 @@ from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from statehouse.integrations.langgraph import StatehouseStore, store_writer
 
-from statehouse import Grant, PermissionDeniedError, Statehouse
+from statehouse import AsyncStatehouse, Grant, PermissionDeniedError, Statehouse
 from tests.helpers.secure_cluster import SecureCluster
 
 STEPS = 200
@@ -140,17 +140,69 @@ def test_invalid_labels_are_rejected_before_anything_is_written(stores, namespac
     assert stores[0].list_namespaces() == []
 
 
+@pytest.fixture
+def touches(monkeypatch):
+    """The keys whose TTL each call of `touch` restarted."""
+    calls, touch = [], AsyncStatehouse.touch
+
+    async def record(client, agent_id, *keys):
+        calls.append(await touch(client, agent_id, *keys))
+
+    monkeypatch.setattr(AsyncStatehouse, "touch", record)
+    return calls
+
+
+def test_a_search_renews_its_hits_with_one_touch_and_no_commit(url, touches):
+    with Statehouse(url, namespace=f"test-{uuid4()}") as client:
+        store = StatehouseStore(client)
+        store.batch([PutOp(("ada",), key, {}, ttl=60) for key in "ab"])
+        store.put(("ada",), "forever", {})
+        assert len(store.search(("ada",))) == 3
+        store.get(("ada",), "forever")
+        assert (touches, len(list(client.replay()))) == ([[":a", ":b"]], 2)
+
+
+def test_a_read_that_overlaps_an_erasure_does_not_undo_it(url, monkeypatch):
+    refresh = store_writer.refresh
+
+    async def erase_and_refresh(client, items):
+        await client.erase("store/ada", key=":file", timeout=0)
+        await refresh(client, items)
+
+    with Statehouse(url, namespace=f"test-{uuid4()}") as client:
+        store = StatehouseStore(client)
+        store.put(("ada",), "file", {"text": "secret" * 200_000}, ttl=60)
+        monkeypatch.setattr(store_writer, "refresh", erase_and_refresh)
+        assert store.get(("ada",), "file") is not None
+        operations = [row for event in client.replay("store/ada") for row in event.operations]
+        assert [(row.erased, row.value) for row in operations] == [(True, None), (False, None)]
+
+
+@pytest.mark.parametrize(
+    ("written", "read"),
+    [({"text": "Leeds"}, {"text": "Leeds"}), ([1], {"value": [1]}), (b"x", {"value": "x"})],
+)
+def test_any_write_of_its_key_leaves_a_valid_item(url, written, read):
+    with Statehouse(url, namespace=f"test-{uuid4()}") as client:
+        store = StatehouseStore(client)
+        store.put(("memories", "ada"), "home", {"text": "Oslo"})
+        assert client.get("store/memories", "ada/:home") == {"text": "Oslo"}
+        client.put("store/memories", "ada/:home", written)
+        assert store.get(("memories", "ada"), "home").value == read
+        for query in (None, "home"):
+            assert [item.value for item in store.search(("memories",), query=query)] == [read]
+
+
 @pytest.mark.parametrize("config", [None, {}, {"refresh_on_read": False}])
-def test_the_same_reads_renew_a_ttl_as_in_postgres(stores, config):
+def test_the_same_reads_renew_a_ttl_as_in_postgres(stores, config, touches):
     ours, _, postgres = stores
     for store in (ours, postgres):
         store.ttl_config = config
         store.put(("ada",), "key", {}, ttl=60)
 
     def expiries():
-        client = ours._clients.blocking
         row = postgres.conn.execute("SELECT expires_at FROM store").fetchone()
-        return client.get_state("store/ada", ":key").version, row["expires_at"]
+        return len(touches), row["expires_at"]
 
     for method, refresh_ttl in product(["get", "search"], [None, True, False]):
         before, arguments = expiries(), ["key"] if method == "get" else []

@@ -153,7 +153,7 @@ def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(
 def test_reads_add_no_commit_and_never_conflict(app):
     def overwrite(state):
         update = node_that_reads("a")(state)
-        app.client.put("store/policy", ":a", {"value": {}})
+        app.client.put("store/policy", ":a", {})
         return update
 
     app.compile(chain(node=lambda _: {"log": ["a"]})).invoke({"log": []}, thread("plain"))
@@ -344,7 +344,7 @@ def test_large_items_and_renewed_ttls(app):
     impact = conversations.impact(app.client, "store/policy", ":a", 2)
     assert [(reader.agent_id, reader.read.version) for reader in impact.readers] == [
         ("t", 2),
-        ("u", 3),
+        ("u", 2),
     ]
     assert conversations.written_by(app.client, "store/policy", ":a").commit_ts == impact.commit_ts
 

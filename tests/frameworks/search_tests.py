@@ -172,6 +172,35 @@ def test_items_without_vectors_are_reported_until_a_backfill(client, caplog):
     assert store.get(ADA_NAMESPACE, "pet").updated_at == before.updated_at
 
 
+def test_a_backfill_keeps_the_writer_and_the_times_of_an_item(client):
+    populate(StatehouseStore(client))
+    writer = conversations.written_by(client, "store/ada", "memories/:pet")
+    store = StatehouseStore(client, index=INDEX)
+    before = store.search(ADA_NAMESPACE)
+
+    assert store.backfill_embeddings().embedded == 3
+    assert conversations.written_by(client, "store/ada", "memories/:pet") == writer
+    assert store.search(ADA_NAMESPACE) == before
+
+
+async def test_an_edited_item_is_embedded_once_and_found_without_a_write(client):
+    calls = []
+
+    def embed(texts):
+        calls.extend(texts)
+        return bag_of_words(texts)
+
+    async with populate(StatehouseStore(client, index=INDEX | {"embed": embed})) as store:
+        assert search_keys(store, "puppy", limit=1) == ["pet"]
+        edited_at = client.put("store/ada", "memories/:home", {"text": "dog"})
+        calls.clear()
+        assert search_keys(store, "puppy", limit=1) == search_keys(store, "hound")[:1] == ["home"]
+        assert calls == ["puppy", "dog", "hound"]
+        assert (await store.asearch(ADA_NAMESPACE, query="puppy"))[0].key == "home"
+        assert client.get_state("store/ada", "memories/:home").commit_ts == edited_at
+        assert store.backfill_embeddings().embedded == 1
+
+
 def test_a_backfill_skips_an_item_whose_vectors_do_not_fit(client):
     populate(StatehouseStore(client)).put(
         ADA_NAMESPACE, "long", {"notes": ["a"] * 100}, index=["notes[*]"]
@@ -201,7 +230,7 @@ def test_a_renewed_ttl_keeps_the_vector_and_an_erasure_removes_it(client):
 
 
 def versions_of(client, key):
-    return [client.get_state("store/ada", key, version=number) for number in (1, 2, 3)]
+    return [client.get_state("store/ada", key, version=number) for number in (1, 2)]
 
 
 def test_large_items_are_found_by_meaning_and_filtered(client):
@@ -210,6 +239,15 @@ def test_large_items_are_found_by_meaning_and_filtered(client):
 
     assert search_keys(store, "puppy", limit=1) == ["large"]
     assert search_keys(store, "puppy", limit=1, filter={"length": 9}) == ["pet"]
+
+
+def test_a_backfill_embeds_large_items(client):
+    StatehouseStore(client).put(ADA_NAMESPACE, "large", {"text": "dog", "photo": "x" * 1_100_000})
+    store = StatehouseStore(client, index=INDEX)
+
+    assert store.backfill_embeddings().embedded == 1
+    assert search_keys(store, "puppy") == ["large"]
+    assert conversations.impact(client, "store/ada", "memories/:large").readers == ()
 
 
 def test_a_wrong_dimension_writes_nothing(client):

@@ -187,12 +187,29 @@ def seeds() -> dict[str, list[bytes]]:
             submission,
             codec.encode_entry_body(codec.EntryBody(1, (submission,), 2, bytes(32))),
         ],
-        "client_commit": [commit.SerializeToString(), *_system_record_commits()],
+        "client_commit": [
+            commit.SerializeToString(),
+            *_system_record_commits(),
+            *_attach_and_touch_commits(),
+        ],
         "client_value": [write.value.json, b"[[[[]]]]", b"1e3"],
         "v1_write": [v1_request.SerializeToString()],
         "settings_file": [b'name = "n1"\nlisten = "127.0.0.1:1"\n'],
         "journal_file": [b"\x00" * 40, b"\xff" * 8],
     }
+
+
+def _attach_and_touch_commits() -> list[bytes]:
+    op_id = {"client_id": b"c" * 16, "sequence": 1}
+    names = {"namespace": "n", "agent_id": "a", "key": "k"}
+    operations = (
+        {**names, "value": {"json": b"1", "attachment": b"note"}, "action": "ACTION_ATTACH"},
+        {**names, "action": "ACTION_TOUCH"},
+    )
+    return [
+        state_pb2.CommitRequest(op_id=op_id, operations=[operation] * 2).SerializeToString()
+        for operation in operations
+    ]
 
 
 def _system_record_commits() -> list[bytes]:

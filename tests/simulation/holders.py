@@ -7,6 +7,7 @@ checked against the log and the simulation's true time.
 """
 
 from random import Random
+from typing import NamedTuple
 
 from statehouse_cluster.interfaces import Outcome
 from statehouse_server.core import codec, system_records
@@ -81,6 +82,8 @@ class Holder:
             self._last_request = "take"
             record = Lease(_LEASE_NAME_BY_AGENT[self._agent], self._name, TTL_US)
             self._propose(node, system_records.operation_of(NAMESPACE, self._agent, record))
+        elif self._world.options.has("touches") and self._random.random() < 0.4:
+            self._touch_or_attach(node, lease)
         elif self._random.random() < 0.5:
             self._last_request = "renew"
             token, renew = str(self._token).encode(), Action.RENEW.value
@@ -95,6 +98,17 @@ class Holder:
             self._propose(
                 node, operation, Precondition(NAMESPACE, self._agent, lease, held, self._token)
             )
+
+    def _touch_or_attach(self, node: SimulatedNode, lease: str) -> None:
+        names = NAMESPACE, self._agent, f"k{self._random.randrange(3)}"
+        if self._random.random() < 0.8:
+            self._last_request = "touch"
+            self._propose(node, Operation(*names, Kind.TOMBSTONE.value, b"", Action.TOUCH.value))
+            return
+        self._last_request = "attach"
+        operation = Operation(*names, Kind.JSON.value, b"1", Action.ATTACH.value, 0, b"note")
+        held = Precondition(NAMESPACE, self._agent, lease, Expectation.HELD.value, self._token)
+        self._propose(node, operation, held)
 
     def _propose(self, node: SimulatedNode, operation: Operation, *required: Precondition) -> None:
         self._sequence += 1
@@ -128,6 +142,12 @@ def _is_ready_leader(node: SimulatedNode) -> bool:
     return node.raft is not None and node.raft.is_ready()
 
 
+class _Ttl(NamedTuple):
+    duration_us: int
+    expires_at_us: int
+    is_touched: bool = False
+
+
 class LeaseChecker:
     """Replays the log of a run, and checks leases and TTLs against a simple model."""
 
@@ -138,32 +158,49 @@ class LeaseChecker:
         """The commit_ts that granted each (agent, lease)."""
         self._renewed_at_s: dict[tuple[str, str], float] = {}
         """When the last renewal was first applied, in simulation time."""
-        self._expires_at_us: dict[tuple[str, str], int] = {}
+        self._ttls: dict[tuple[str, str], _Ttl] = {}
 
     def check(self) -> None:
         """Raise Violation for a write without its lease, or for a premature expiration."""
         checker = self._world.checker
         for index, payload in checker.entries():
             body, now_s = codec.decode_entry_body(payload), checker.applied_at[index]
-            before = self._store.head.commit_ts
+            checked_ts = self._store.head.commit_ts
             self._store.index = index - 1
             (results,) = self._store.apply(body)
             for encoded, result in zip(body.submissions, results, strict=True):
+                if not isinstance(result, Committed):
+                    continue
+                if result.commit_ts > checked_ts:
+                    checked_ts = result.commit_ts
+                    row = self._store.rows.get(Table.EVENTS, checked_ts.to_bytes(8, "big"))
+                    self._check_event(codec.decode_event(row), now_s)
                 self._record_renewal(codec.decode_submission(encoded), result, now_s)
-            for commit_ts in range(before + 1, self._store.head.commit_ts + 1):
-                row = self._store.rows.get(Table.EVENTS, commit_ts.to_bytes(8, "big"))
-                self._check_event(codec.decode_event(row), now_s)
 
-    def _record_renewal(self, submission: Submission, result: object, now_s: float) -> None:
-        if not submission.transaction or not isinstance(result, Committed):
+    def _record_renewal(self, submission: Submission, result: Committed, now_s: float) -> None:
+        if not submission.transaction:
             return
         for operation in codec.decode_transaction(submission.transaction).operations:
+            name = operation.agent_id, operation.key
             if operation.action == Action.RENEW:
-                self._renewed_at_s[operation.agent_id, operation.key] = now_s
+                self._renewed_at_s[name] = now_s
+            elif operation.action == Action.TOUCH:
+                self._check_touch(name, result)
+
+    def _check_touch(self, name: tuple[str, str], result: Committed) -> None:
+        ttl = self._ttls.get(name)
+        if (ttl is not None) != bool(result.versions[0]):
+            raise Violation(f"a touch of {name} returned {result.versions}, but its TTL is {ttl}")
+        if ttl is not None:
+            expires_at_us = max(ttl.expires_at_us, result.committed_at_us + ttl.duration_us)
+            self._ttls[name] = _Ttl(ttl.duration_us, expires_at_us, is_touched=True)
 
     def _check_event(self, event: EventBody, now_s: float) -> None:
         expired_indexes = {
             action.index for action in event.actions if action.action == Action.EXPIRE
+        }
+        attach_indexes = {
+            action.index for action in event.actions if action.action == Action.ATTACH
         }
         ttls_us = {action.index: action.ttl_us for action in event.actions}
         fenced = set()
@@ -178,18 +215,23 @@ class LeaseChecker:
                 self._check_lease(name, event, index in expired_indexes, row.kind, now_s)
                 continue
             if index in expired_indexes:
-                if self._expires_at_us.pop(name, 2**63) > event.committed_at_us:
+                ttl = self._ttls.pop(name, None)
+                if ttl is None or ttl.expires_at_us > event.committed_at_us:
                     raise Violation(f"{name} expired too early")
                 self._world.cover("value expired")
+                if ttl.is_touched:
+                    self._world.cover("touched value expired")
                 continue
             claim = row.agent_id, system_records.LEASE
             if claim in self._held and claim not in fenced:
                 raise Violation(
                     f"{event.txn_id} writes to an agent that another holder has claimed"
                 )
-            self._expires_at_us.pop(name, None)
+            if index in attach_indexes:
+                continue
+            self._ttls.pop(name, None)
             if ttls_us.get(index):
-                self._expires_at_us[name] = event.committed_at_us + ttls_us[index]
+                self._ttls[name] = _Ttl(ttls_us[index], event.committed_at_us + ttls_us[index])
 
     def _check_lease(
         self, name: tuple[str, str], event: EventBody, is_expired: bool, kind: int, now_s: float

@@ -84,6 +84,8 @@ WORKLOADS = {
     "reattached-disks": 0.2,
     # Retention rules trim the data of "erasers", and clocks jump often.
     "retention": 0.15,
+    # The clients of "holders" also restart the TTLs of values, and replace their attachments.
+    "touches": 0.6,
     # Nodes are upgraded and downgraded when they restart.
     "upgrades": 0.2,
 }

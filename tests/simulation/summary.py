@@ -54,6 +54,7 @@ _WORKLOAD_EFFECTS = (
     "holder write: rejected",
     "lease expired",
     "value expired",
+    "touched value expired",
     "old release rejected",
     "read served by a follower",
 )

@@ -936,6 +936,7 @@ class AsyncStatehouse:
         where: Callable[[StateResult], object] | None = None,
         text: Callable[[StateResult], str | None] | None = None,
         distinct: Callable[[StateResult], Hashable] | None = None,
+        embed_missing: Callable[[StateResult], Sequence[str]] | None = None,
         **options: Unpack[ReadOptions],
     ) -> list[SearchHit]:
         """Find the records of an agent that best match a query, now or at any point in history.
@@ -958,6 +959,8 @@ class AsyncStatehouse:
                 function, so pass the same pure function each time.
             distinct: Maps a record to a deduplication key. Of the records with the same key, only
                 the last written can be a hit. As with `text`, pass the same pure function.
+            embed_missing: Maps a record without a vector to the texts to embed for it, if any. The
+                vectors are kept in the index, and never written. Pass the same pure function.
             **options: `verified`; see `ReadOptions`.
 
         Returns:
@@ -970,7 +973,17 @@ class AsyncStatehouse:
         verified = self._scope.read_fields(["verified"], options)["verified"]
         agent = self.namespace, agent_id
         request = search.Search(
-            *agent, query, prefix, limit, embedder, mode, text, where, distinct, verified
+            *agent,
+            query,
+            prefix,
+            limit,
+            embedder,
+            mode,
+            text,
+            where,
+            distinct,
+            verified,
+            embed_missing,
         )
         return (await self._session.run(search.search, request, self._scope.at(at)))[0]
 

@@ -18,7 +18,7 @@ from statehouse.models.state import StateResult
 
 _BATCH_RECORDS: Final = 64
 _BATCH_BYTES_MAX: Final = TRANSACTION_BYTES_MAX // 2
-"""A batch may exceed this by one value with its attachment."""
+"""A larger value gets a commit of its own."""
 _TOUCHES_MAX: Final = TRANSACTION_OPERATIONS_MAX // 2
 """This many fit into a transaction even with the longest names."""
 
@@ -100,10 +100,11 @@ class Attacher:
         """Move as many writes as fit from `pending` into a transaction, and return them."""
         buffered: dict[str, codec.Encoded] = {}
         size_bytes = 0
-        while pending and size_bytes < _BATCH_BYTES_MAX:
-            key = next(iter(pending))
-            value = buffered[key] = pending.pop(key)
+        for key, value in list(pending.items()):
             size_bytes += value.size_bytes
+            if buffered and size_bytes > _BATCH_BYTES_MAX:
+                break
+            buffered[key] = pending.pop(key)
             tx.require(self.agent_id, key, unchanged_since=served_at)
             address = commits.key_address(self.namespace, self.agent_id, key)
             tx._buffer_action(address, value, None, state.ACTION_ATTACH, None)

@@ -6,7 +6,7 @@ the index is rebuilt. The hits are then read from the cluster, which checks the 
 """
 
 import threading
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
@@ -17,11 +17,12 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import history, reads
 from statehouse._search.embedder import Embedder
-from statehouse._search.index import Index, Schema
+from statehouse._search.index import Index, Schema, Unembedded
 from statehouse._search.text import key_and_value
 from statehouse._session.session import Session
 from statehouse._shared.threads import in_thread
 from statehouse._values import callbacks
+from statehouse._values.embedding import Embedding
 from statehouse._wire import decode, requests
 from statehouse.errors import InvalidRequestError, StatehouseError, TrimmedError
 from statehouse.limits import GET_MANY_KEYS_MAX
@@ -38,6 +39,7 @@ _CATCH_UP_EVENTS_MAX: Final = 2000
 _IMPLICIT_CHANGES: Final = frozenset(("erasure", "removal", "fork"))
 """The system records that change keys without listing them."""
 _ATTEMPTS_MAX: Final = 5
+_EMBEDDING_BATCH_RECORDS: Final = 64
 
 
 @dataclass(frozen=True)
@@ -55,12 +57,13 @@ class Search:
     where: Callable[[StateResult], object] | None
     distinct: Callable[[StateResult], Hashable] | None = None
     verified: bool | Head = False
+    embed_missing: Callable[[StateResult], Sequence[str]] | None = None
 
     def __post_init__(self) -> None:
         requests.checked_name(self.agent_id, "agent_id")
         requests.checked_name(self.prefix, "prefix", empty=True)
         requests.checked_number(self.limit, "limit")
-        for name in ("text", "where", "distinct"):
+        for name in ("text", "where", "distinct", "embed_missing"):
             callbacks.check_function(getattr(self, name), name)
         if not isinstance(self.query, str):
             raise InvalidRequestError(f"query must be a string, got {self.query!r:.60}")
@@ -80,7 +83,9 @@ class Search:
         schema = Schema(self.text or key_and_value, self.distinct)
         if self.embedder is None:
             return schema
-        return schema._replace(model=self.embedder.model, dims=self.embedder.dims)
+        return schema._replace(
+            model=self.embedder.model, dims=self.embedder.dims, embed_missing=self.embed_missing
+        )
 
     def repeatable(self) -> "Search":
         """Return the same search, which embeds its query only once however often it runs."""
@@ -161,6 +166,7 @@ async def _rank(
 
     cached: _CachedIndex | None = cache.get(key)
     if cached is not None and await _catch_up(session, query, cached, head):
+        await _embed_missing(session, query, cached.index, cached.lock)
         hits, commit_ts = await _compute(session, use, cached)
         if hits is None:
             # A point-in-time search does not replace the cached index of the current state.
@@ -277,8 +283,34 @@ async def _build(session: Session, query: Search, commit_ts: int) -> Index:
         records = [record for response in responses for record in response.records]
         await _compute(session, _update, index, records)
         if len(records) < _PAGE_RECORDS:
+            await _embed_missing(session, query, index, threading.Lock())
             return index
         after = records[-1].key
+
+
+async def _embed_missing(
+    session: Session, query: Search, index: Index, lock: threading.Lock
+) -> None:
+    """Compute the vectors that `embed_missing` asks for. Only the index keeps them."""
+
+    def exchange(embedded: Iterable[tuple[Unembedded, Embedding | None]]) -> list[Unembedded]:
+        with lock:
+            for record, embedding in embedded:
+                index.set_vectors(record, embedding)
+            return index.unembedded(_EMBEDDING_BATCH_RECORDS)
+
+    embedder = query.embedder
+    if embedder is None or query.embed_missing is None:
+        return
+    records = await _compute(session, exchange, ())
+    while records:
+        texts = [record.texts for record in records]
+        embeddings = (
+            embedder.embed_texts(texts)
+            if session.is_blocking
+            else await embedder.aembed_texts(texts)
+        )
+        records = await _compute(session, exchange, zip(records, embeddings, strict=True))
 
 
 def _update(index: Index, records: list[state.Record]) -> None:

@@ -3,13 +3,15 @@
 import heapq
 import sys
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from datetime import datetime
+from itertools import islice
 from typing import Final, NamedTuple
 
 from statehouse._search.text import text_of
 from statehouse._search.words import WordIndex
 from statehouse._values import callbacks, codec
+from statehouse._values.embedding import Embedding
 from statehouse.models.search import SearchMode
 from statehouse.models.state import StateResult
 
@@ -28,6 +30,14 @@ class Schema(NamedTuple):
     model: str = ""
     dims: int = 0
     """0 if vectors are not indexed."""
+    embed_missing: Callable[[StateResult], Sequence[str]] | None = None
+
+
+class Unembedded(NamedTuple):
+    """A version without a vector, whose texts the search is to embed."""
+
+    key: str
+    texts: Sequence[str]
 
 
 class _Entry(NamedTuple):
@@ -49,6 +59,7 @@ class Index:
         self._words = WordIndex()
         self._skipped: dict[str, tuple[str, int] | None] = {}
         """The records that need a vector of this model, and the model and dims that they have."""
+        self._unembedded: dict[str, Unembedded] = {}
         self._vectors = None
         if schema.dims:
             from statehouse._search.vectors import VectorIndex  # numpy is optional.
@@ -68,12 +79,26 @@ class Index:
         """Count the records that lack a usable vector, by their model and dims, or None."""
         return Counter(self._skipped.values())
 
+    def unembedded(self, limit: int) -> list[Unembedded]:
+        """Return some of the records that wait for `set_vectors`."""
+        return list(islice(self._unembedded.values(), limit))
+
+    def set_vectors(self, record: Unembedded, embedding: Embedding | None) -> None:
+        """Add the vectors of a record, unless it was replaced while they were computed."""
+        if self._unembedded.get(record.key) is record:
+            del self._unembedded[record.key]
+            if embedding is not None and self._vectors is not None:
+                self._vectors.add(record.key, embedding.data)
+
     def update(self, record: StateResult, value: codec.Encoded) -> None:
         """Replace a key with a later version, which may be a tombstone. `value` is its encoding."""
         schema, key = self._schema, record.key
         # The caller's functions run first, so that their failure changes nothing.
         text = schema.text(record) if record.exists else None
         identity = schema.distinct(record) if schema.distinct and text is not None else None
+        embedding, texts = record.embedding, None
+        if schema.embed_missing and text is not None and embedding is None:
+            texts = callbacks.checked_result(schema.embed_missing(record), "embed_missing")
         callbacks.checked_result(text, "text")
         callbacks.checked_result(identity, "distinct")
         if key in self._entries:
@@ -89,7 +114,9 @@ class Index:
             self._keys_by_identity.setdefault(identity, set()).add(key)
         if self._vectors is None:
             return
-        if (embedding := record.embedding) is None:
+        if texts:
+            self._unembedded[key] = Unembedded(key, texts)
+        elif embedding is None:
             if text_of(record.value).strip():
                 self._skipped[key] = None
         elif (embedding.model, embedding.dims) == (schema.model, schema.dims):
@@ -122,6 +149,7 @@ class Index:
         self._entry_bytes -= _size_bytes(key, entry.value)
         self._words.remove(key)
         self._skipped.pop(key, None)
+        self._unembedded.pop(key, None)
         if self._vectors:
             self._vectors.remove(key)
         if entry.identity is not None:

@@ -68,12 +68,6 @@ def _is_store_item(agent_id: str, key: str) -> bool:
     return agent_id.startswith(store.AGENTS) and store.is_item(key)
 
 
-def _content(target: Read, value: Any) -> Any:
-    """Remove the store's envelope from a value."""
-    is_record = _is_store_item(target.agent_id, target.key) and isinstance(value, dict)
-    return value.get("value", value) if is_record else value
-
-
 async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) -> list[Access]:
     """Return what these steps read and wrote, in the order of the steps."""
     # If steps share a commit, its reads are shown with the last one.
@@ -137,9 +131,8 @@ async def read_memory(view: NamespaceView, target: Read, *, with_origin: bool = 
         origin = await read_origin(
             view.of(target.namespace), target.agent_id, target.key, target.version
         )
-    before, value = (_content(target, value) for value in (item.before, item.value))
     is_erased = item.operation is not None and item.operation.erased
-    return Memory(target, item.is_retained, is_erased, before, value, origin)
+    return Memory(target, item.is_retained, is_erased, item.before, item.value, origin)
 
 
 async def read_origin(view: NamespaceView, agent_id: str, key: str, version: int) -> Origin | None:

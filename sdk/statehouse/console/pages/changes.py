@@ -12,6 +12,7 @@ from typing import Any, Final
 from starlette.responses import RedirectResponse, Response
 
 from statehouse import (
+    Attached,
     ConflictError,
     ErasureStatus,
     InvalidRequestError,
@@ -26,6 +27,7 @@ from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, read_form, wait_until_visible
 from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
+from statehouse.models.diff import same
 
 ERASE_WAIT_S: Final = 3.0
 Form = dict[str, str]
@@ -79,8 +81,13 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
         raise InvalidRequestError(
             f'the value is not valid JSON (strings need "quotes"): {error}'
         ) from None
+    # A value that is restored or left unchanged keeps its vectors.
+    shown = await context.client.get_state(
+        agent_id, key, version=context.number("from") or None, verified=True, stale=False
+    )
+    attachment = shown.attachment if shown.exists and same(shown.value, value) else b""
     async with context.client.begin_transaction(**options) as tx:
-        tx.write(agent_id, key, value, **_conditions(form))
+        tx.write(agent_id, key, Attached(value, attachment), **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
 
 

@@ -182,7 +182,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
                 stored,
                 strict=True,
             )
-            for batch in batches(writes, lambda write: len(codec.encode(write[2]).data)):
+            for batch in batches(writes, lambda write: codec.encode(write[2]).size_bytes):
                 write = partial(_write, agent_id, batch, replace)
                 await self._client.transact(write, actor=_ACTOR, reason="remember")
 

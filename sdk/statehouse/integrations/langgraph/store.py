@@ -8,7 +8,6 @@ import json
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -23,7 +22,7 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
-from statehouse import AsyncStatehouse, Backfill, Embedded, InvalidRequestError
+from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
 from statehouse.integrations._base.awaitables import AwaitableInt, FinishedFuture
 from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.integrations._base.clients import ClientOrUrl, Clients
@@ -33,7 +32,6 @@ from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, copy_result
 from statehouse.integrations.langgraph.store_namespaces import list_namespaces
-from statehouse.limits import ATTACHMENT_BYTES_MAX
 
 _BACKFILL_BATCH_ITEMS: Final = 64
 
@@ -129,7 +127,7 @@ class StatehouseStore(SqlReplacement, BaseStore):
             InvalidNamespaceError: A label is empty, is not a string, or contains a period.
             InvalidRequestError: A filter has an unknown operator.
             TypeError: A value is not JSON serializable.
-            TooLargeError: An item exceeds 64 MiB, or its vectors exceed 1 MiB.
+            TooLargeError: An item exceeds 64 MiB, or its vectors exceed 256 KiB.
         """
         return self._clients.run(self._batch, list(ops), True)
 
@@ -144,7 +142,7 @@ class StatehouseStore(SqlReplacement, BaseStore):
     ) -> Backfill:
         """Embed the items that the index's model has not embedded, such as imported ones.
 
-        They keep their `updated_at`, and their TTL restarts. Call it again to resume.
+        They keep their `updated_at`, writer and expiry time. Call it again to resume.
 
         Args:
             namespace_prefix: Only the items in or below this namespace.
@@ -181,20 +179,15 @@ class StatehouseStore(SqlReplacement, BaseStore):
         progress, matches = Backfill(len(items)), self._index.embedder.matches
         for start in range(0, len(items), _BACKFILL_BATCH_ITEMS):
             batch = items[start : start + _BACKFILL_BATCH_ITEMS]
-            outdated = [
-                await item.loaded(client) for item in batch if not matches(item.row.embedding)
-            ]
-            embeddings = await self._index.embed([item.record for item in outdated], is_blocking)
+            outdated = [item for item in batch if not matches(item.row.embedding)]
+            contents = [(item.value, item.details) for item in outdated]
+            embeddings = await self._index.embed(contents, is_blocking)
             embedded = [
-                StoredItem(
-                    item.agent_id,
-                    replace(item.row, attachment=Embedded(None, embedding).attachment),
-                )
+                (item, item.attachment_with(embedding))
                 for item, embedding in zip(outdated, embeddings, strict=True)
                 if embedding
             ]
-            within_limit = [item for item in embedded if _vectors_fit(item)]
-            written = await store_writer.rewrite(client, within_limit)
+            written = await store_writer.attach(client, embedded)
             progress = progress.advanced(len(batch), written, len(embedded) - written)
             if on_progress is not None:
                 on_progress(progress)
@@ -227,12 +220,13 @@ class StatehouseStore(SqlReplacement, BaseStore):
             if hits and op.refresh_ttl:
                 to_refresh += hits
         if self._index is not None:
-            embeddings = await self._index.embed([change.record for change in changes], is_blocking)
+            contents = [(change.value, change.details) for change in changes]
+            embeddings = await self._index.embed(contents, is_blocking)
             changes = [
                 change._replace(embedding=embedding)
                 for change, embedding in zip(changes, embeddings, strict=True)
             ]
-        to_refresh = [item for item in to_refresh if "ttl_minutes" in item.record]
+        to_refresh = [item for item in to_refresh if item.details.get("has_ttl")]
         if changes or to_refresh:
             async with nullcontext() if is_blocking else self._calls.admitted():
                 await store_writer.refresh(client, to_refresh)
@@ -272,15 +266,13 @@ class StatehouseStore(SqlReplacement, BaseStore):
     ) -> tuple[Any, list[StoredItem]]:
         """Return the result of a read, and the items in it."""
         if isinstance(op, GetOp):
-            items = [await item.loaded(client) for item in candidates]
-            return (items[0].as_item(Item) if items else None), items
+            return (candidates[0].as_item(Item) if candidates else None), candidates
         if isinstance(op, SearchOp) and store_reader.has_query(op):
             matches = await store_search.search(client, op, self._index)
             results = [item.as_item(SearchItem, score=score) for item, score in matches]
             return results, [match.item for match in matches]
         if isinstance(op, SearchOp):
-            page = await store_reader.newest(client, op)
-            items = [await item.loaded(client) for item in page]
+            items = await store_reader.newest(client, op)
             return [item.as_item(SearchItem) for item in items], items
         if isinstance(op, ListNamespacesOp):
             return await list_namespaces(client, op), []
@@ -296,8 +288,3 @@ def _listing_key(op: Any) -> str | None:
         return json.dumps([type(op).__name__, op])
     except (TypeError, ValueError):  # A filter may contain any object.
         return None
-
-
-def _vectors_fit(item: StoredItem) -> bool:
-    """Return whether an item's vectors fit in one record; unlike values, they are not split."""
-    return len(item.row.attachment) <= ATTACHMENT_BYTES_MAX

@@ -7,8 +7,7 @@ from typing import Any, Final
 from langgraph.store.base import ensure_embeddings, get_text_at_path
 
 from statehouse import Embedder, Embedding, InvalidRequestError, StateResult
-from statehouse._values.parts import decoded
-from statehouse.integrations.langgraph.store_items import searchable_text
+from statehouse.integrations.langgraph.store_items import StoredItem, searchable_text
 
 _MODES: Final = ("semantic", "hybrid")
 
@@ -19,20 +18,28 @@ class _Fields:
 
     paths: tuple[str, ...]
 
-    def texts(self, record: Mapping[str, Any]) -> list[str]:
-        """Return what to embed for a loaded item."""
-        paths = record.get("index", self.paths) or ()
-        return [text for path in paths for text in get_text_at_path(record["value"], path)]
+    def texts(self, value: Mapping[str, Any], details: Mapping[str, Any]) -> list[str]:
+        """Return what to embed for an item."""
+        paths = details.get("index", self.paths) or ()
+        return [text for path in paths for text in get_text_at_path(value, path)]
 
     def __call__(self, row: StateResult) -> str | None:
         """Return an item's keywords, or None to leave out an item that has nothing to embed."""
         text = searchable_text(row)
         if text is None or row.embedding is not None:
             return text
-        record = decoded(row.value)
-        if "value" not in record:  # It is large, and not loaded.
-            return text if record.get("index", self.paths) else None
-        return text if any(map(str.strip, self.texts(record))) else None
+        item = StoredItem("", row)
+        return text if any(map(str.strip, self.texts(item.value, item.details))) else None
+
+
+@dataclass(frozen=True)
+class _Edits:
+    """Selects the items that were written without the store, as by an edit in the console."""
+
+    fields: _Fields
+
+    def __call__(self, row: StateResult) -> list[str]:
+        return [] if row.attachment else self.fields.texts(StoredItem("", row).value, {})
 
 
 class StoreIndex:
@@ -59,13 +66,20 @@ class StoreIndex:
     def search_options(self) -> dict[str, Any]:
         """Return the arguments of `client.search` for one query, in any number of agents."""
         embedder = self.embedder.with_query_cache()
-        return {"embedder": embedder, "mode": self.mode, "text": self._fields}
+        return {
+            "embedder": embedder,
+            "mode": self.mode,
+            "text": self._fields,
+            "embed_missing": _Edits(self._fields),
+        }
 
     async def embed(
-        self, records: Iterable[Mapping[str, Any] | None], is_blocking: bool
+        self, items: Iterable[tuple[Mapping[str, Any] | None, Mapping[str, Any]]], is_blocking: bool
     ) -> list[Embedding | None]:
-        """Compute the vectors of items' records, in one call of the model."""
-        texts = [[] if record is None else self._fields.texts(record) for record in records]
+        """Compute the vectors of items, given as value and details, in one call of the model."""
+        texts = [
+            [] if value is None else self._fields.texts(value, details) for value, details in items
+        ]
         if is_blocking:
             return self.embedder.embed_texts(texts)
         return await self.embedder.aembed_texts(texts)

@@ -6,17 +6,16 @@ import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import cached_property
-from typing import Any, Self, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
 from langgraph.store.base import Item
 
-from statehouse import AsyncStatehouse, StateResult
+from statehouse import Attached, Embedding, StateResult
 from statehouse._search.text import text_of
 from statehouse._values import converter
-from statehouse._values.parts import decoded, is_reference
+from statehouse._values.embedding import fields_of, pack
 from statehouse.integrations._base.batching import encoded
-from statehouse.integrations._base.large_values import ValueWriter, load_rows
 from statehouse.integrations.langgraph.store_layout import (
     Namespace,
     has_names_in_record,
@@ -27,6 +26,9 @@ from statehouse.integrations.langgraph.store_layout import (
 from statehouse.limits import TTL_US_MAX, TTL_US_MIN
 
 AnyItem = TypeVar("AnyItem", bound=Item)
+
+
+_DETAILS: Final = "langgraph"
 
 
 @dataclass(frozen=True)
@@ -42,15 +44,27 @@ class StoredItem:
     row: Any
 
     @cached_property
-    def record(self) -> dict[str, Any]:
-        """Its record. That of a large item has no "value" until it is `loaded`."""
-        record: dict[str, Any] = decoded(self.row.value)
-        return record
+    def value(self) -> dict[str, Any]:
+        """Its value. Anything but an object, which another writer may store, is put into one."""
+        value = self.row.value
+        if isinstance(value, bytes):
+            try:
+                value = json.loads(value)
+            except (ValueError, RecursionError):
+                value = value.decode(errors="replace")
+        return value if isinstance(value, dict) else {"value": value}
+
+    @cached_property
+    def details(self) -> dict[str, Any]:
+        """What the store recorded about it. Empty if it was written without the store."""
+        text = (fields_of(self.row.attachment) or {}).get(_DETAILS)
+        details: dict[str, Any] = json.loads(text) if text else {}
+        return details
 
     @cached_property
     def names(self) -> tuple[Namespace, str]:
         """Its namespace and key."""
-        return item_names(self.agent_id, self.row.key, self.record)
+        return item_names(self.agent_id, self.row.key, self.details)
 
     @property
     def created_at(self) -> datetime:
@@ -59,27 +73,24 @@ class StoredItem:
 
     @property
     def updated_at(self) -> datetime:
-        """When it was last put. Renewing its TTL does not count."""
+        """When it was last put. A backfill does not count."""
         return self._time("updated_at")
 
-    async def loaded(self, client: AsyncStatehouse) -> Self:
-        """Return the item with its value. Raises LostValueError if a part of it was erased."""
-        if not is_reference(self.row.value):
-            return self
-        (row,) = await load_rows(client, self.agent_id, [self.row])
-        return type(self)(self.agent_id, row)
+    def attachment_with(self, embedding: Embedding) -> bytes:
+        """Return its attachment with new vectors, for a version that must keep its times."""
+        times = {"created_at": self.created_at, "updated_at": self.updated_at}
+        details = self.details | {name: time.isoformat() for name, time in times.items()}
+        return _attachment(details, embedding)
 
     def as_item(self, kind: type[AnyItem], **fields: Any) -> AnyItem:
-        """Convert a loaded item to LangGraph's `Item` or `SearchItem`."""
+        """Convert to LangGraph's `Item` or `SearchItem`."""
         namespace, key = self.names
         times = {"created_at": self.created_at, "updated_at": self.updated_at}
-        item: AnyItem = kind(
-            namespace=namespace, key=key, value=self.record["value"], **times, **fields
-        )
+        item: AnyItem = kind(namespace=namespace, key=key, value=self.value, **times, **fields)
         return item
 
     def _time(self, field: str) -> datetime:
-        text = self.record.get(field)
+        text = self.details.get(field)
         return datetime.fromisoformat(text) if text else self.row.committed_at
 
 
@@ -87,7 +98,7 @@ def searchable_text(row: StateResult) -> str | None:
     """Return the text of an item for a keyword search, or None for any other record."""
     if not is_item(row.key):
         return None
-    return f"{unquote(row.key.rpartition(':')[2])}\n{text_of(decoded(row.value).get('value'))}"
+    return f"{unquote(row.key.rpartition(':')[2])}\n{text_of(StoredItem('', row).value)}"
 
 
 def copy_result(result: Any) -> Any:
@@ -100,15 +111,22 @@ def copy_result(result: Any) -> Any:
     return result
 
 
-def put_record(
-    writer: ValueWriter, namespace: Namespace, key: str, record: dict[str, Any], **options: Any
-) -> None:
-    """Buffer the write of an item's record. `options` are those of `ValueWriter.put`."""
-    address = item_address(namespace, key)
-    if has_names_in_record(*address):
-        record = record | {"namespace": list(namespace), "key": key}
-    header = {name: field for name, field in record.items() if name != "value"}
-    writer.put(*address, encoded(record)[0], header=header, **options)
+def stored_form(
+    namespace: Namespace,
+    key: str,
+    value: dict[str, Any],
+    details: dict[str, Any],
+    embedding: Embedding | None = None,
+) -> Attached:
+    """Return what to write at an item's address."""
+    if has_names_in_record(*item_address(namespace, key)):
+        details = details | {"namespace": list(namespace), "key": key}
+    return Attached(encoded(value)[0], _attachment(details, embedding))
+
+
+def _attachment(details: dict[str, Any], embedding: Embedding | None) -> bytes:
+    # Unlike MessagePack, JSON can hold a name with a lone surrogate.
+    return pack({_DETAILS: json.dumps(details, separators=(",", ":"))}, embedding)
 
 
 def server_ttl(ttl_minutes: float | None) -> timedelta | None:

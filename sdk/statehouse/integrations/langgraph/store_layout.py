@@ -1,9 +1,11 @@
 """The agents and keys of the LangGraph store.
 
-The item `key` in the namespace `(a, b, c)` is the key `b/c/:key` of the agent `store/a`. Its value
-is a record: {"value": ...}, and optionally "created_at", "updated_at", "ttl_minutes" and "index"
-(the argument of `put`). If the agent id or the key had to be shortened, the record also has
-"namespace" and "key".
+The item `key` in the namespace `(a, b, c)` is the key `b/c/:key` of the agent `store/a`, and its
+value is the item's value. So any write of that key leaves a valid item.
+
+The attachment has the vectors, and under "langgraph" a JSON object of details, all optional:
+"created_at", "updated_at", "has_ttl", "index" (the argument of `put`) and "imported". If the agent
+id or the key had to be shortened, there are also "namespace" and "key".
 """
 
 from collections.abc import Mapping
@@ -45,10 +47,10 @@ def has_names_in_record(agent_id: str, key: str) -> bool:
     return is_shortened(agent_id) or is_shortened(key)
 
 
-def item_names(agent_id: str, key: str, record: Mapping[str, Any]) -> tuple[Namespace, str]:
-    """Reverse `item_address`. The record only matters if `has_names_in_record`."""
-    if "namespace" in record:
-        return tuple(record["namespace"]), record["key"]
+def item_names(agent_id: str, key: str, details: Mapping[str, Any]) -> tuple[Namespace, str]:
+    """Reverse `item_address`. The details only matter if `has_names_in_record`."""
+    if "namespace" in details:
+        return tuple(details["namespace"]), details["key"]
     path, _, name = key.rpartition(":")
     return (agent_id.removeprefix(AGENTS), *map(unquote, path.split("/")[:-1])), unquote(name)
 

@@ -22,7 +22,7 @@ from statehouse.integrations.langgraph.store_layout import (
 
 
 async def read_items(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[StoredItem]]:
-    """Return the item of each get and put, which may not exist, without loading large ones."""
+    """Return the item of each get and put, which may not exist."""
     queries = [
         Get(*item_address(op.namespace, op.key)) if isinstance(op, GetOp | PutOp) else None
         for op in ops
@@ -44,8 +44,7 @@ async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
         # Keys are shortened, so items of other namespaces may have the same prefix.
         items = [item for item in items if item.names[0][: len(namespace)] == namespace]
         if op.filter:
-            items = [await item.loaded(client) for item in items]
-            items = [item for item in items if is_match(item.record["value"])]
+            items = [item for item in items if is_match(item.value)]
         return [Updated(item.updated_at, item.row, item) for item in items]
 
     agents = (

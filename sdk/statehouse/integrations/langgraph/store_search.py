@@ -10,7 +10,12 @@ from statehouse.integrations.langgraph import store_reader
 from statehouse.integrations.langgraph.store_filters import compile_filter
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, searchable_text
-from statehouse.integrations.langgraph.store_layout import AGENTS, agent_of, key_prefix
+from statehouse.integrations.langgraph.store_layout import (
+    AGENTS,
+    agent_of,
+    has_names_in_record,
+    key_prefix,
+)
 
 
 class Match(NamedTuple):
@@ -33,7 +38,7 @@ async def search(client: AsyncStatehouse, op: SearchOp, index: StoreIndex | None
         newest = await store_reader.newest(client, op._replace(offset=0, limit=count))
         matched_names = {match.item.names for match in matches}
         matches += [Match(item) for item in newest if item.names not in matched_names]
-    return [Match(await item.loaded(client), score) for item, score in matches[op.offset : count]]
+    return matches[op.offset : count]
 
 
 async def _ranked(
@@ -51,20 +56,23 @@ async def _ranked_in_agent(
     """Return at least the best `count` items of one agent, if it has that many."""
     namespace, is_match = tuple(op.namespace_prefix), compile_filter(op.filter or {})
 
+    def is_in_namespace(row: StateResult) -> bool:
+        return StoredItem(agent_id, row).names[0][: len(namespace)] == namespace
+
     def may_match(row: StateResult) -> bool:
-        item = StoredItem(agent_id, row)
-        is_in_namespace = item.names[0][: len(namespace)] == namespace
-        return is_in_namespace and ("value" not in item.record or is_match(item.record["value"]))
+        # The index has no attachments, so shortened names are known only once a hit is read.
+        is_candidate = has_names_in_record(agent_id, row.key) or is_in_namespace(row)
+        return is_candidate and is_match(StoredItem(agent_id, row).value)
 
     find = partial(client.search, prefix=key_prefix(namespace), where=may_match)
     limit = count
     while True:
         hits = await find(agent_id, op.query, limit=limit, **options)
-        matches = [Match(StoredItem(agent_id, hit.record), hit.score) for hit in hits]
-        if op.filter:
-            # A large item can be filtered only once it is loaded.
-            loaded = [Match(await item.loaded(client), score) for item, score in matches]
-            matches = [match for match in loaded if is_match(match.item.record["value"])]
+        matches = [
+            Match(StoredItem(agent_id, hit.record), hit.score)
+            for hit in hits
+            if is_in_namespace(hit.record)
+        ]
         if len(matches) >= count or len(hits) < limit:
             return matches
         limit *= 2

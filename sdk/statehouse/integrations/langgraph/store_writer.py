@@ -2,32 +2,25 @@
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 from langgraph.store.base import PutOp
 
-from statehouse import (
-    AsyncStatehouse,
-    AsyncTransaction,
-    ConflictError,
-    Embedding,
-    PermissionDeniedError,
-    TransactionAbortedError,
-)
-from statehouse.integrations._base.batching import batches, encoded
+from statehouse import AsyncStatehouse, Attached, Embedding, PermissionDeniedError, StateResult
+from statehouse._values import codec
+from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.deletion import erase_values
-from statehouse.integrations._base.large_values import ValueWriter, transact
 from statehouse.integrations.langgraph.provenance import CallingStep
 from statehouse.integrations.langgraph.store_items import (
     StoredItem,
-    put_record,
     server_ttl,
+    stored_form,
     to_json,
 )
 from statehouse.integrations.langgraph.store_layout import item_address
+from statehouse.limits import ATTACHMENT_BYTES_MAX
 
-_ACTOR: Final = "langgraph"
+ACTOR: Final = "langgraph"
 
 
 class Change(NamedTuple):
@@ -35,23 +28,32 @@ class Change(NamedTuple):
 
     op: PutOp
     old: StoredItem | None
-    record: dict[str, Any] | None
+    value: dict[str, Any] | None
     """None for a delete."""
+    details: dict[str, Any]
     embedding: Embedding | None = None
 
 
+class _Write(NamedTuple):
+    """A change, as it is stored."""
+
+    address: tuple[str, str]
+    value: Attached | None
+    ttl_minutes: float | None
+
+
 def change_of(op: PutOp, old: StoredItem | None) -> Change:
-    """Build the record of a put. Raises TypeError if its value is not JSON serializable."""
+    """Prepare a put. Raises TypeError if its value is not JSON serializable."""
     if op.value is None:
-        return Change(op, old, None)
-    record = {"value": to_json(dict(op.value))}
+        return Change(op, old, None, {})
+    details: dict[str, Any] = {}
     if old is not None:
-        record["created_at"] = old.created_at.isoformat()
+        details["created_at"] = old.created_at.isoformat()
     if op.ttl is not None:
-        record["ttl_minutes"] = op.ttl
+        details["has_ttl"] = True
     if op.index is not None:
-        record["index"] = op.index and list(op.index)  # For a backfill.
-    return Change(op, old, record)
+        details["index"] = op.index and list(op.index)  # For a backfill.
+    return Change(op, old, to_json(dict(op.value)), details)
 
 
 async def write(
@@ -64,94 +66,60 @@ async def write(
     last_change_by_key = {
         item_address(change.op.namespace, change.op.key): change for change in changes
     }
-    for change in changes if erase else ():
-        if change.record is None:
-            agent_id, key = item_address(change.op.namespace, change.op.key)
-            await erase_values(client, agent_id, keys=[key], actor=_ACTOR, reason="store")
     pending = [
-        change
-        for change in last_change_by_key.values()
-        if change.record or (change.old and not erase)
+        _Write(address, _stored_value(change), change.op.ttl)
+        for address, change in last_change_by_key.items()
+        if change.value is not None or (change.old and not erase)
     ]
-    for batch in batches(pending, _change_bytes):
-        tx = await transact(
-            client, partial(_apply, batch, step), actor=_ACTOR, reason="store", extra=step.names()
-        )
+    # This rejects a value that is too large before anything is erased or written.
+    split_writes = list(batches(pending, _size_bytes))
+    for change in changes if erase else ():
+        if change.value is None:
+            agent_id, key = item_address(change.op.namespace, change.op.key)
+            await erase_values(client, agent_id, keys=[key], actor=ACTOR, reason="store")
+    for batch in split_writes:
+        async with client.begin_transaction(actor=ACTOR, reason="store", extra=step.names()) as tx:
+            step.link(tx)
+            for address, value, ttl_minutes in batch:
+                if value is None:
+                    tx.delete(*address)
+                else:
+                    tx.put(*address, value, ttl=server_ttl(ttl_minutes))
         step.wrote(tx.commit_ts)
 
 
-async def _apply(changes: list[Change], step: CallingStep, writer: ValueWriter) -> AsyncTransaction:
-    step.link(writer.tx)
-    for op, old, record, embedding in changes:
-        if old is not None:
-            writer.release(old.agent_id, [old.row])
-        if record is None:
-            writer.tx.delete(*item_address(op.namespace, op.key))
-        else:
-            ttl = server_ttl(op.ttl)
-            put_record(writer, op.namespace, op.key, record, ttl=ttl, embedding=embedding)
-    return writer.tx
-
-
 async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
-    """Restart the TTL of loaded items that have one, unless they were written since the read.
+    """Restart the TTL of items, with one touch per agent.
 
     A pinned client, or a user who may only read, gets the items without renewing them.
     """
     if client.commit_ts is not None:
         return
-    with suppress(PermissionDeniedError):
-        for item in items:
-            await client.touch(item.agent_id, item.row.key)
+    keys_by_agent: dict[str, set[str]] = {}
+    for item in items:
+        keys_by_agent.setdefault(item.agent_id, set()).add(item.row.key)
+    for agent_id, keys in keys_by_agent.items():
+        with suppress(PermissionDeniedError):
+            await client.touch(agent_id, *sorted(keys))
 
 
-async def rewrite(client: AsyncStatehouse, items: Iterable[StoredItem]) -> int:
-    """Write loaded items again, with their times and their rows' vectors, and a restarted TTL.
-
-    Returns:
-        The number of items that were written: those that had not changed since they were read.
-    """
-    by_address = {(item.agent_id, item.row.key): item for item in items}
+async def attach(client: AsyncStatehouse, items: Iterable[tuple[StoredItem, bytes]]) -> int:
+    """Replace attachments, and return how many: those that fit, of items that have not changed."""
+    by_agent: dict[str, list[tuple[StateResult, bytes]]] = {}
+    for item, attachment in items:
+        if len(attachment) <= ATTACHMENT_BYTES_MAX:
+            by_agent.setdefault(item.agent_id, []).append((item.row, attachment))
     written = 0
-    for batch in batches(by_address.items(), lambda entry: _item_bytes(*entry)):
-        written += await _rewrite_batch(client, dict(batch))
+    for agent_id, attachments in by_agent.items():
+        keys = await client.attach(agent_id, attachments, actor=ACTOR, reason="embedding backfill")
+        written += len(keys)
     return written
 
 
-async def _rewrite_batch(client: AsyncStatehouse, items: dict[tuple[str, str], StoredItem]) -> int:
-    async def renew(writer: ValueWriter) -> None:
-        for item in items.values():
-            times = {"created_at": item.created_at, "updated_at": item.updated_at}
-            record: dict[str, Any] = item.record | {
-                name: time.isoformat() for name, time in times.items()
-            }
-            options = {"if_unchanged_since": item.row.served_at, "embedding": item.row.embedding}
-            ttl = server_ttl(item.record.get("ttl_minutes"))
-            put_record(writer, *item.names, record, ttl=ttl, **options)
-
-    while items:
-        try:
-            await transact(client, renew, actor=_ACTOR, reason="read", attempts=1)
-            break
-        except ConflictError as error:
-            for conflict in error.conflicts:
-                items.pop((conflict.agent_id, conflict.key), None)
-        except TransactionAbortedError as error:
-            if isinstance(error.cause, PermissionDeniedError):
-                raise error.cause from None
-            raise
-    return len(items)
+def _stored_value(change: Change) -> Attached | None:
+    op, _, value, details, embedding = change
+    return None if value is None else stored_form(op.namespace, op.key, value, details, embedding)
 
 
-def _change_bytes(change: Change) -> int:
-    address = item_address(change.op.namespace, change.op.key)
-    return len("".join(address).encode()) + _record_bytes(change.record, change.embedding)
-
-
-def _item_bytes(address: tuple[str, str], item: StoredItem) -> int:
-    # The agent id and key are repeated in the precondition.
-    return 2 * len("".join(address).encode()) + _record_bytes(item.record, item.row.embedding)
-
-
-def _record_bytes(record: Any, embedding: Embedding | None) -> int:
-    return len(encoded(record)[1]) + (len(embedding.data) if embedding else 0)
+def _size_bytes(write: _Write) -> int:
+    return len("".join(write.address).encode()) + codec.encode(write.value).size_bytes

@@ -6,10 +6,10 @@ from typing import Any
 
 from statehouse import AsyncStatehouse, ConflictError
 from statehouse.integrations._base.database import Database, utc
-from statehouse.integrations._base.large_values import ValueWriter, transact
 from statehouse.integrations._base.migration import Counts
-from statehouse.integrations.langgraph.store_items import StoredItem, put_record, server_ttl
+from statehouse.integrations.langgraph.store_items import StoredItem, server_ttl, stored_form
 from statehouse.integrations.langgraph.store_layout import item_address
+from statehouse.integrations.langgraph.store_writer import ACTOR
 
 
 def item_rows(database: Database) -> Iterator[Any]:
@@ -25,7 +25,7 @@ def item_rows(database: Database) -> Iterator[Any]:
 
 
 async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
-    """Copy an item with its timestamps and remaining TTL, unless it has expired.
+    """Copy an item with its timestamps, unless it has expired. Its TTL restarts, as after a read.
 
     It replaces the copy of an earlier import, but never what the application wrote in Statehouse.
 
@@ -33,42 +33,36 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
         ValueError: The row is corrupt, exceeds a limit, or differs from the item in Statehouse.
     """
     prefix, name, value, created_at, updated_at, expires_at, ttl_minutes, now = row
-    remaining_ttl = None if expires_at is None else utc(expires_at) - utc(now)
-    if remaining_ttl is not None and remaining_ttl.total_seconds() <= 0:
+    remaining_minutes = expires_at and (utc(expires_at) - utc(now)).total_seconds() / 60
+    if expires_at is not None and remaining_minutes <= 0:
         counts.expired += 1
         return
     value = json.loads(value) if isinstance(value, bytes | str) else value
     if not isinstance(value, dict):
         raise ValueError("its value is not a JSON object")
     # A later `put` by the application drops the "imported" flag, so imports never overwrite it.
-    record = {"value": value, "imported": True}
+    details: dict[str, Any] = {"imported": True, "has_ttl": ttl_minutes is not None}
     times = {"created_at": created_at, "updated_at": updated_at}
-    record |= {field: utc(time).isoformat() for field, time in times.items() if time}
-    if ttl_minutes is not None:
-        record["ttl_minutes"] = ttl_minutes
+    details |= {field: utc(time).isoformat() for field, time in times.items() if time}
     namespace = tuple(prefix.split("."))
     agent_id, key = item_address(namespace, name)
-    stored = await client.get_state(agent_id, key)
-    old = (await StoredItem(agent_id, stored).loaded(client)).record if stored.exists else None
-    if old is not None and _is_same(old["value"], value):
+    old = StoredItem(agent_id, await client.get_state(agent_id, key))
+    if old.row.exists and _is_same(old.value, value):
         counts.present += 1
         return
-    if old is not None and not old.get("imported"):
+    if old.row.exists and not old.details.get("imported"):
         raise ValueError("Statehouse has a different value for it")
-
-    async def write(writer: ValueWriter) -> Any:
-        ttl = None if remaining_ttl is None else server_ttl(remaining_ttl.total_seconds() / 60)
-        writer.release(agent_id, [stored])
-        writer.tx.require(agent_id, key, version=stored.version, unchanged_since=stored.served_at)
-        put_record(writer, namespace, name, record, ttl=ttl)
-        return writer.tx
-
+    # A touch restarts the TTL that was written, so the remainder would shorten every later one.
+    ttl = server_ttl(None if expires_at is None else ttl_minutes or remaining_minutes)
     try:
-        tx = await transact(client, write, actor="langgraph", reason="import", attempts=1)
+        async with client.begin_transaction(actor=ACTOR, reason="import") as tx:
+            tx.require(agent_id, key, version=old.row.version, unchanged_since=old.row.served_at)
+            stored = stored_form(namespace, name, value, details)
+            tx.put(agent_id, key, stored, ttl=ttl)
     except ConflictError:
         raise ValueError("another client wrote it during the import") from None
     copy = StoredItem(agent_id, await client.get_state(agent_id, key, at=tx.commit_ts))
-    if not record.items() <= (await copy.loaded(client)).record.items():
+    if not (_is_same(copy.value, value) and details.items() <= copy.details.items()):
         raise ValueError("its copy differs from the source")
     counts.new += 1
 
