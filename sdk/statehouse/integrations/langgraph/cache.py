@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse, Get, Preview, Scan
 from statehouse._values.cache import Cache
-from statehouse._values.codec import decode, encode
+from statehouse._values.codec import encode
 from statehouse.integrations.langgraph import message_lists
 from statehouse.integrations.langgraph.chunks import chunk_prefixes
 from statehouse.integrations.langgraph.layout import GraphKeys, delta_channels
@@ -119,7 +119,7 @@ async def _read_changes(
         if not isinstance(row.value, Preview):
             values[row.key] = row.value
         elif known is not None and known.commit_ts == row.commit_ts:
-            values[row.key] = decode(known.value.data, known.value.is_json)
+            values[row.key] = known.value.decoded()
         else:
             missing.append(row)
     if len(missing) > _FETCHED_KEYS_MAX:

@@ -10,7 +10,7 @@ from secrets import token_hex
 from typing import Any, Final, NamedTuple, Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction
-from statehouse._values.codec import Encoded, decode, encode
+from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.langgraph import message_lists, transcripts
@@ -162,7 +162,7 @@ async def put(
     names = {"names": graph.shortened_names} if graph.shortened_names else {}
     encoded_record = encode(names | new.record(codec, channels))
     # A copy: another thread may change the metadata, and the cache must hold what is stored.
-    tx.write(thread, graph.checkpoint(checkpoint_id), decode(encoded_record.data, is_json=True))
+    tx.write(thread, graph.checkpoint(checkpoint_id), encoded_record.decoded())
     for key, part in (chunks | records).items():
         tx.write(thread, key, part)
     for append in appends:
