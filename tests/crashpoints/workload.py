@@ -10,6 +10,8 @@ from tests.checkers.history import now_ns
 from tests.helpers.chain import verify_chain
 
 AGENT = "script"
+TAGGED_AGENT = "tagged"
+"""Each transaction also sets an attribute of this agent to its id."""
 KEYS = 7
 PADDING_BYTES = (0, 50, 3000, 30_000)
 COMMIT_TIMEOUT_S = 1.0
@@ -51,6 +53,7 @@ class Workload:
                 )
                 tx.write(AGENT, key, payload)
             writes.append(history.Write(f"{AGENT}/{key}", value))
+        tx.update_attributes(TAGGED_AGENT, set={"txn": tx.txn_id})
         called_at_ns, outcome = now_ns(), history.OK
         try:
             tx.commit()
@@ -67,7 +70,7 @@ class Workload:
                 txn_id=tx.txn_id,
                 writes=tuple(writes),
                 commit_ts=tx.commit_ts or 0,
-                versions=tuple(tx.versions),
+                versions=tuple(tx.versions[: len(writes)]),
             )
         )
 
@@ -75,6 +78,9 @@ class Workload:
         """Check the node's event log against the recorded history."""
         with Statehouse(address, timeout=READ_TIMEOUT_S) as client:
             events = [event_of(event) for event in client.replay(AGENT, stale=True)]
+            found = [agent.attributes for agent in client.find_agents(stale=True)]
+        if found != [{"txn": [event.txn_id]} for event in events[-1:]]:
+            return [f"the attribute index has {found}, which is not from the last commit"]
         report = check.check_all(self.history, events)
         undecided = [f"undecided: key {key}" for key in report.undecided]
         return [str(violation) for violation in report.violations] + undecided

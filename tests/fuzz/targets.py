@@ -7,6 +7,7 @@ round-trip.
 import contextlib
 import random
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -20,12 +21,19 @@ from statehouse_proto.v1 import statehouse_pb2 as v1
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.config import ConfigError, load
 from statehouse_server.core import codec, model, validation
+from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.errors import RequestError
+from statehouse_server.rpc import validators
+from statehouse_server.rpc.services.attributes import query_from_wire
 from statehouse_server.rpc.v1 import values
 from statehouse_server.rpc.wire import commits
 
+from tests.oracle import writing
+from tests.oracle.memory_store import MemoryStore
 from tests.simulation.files import SimulatedFiles
+
+_ATTRIBUTE = {"name": "user", "value": "ann"}
 
 
 def peer_frames(data: bytes) -> None:
@@ -93,6 +101,25 @@ def client_commit(data: bytes) -> None:
         validation.check_transaction(*commits.transaction_from_wire(request))
 
 
+def agent_search(data: bytes) -> None:
+    """A search request, through validation and the index."""
+    try:
+        request = state_pb2.FindAgentsRequest.FromString(data)
+    except DecodeError:
+        return
+    with contextlib.suppress(RequestError):
+        validators.check_find_agents(request)
+        list(_tagged_store().view().find_agents(query_from_wire(request)))
+
+
+@cache
+def _tagged_store() -> MemoryStore:
+    store, update = MemoryStore(), AttributesUpdate(set=(("user", "ann"),))
+    tags = [writing.system_operation(update, agent=name) for name in ("a", "a/1", "b")]
+    store.apply(writing.entry_body(writing.Writer().submit(*tags)))
+    return store
+
+
 def client_value(data: bytes) -> None:
     """A JSON value as a client sends it, and as a v1 client would read it back."""
     with contextlib.suppress(RequestError):
@@ -149,6 +176,7 @@ TARGETS: dict[str, Callable[[bytes], None]] = {
         peer_hello,
         log_entry,
         client_commit,
+        agent_search,
         client_value,
         v1_write,
         settings_file,
@@ -177,6 +205,13 @@ def seeds() -> dict[str, list[bytes]]:
     submission = codec.encode_submission(model.Submission(0, 0, transaction))
     v1_request = v1.WriteRequest(txn_id="t", namespace="n", agent_id="a", key="k")
     v1_request.value.update({"number": 1, "list": [1, {"deep": None}], "text": "x"})
+    search = state_pb2.FindAgentsRequest(
+        namespace="default",
+        where=[_ATTRIBUTE],
+        prefix="a",
+        sort_keys={"start": 1, "end": 2**64 - 1},
+        cursor={"sort_key": 2**62, "commit_ts": 1, "agent_id": "a"},
+    )
     message = wire.encode(append)
     return {
         "peer_frames": [wire.frame(message), wire.frame(handshake.encode_hello(member))],
@@ -192,6 +227,7 @@ def seeds() -> dict[str, list[bytes]]:
             *_system_record_commits(),
             *_attach_and_touch_commits(),
         ],
+        "agent_search": [search.SerializeToString()],
         "client_value": [write.value.json, b"[[[[]]]]", b"1e3"],
         "v1_write": [v1_request.SerializeToString()],
         "settings_file": [b'name = "n1"\nlisten = "127.0.0.1:1"\n'],
@@ -219,6 +255,8 @@ def _system_record_commits() -> list[bytes]:
         {"label": {"name": "x", "commit_ts": 1}, "if_version": 1, "if_version_given": True},
         {"fork": {"parent_id": "a", "commit_ts": 1}},
         {"cursor": {"name": "x", "position": 1, "agent_id": "a", "prefix": "k"}},
+        {"update_attributes": {"set": [_ATTRIBUTE], "add": [_ATTRIBUTE], "remove": ["x"]}},
+        {"update_attributes": {"set": [_ATTRIBUTE], "sort_key": 2**62, "replace": True}},
     )
     operations = [
         {"namespace": "n", "agent_id": "" if "cursor" in record else "b", "system_change": record}

@@ -1,14 +1,16 @@
 """Agent attributes, the search for agents by them, and key listings with a delimiter."""
 
+import json
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from statehouse.cli.main import run
 from statehouse.errors import StatehouseError
 from statehouse.models import AttributesChange
 from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.testing import Server
 
-from statehouse import InvalidRequestError, TooLargeError, check_events
+from statehouse import InvalidRequestError, TooLargeError, TransactionAbortedError, check_events
 
 
 @pytest.fixture(scope="module")
@@ -98,6 +100,57 @@ def test_a_fork_is_found_by_what_it_inherits_until_its_parent_is_erased(client):
     client.erase("parent", everything=True)
     assert (found(client), client.get_attributes("grandchild")) == (["own"], {})
     assert list(client.integrity.verify())[-1].ok
+
+
+def test_an_erasure_reports_or_erases_the_attributes_that_a_fork_has_copied(client):
+    client.set_attributes("parent", {"user": "ann"})
+    client.fork("parent", "fork")
+    update(client, "fork", set={"status": "waiting"})
+    (copy,) = client.erase("parent", everything=True, timeout=0).remaining
+    assert (copy.agent, copy.keys, found(client)) == ("fork", (ATTRIBUTES_KEY,), ["fork"])
+    assert not client.erase("parent", everything=True, forks=True, timeout=0).remaining
+    assert found(client) == []
+
+
+def test_the_find_command_prints_pages(server, client, capsys):
+    def find(*arguments):
+        code = run(["--url", server.url, "--namespace", client.namespace, "find", *arguments])
+        return code, *capsys.readouterr()
+
+    for name in ("a", "b"):
+        client.set_attributes(name, {"user": "a=b", "tag": ["x", "y"]})
+    _, table, note = find("user=a=b", "tag=x", "--limit", "1", "--since", "1h ago")
+    assert table.splitlines()[1].startswith("b ")
+    assert table.endswith("user=a=b tag=x tag=y\n")
+    _, page, note = find("--cursor", note.split()[-1], "-o", "json")
+    assert ([agent["agent_id"] for agent in json.loads(page)], note) == (["a"], "")
+    assert find("--before", "1h ago")[:2] == (0, "No agent matches.\n")
+    assert find("user")[0] == find("--since", "7")[0] == 2
+
+
+def test_an_exported_history_with_attributes_verifies(server, client, tmp_path):
+    client.set_attributes("a", {"user": "ann"})
+    client.erase("a", everything=True, timeout=0)
+    client.set_attributes("a", {"user": "bob"})
+    client.set_attributes("a", {})
+    options, file = ["--url", server.url, "--namespace", client.namespace], str(tmp_path / "a")
+    assert run([*options, "dump", "a", "--history", "-o", file]) == 0
+    assert run([*options, "verify", "--file", file]) == 0
+
+
+def test_a_transaction_holds_a_bounded_number_of_updates(client):
+    with client.begin_transaction() as tx:
+        for number in range(128):
+            tx.update_attributes(f"a{number}", add={"k": "v"})
+        with pytest.raises(TooLargeError, match="transaction_attribute_updates_max"):
+            tx.set_attributes("one more", {"k": "v"})
+    assert len(found(client)) == 128
+    tx = client.begin_transaction()
+    for _ in range(129):
+        tx._attribute_updates = 0  # As a client without this check would.
+        tx.set_attributes("a", {"k": "v"})
+    with pytest.raises(TransactionAbortedError, match="transaction_attribute_updates_max"):
+        tx.commit()
 
 
 def test_events_carry_the_attributes_until_they_are_erased(client):

@@ -7,11 +7,12 @@ from contextlib import contextmanager
 import statehouse.models
 from msgspec import structs
 from statehouse_server.core import access, system_records
+from statehouse_server.core.attributes import Attributes
 from statehouse_server.core.model import Kind, Operation
 
 import statehouse
 from statehouse import TrimmedError
-from tests.oracle import model_history, writing
+from tests.oracle import model_attributes, model_history, writing
 from tests.oracle.sdk_model import NAMESPACE, identity, value_of
 
 TEXT = re.compile(r"<([a-zA-Z]{24})>")
@@ -50,6 +51,8 @@ def operation_of(operation):
         case statehouse.models.UserChange() | statehouse.models.RoleChange():
             key = f"{change.kind}/{change.name}"
             return Operation(access.NAMESPACE, access.AGENT, key, Kind.JSON.value, b"null")
+        case statehouse.models.AttributesChange():
+            return writing.system_operation(Attributes(change.attributes, change.sort_key), **names)
         case statehouse.models.ErasureChange():
             return writing.system_operation(
                 system_records.Erasure(change.key, change.prefix, change.before), **names
@@ -104,9 +107,37 @@ def check_reads(client, model, agent, at, key, prefix, *, verified):
         )
         page = client.list_keys(agent, prefix=prefix, limit=2, reverse=True, **options)
         check(f"last page, {context}", page, [record.key for record in reversed(records)][:2])
+        groups = {re.match(f"{prefix}[^/]*/?", record.key)[0] for record in records}
+        listed = client.list_keys(agent, prefix=prefix, delimiter="/", **options)
+        check(f"keys with a delimiter, {context}", listed, sorted(groups))
         recent = client.recent_keys(agent, prefix, limit=2, **options)
         by_time = sorted(results, key=lambda result: result.committed_at, reverse=True)
         check(f"recent keys, {context}", summaries(recent), summaries(by_time[:2]))
+
+
+def check_attributes(client, model, agent, at, visible):
+    """The attributes of one agent, and searches among those that this client may read."""
+    expected = model_attributes.pairs_of(model, NAMESPACE, agent, at or model.commit_ts)
+    with _trimmed_only_if(lambda: at and model.may_be_trimmed(agent, at), f"{agent!r} at {at}"):
+        actual = client.get_attributes(agent, at=at)
+        check(f"attributes of {agent!r} at {at}", actual, _values_by_name(expected))
+    for where, prefix in (((), ""), (expected[:2], agent[:1])):
+        check(
+            f"agents with {where} and prefix {prefix!r}",
+            [
+                (found.agent_id, found.attributes, found.sort_key, found.commit_ts)
+                for found in client.find_agents(_values_by_name(where), prefix=prefix)
+            ],
+            [
+                (name, _values_by_name(pairs), *position)
+                for name, pairs, *position in model_attributes.find(model, NAMESPACE, where, prefix)
+                if name in visible
+            ],
+        )
+
+
+def _values_by_name(pairs):
+    return {name: [value for other, value in pairs if other == name] for name, _ in pairs}
 
 
 def check_diff(client, model, agent, at, other):

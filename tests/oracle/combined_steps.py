@@ -9,9 +9,11 @@ import json
 import string
 from collections import Counter
 from contextlib import closing
+from random import Random
 
 from msgspec import structs
 from statehouse_server.core import system_records
+from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Action, Committed, Expectation
 
@@ -63,6 +65,8 @@ class Steps:
     def __init__(self, random, node):
         self.node = node
         self.random = random
+        # A separate generator, so that attributes do not change the steps of recorded seeds.
+        self.attribute_random = Random(repr(random.getstate()))
         self.model = SdkModel()
         self.admin = self.limited = None
         self.trace = []
@@ -180,6 +184,7 @@ class Steps:
         key, prefix = self.key(agent), self.random.choice(PREFIXES)
         client, verified = self.client(agent), self.chance(0.5)
         checks.check_reads(client, self.model, agent, at, key, prefix, verified=verified)
+        checks.check_attributes(client, self.model, agent, at, self.visible(client))
 
     def read_everything(self):
         model = self.model
@@ -207,6 +212,8 @@ class Steps:
         agents = [agent or self.agent() for _ in range(self.random.choice([1, 1, 2, 4]))]
         tx = self.client(*agents).begin_transaction()
         operations = [self._add_operation(tx, agent) for agent in agents]
+        if self.attribute_random.random() < 0.5:
+            operations.append(self._add_attribute_update(tx, agents[0]))
         conditions = [self._add_condition(tx, agent) for agent in agents if self.chance(0.15)]
         self.log("transaction", *map(_describe, operations), *conditions)
         expected = self.model.commit(*operations, preconditions=conditions)
@@ -240,6 +247,19 @@ class Steps:
         getattr(tx, kind)(agent, key, sdk.Attached(value, attachment), ttl=ttl)
         operation = getattr(writing, kind)(key, json.dumps(value).encode(), **options)
         return structs.replace(operation, attachment=attachment)
+
+    def _add_attribute_update(self, tx, agent):
+        random = self.attribute_random
+        text = "<" + "".join(random.choices(string.ascii_letters, k=24)) + ">"
+        status, sort_key = ("status", random.choice("xy")), random.randrange(5)
+        if random.random() < 0.3:
+            pairs = random.choice([(), (status, ("note", text))])
+            tx.set_attributes(agent, dict(pairs), sort_key=sort_key)
+            update = AttributesUpdate(set=pairs, sort_key=sort_key, replace=True)
+        else:
+            tx.update_attributes(agent, set=dict([status]), add={"note": text}, sort_key=sort_key)
+            update = AttributesUpdate(set=(status,), add=(("note", text),), sort_key=sort_key)
+        return writing.system_operation(update, agent=agent)
 
     def _add_condition(self, tx, agent):
         key, at = self.key(agent), self.point(agent)
@@ -506,9 +526,11 @@ class Steps:
             len(retained) <= plan.version_count <= len(covered),
             f"{plan.version_count} versions in the dry run; it covers {sorted(covered)}",
         )
-        check(
-            "keys missing from the dry run", {key for _, key, *_ in retained} - {*plan.keys}, set()
-        )
+        keys = {
+            key.replace(system_records.ATTRIBUTES, system_records.ATTRIBUTES_ALIAS)
+            for _, key, *_ in retained
+        }
+        check("keys missing from the dry run", keys - {*plan.keys}, set())
         result = erase(timeout=0)
         self._adopt_erasure(agent, erasure, result, options)
         self._check_remaining(agent, erasure, result, self.visible(client))

@@ -17,6 +17,10 @@ from tests.oracle.model_actions import outcomes, same_request
 from tests.oracle.model_rejections import name_of, rejection
 
 
+def _is_erasable(key):
+    return key[:1] != "\x00" or key == system_records.ATTRIBUTES
+
+
 class Version:
     """One version of one key, as a commit made it."""
 
@@ -36,7 +40,7 @@ class Version:
 
     def is_selected(self, key, prefix, before):
         name = self.name[2]
-        is_selected = name == key if key else name.startswith(prefix) and name[:1] != "\x00"
+        is_selected = name == key if key else name.startswith(prefix) and _is_erasable(name)
         return is_selected and self.commit_ts < before
 
     def erase(self):
@@ -122,7 +126,7 @@ class Model:
 
     def _commit(self, txn, time_us):
         commit_ts = self.commit_ts + 1
-        operation_outcomes = outcomes(self, txn)
+        operation_outcomes = outcomes(self, txn, time_us)
         if isinstance(operation_outcomes, Reason):
             return operation_outcomes
         version_numbers = []
@@ -183,9 +187,11 @@ class Model:
         commit_ts, time_us = self.versions[-1].commit_ts, self.versions[-1].time_us
         self.erased[agent] = commit_ts
         before = before or commit_ts
+        attributes = [] if prefix else [system_records.ATTRIBUTES]
         live_records = [
             record
             for record in self.scan(*agent, prefix, commit_ts)
+            + self._live(*agent, attributes, commit_ts, None)
             if record.commit_ts < before and record.key == (key or record.key)
         ]
         generations = {

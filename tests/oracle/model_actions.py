@@ -7,8 +7,10 @@ from statehouse_server.core import system_records
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Action, Kind, OperationResult
 
+from tests.oracle import model_attributes
 
-def outcomes(model, txn):
+
+def outcomes(model, txn, time_us):
     """Returns (written operation or None if skipped, result or None) pairs, or a Reason."""
     applied = []
     for position, operation in enumerate(txn.operations):
@@ -32,6 +34,8 @@ def outcomes(model, txn):
             outcome = None, OperationResult(position, skipped=True)
         if operation.action == Action.ATTACH and (kind, value) != (operation.kind, operation.value):
             return Reason.CONFLICT
+        if operation.action == Action.UPDATE_ATTRIBUTES:
+            outcome = model_attributes.updated(operation, value, time_us), None
         if operation.action == Action.ADD:
             before = 0 if kind == Kind.TOMBSTONE else _number(kind, value)
             total = None if before is None else before + int(operation.value)

@@ -69,6 +69,8 @@ class SdkModel(Model):
 
     def _track_change(self, version):
         namespace, agent, key = version.name
+        if key == system_records.ATTRIBUTES:
+            self.written[identity(version)] = value_of(version)
         if namespace != NAMESPACE or (
             system_records.is_system_record(agent, key) and key != system_records.FORK
         ):

@@ -23,6 +23,7 @@ from tests.simulation.history_rows import commits_of_others, events_of
 from tests.simulation.holders import LeaseChecker
 from tests.simulation.node import LATEST_LEVEL, SimulatedNode
 from tests.simulation.stores import MemoryStore
+from tests.simulation.taggers import check_searches
 from tests.simulation.users import User, Users
 from tests.simulation.world import World
 
@@ -259,6 +260,8 @@ class Convergence:
             events = events_of(view)
             self._world.atomic_operations.check(view)
             self._bookings.check(view)
+            if self._world.options.has("attributes") and not leader.machine.head.erasures:
+                check_searches(view)
         self._erasers.check(leader)
         restores.check(self._world, leader)
         self._world.count("event: committed")
@@ -266,7 +269,7 @@ class Convergence:
         history = sorted(self._world.history, key=lambda operation: operation.called_at_ns)
         if self._world.options.has("holders"):
             LeaseChecker(self._world).check()
-        if self._world.options.has("holders", "bookings", "erasers", "retention"):
+        if self._world.options.has("attributes", "holders", "bookings", "erasers", "retention"):
             history = [*commits_of_others(events), *history]
         validate(history)
         for problem in order.check(history, events):

@@ -70,6 +70,8 @@ WORKLOADS = {
     "atomic-operations": 0.5,
     # Followers work in batches, as in production. Otherwise every batch is full at once.
     "batching": 0.85,
+    # Clients update attributes, and fork, remove and erase the agents that have them.
+    "attributes": 0.25,
     # Clients compete to book the same slots.
     "bookings": 0.25,
     # Clients erase values, remove agents and change roles.

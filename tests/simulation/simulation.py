@@ -6,6 +6,7 @@ converge is a Violation.
 
 The workloads: `Clients` send requests directly to a node, `Users` go through the SDK,
 `LeaseHolders` use leases, `Bookings` compete for slots with range reads, and `Erasers` erase data.
+`Taggers` change the attribute index.
 """
 
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ from tests.simulation.erasers import Erasers
 from tests.simulation.faults import Faults
 from tests.simulation.holders import LeaseHolders
 from tests.simulation.options import Options
+from tests.simulation.taggers import Taggers
 from tests.simulation.users import Users, virtual_sdk
 from tests.simulation.world import Report, World
 
@@ -75,6 +77,7 @@ class Simulation:
         self._lease_holders.begin()
         self._bookings.begin()
         self._erasers.begin()
+        Taggers(world).begin()
         world.run_until(heals_at)
         self.settle()
 

@@ -87,6 +87,7 @@ def _not_found_message(
 
 @command("agent")
 @prefix_option
+@click.option("--delimiter", default="", help="Group keys up to this delimiter, such as /.")
 @click.option("--limit", type=click.IntRange(1), help="Maximum number of keys.")
 @click.option("--reverse", is_flag=True, help="List in descending order.")
 @click.option("--after", default="", help="Start after this key, for pagination.")

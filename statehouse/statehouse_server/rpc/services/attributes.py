@@ -42,14 +42,17 @@ class AgentAttributes:
                 agents = map(_agent_to_wire, rows)
                 return state_pb2.FindAgentsResponse(agents=agents, served_at=served_at)
 
-            matches = view.find_agents(_query(request), partial(caller.may_read, request.namespace))
+            matches = view.find_agents(
+                query_from_wire(request), partial(caller.may_read, request.namespace)
+            )
             may_match = caller.may_read_any_of(request.namespace)
             rows = limit_rows(matches if may_match else (), request.limit)
             async for message in self._reads.stream(rows, _agent_bytes, build):
                 yield message
 
 
-def _query(request: state_pb2.FindAgentsRequest) -> AgentQuery:
+def query_from_wire(request: state_pb2.FindAgentsRequest) -> AgentQuery:
+    """Convert a validated request."""
     last = request.cursor
     return AgentQuery(
         request.namespace,

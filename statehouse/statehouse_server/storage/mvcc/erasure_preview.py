@@ -311,9 +311,13 @@ class ErasurePreview:
         return False
 
     def _selected_rows(self, table: Table, agent: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of the selected keys, without system records, which sort first."""
-        start = agent + (self._prefix or b"\x01")
-        return iter(self._rows.forward(table, start, agent + self._prefix))
+        """The rows of the selected keys. Of the system records, only attributes can be erased."""
+        if not self._prefix:
+            attributes = agent + system_records.ATTRIBUTES_KEY
+            yield from self._rows.forward(table, attributes, attributes)
+        yield from self._rows.forward(
+            table, agent + (self._prefix or b"\x01"), agent + self._prefix
+        )
 
 
 def _merge_source(key: str) -> str | None:
