@@ -10,7 +10,13 @@ from statehouse.models import AttributesChange
 from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.testing import Server
 
-from statehouse import InvalidRequestError, TooLargeError, TransactionAbortedError, check_events
+from statehouse import (
+    IdempotencyKeyError,
+    InvalidRequestError,
+    TooLargeError,
+    TransactionAbortedError,
+    check_events,
+)
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +79,16 @@ def test_an_update_that_does_not_fit_commits_and_marks_the_agent(client):
     assert "late" not in attributes
     update(client, "a", remove="n")
     assert found(client, {"overflow": "true", "user": "ann", "status": "waiting"}) == ["a"]
+
+
+def test_an_update_with_an_idempotency_key_is_applied_once(client):
+    for number, attributes in enumerate(({"status": "waiting"}, {})):
+        first = client.set_attributes("a", attributes, idempotency_key=f"key {number}")
+        client.set_attributes("a", {"status": "failed"})
+        assert client.set_attributes("a", attributes, idempotency_key=f"key {number}") == first
+        assert client.get_attributes("a") == {"status": ["failed"]}
+        with pytest.raises(IdempotencyKeyError):
+            client.set_attributes("a", {"status": "other"}, idempotency_key=f"key {number}")
 
 
 def test_sort_keys_and_times_select_ranges(client):

@@ -31,6 +31,8 @@ _COMPACTION_BYTES_MIN = 16 * 1024 * 1024
 _COMPACTION_BYTES_MAX = 1024 * 1024 * 1024
 _FILE_BYTES_MAX = 64 * 1024 * 1024
 _BASE_LEVEL_BYTES_MAX = 256 * 1024 * 1024
+_DELETED_ROWS_MAX = 1024
+"""A file is compacted at once if this many deleted rows lie close together."""
 
 # These tables are only scanned, or read by keys that exist, so Bloom filters would not help.
 _WITHOUT_BLOOM_FILTER = (
@@ -130,6 +132,11 @@ def table(table_id: Table, sizes: Sizes) -> Options:
     if table_id is Table.TIMES:
         # Rows arrive in order: level compaction would only move its small files, never merge them.
         options.set_compaction_style(DBCompactionStyle.universal())
+    if table_id is Table.ATTRIBUTE_INDEX:
+        # Every update deletes rows, which searches step over until a compaction drops them.
+        options.add_compact_on_deletion_collector_factory(
+            2 * _DELETED_ROWS_MAX, _DELETED_ROWS_MAX, 0
+        )
     return options
 
 

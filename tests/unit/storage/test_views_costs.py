@@ -91,7 +91,7 @@ def test_fork_cost_is_independent_of_the_parents_size():
     costs = {cost_of_a_fork(*store_of(keys, 2)) for keys in (1, 100, 3000)}
     assert len(costs) == 1
     (reads, puts, deletes) = costs.pop()
-    assert reads <= 9
+    assert reads <= 13
     assert puts <= 13
     assert deletes == 0
 

@@ -57,7 +57,7 @@ from statehouse_server.core.model import (
     Submission,
     Transaction,
 )
-from statehouse_server.core.system_records import with_own_commit
+from statehouse_server.core.system_records import attributes_update_of, with_own_commit
 from statehouse_server.core.view import Delete, Put, View
 
 _APPEND_SUFFIX_LENGTH = len("0000000000000000-0000")
@@ -345,7 +345,9 @@ def _matches(
     if action.skipped:
         return True
     if action.action == Action.UPDATE_ATTRIBUTES and row.kind == Kind.TOMBSTONE:
-        return True  # It left no attributes, and so no salt.
+        # Without attributes there is no salt, and so no digest. Any pair would have left some.
+        update = attributes_update_of(operation.value)
+        return not (update.set or update.add)
     digest = action.digest or row.digest
     if row.kind != operation.kind or row.kind == Kind.TOMBSTONE or not record_salt(record):
         return row.kind == operation.kind
