@@ -187,6 +187,7 @@ class Model:
         commit_ts, time_us = self.versions[-1].commit_ts, self.versions[-1].time_us
         self.erased[agent] = commit_ts
         before = before or commit_ts
+        key = system_records.ATTRIBUTES if key == system_records.ATTRIBUTES_ALIAS else key
         attributes = [] if prefix else [system_records.ATTRIBUTES]
         live_records = [
             record

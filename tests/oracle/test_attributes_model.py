@@ -7,7 +7,7 @@ from statehouse_server.core import limits
 from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed
-from statehouse_server.core.system_records import Erasure, Fork, Removal
+from statehouse_server.core.system_records import ATTRIBUTES_ALIAS, Erasure, Fork, Removal
 from statehouse_server.storage.agent_search import AgentQuery
 
 from tests.helpers.chain import check_chain
@@ -32,7 +32,7 @@ def random_record(random, last):
         return Fork(random.choice(AGENTS), random.choice([last, random.randint(0, last)]))
     if kind == "erase":
         before = random.choice([0, 0, random.randint(0, last)])
-        return Erasure(prefix=random.choice(["", "", "", "k"]), before=before)
+        return Erasure(random.choice(["", "", "k", ATTRIBUTES_ALIAS]), before=before)
     if kind == "remove":
         return Removal()
     remove = tuple(random.sample("xyz", random.randint(0, 1)))
