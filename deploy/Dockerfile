@@ -23,11 +23,12 @@ VOLUME /var/lib/statehouse
 ARG GIT_SHA=unknown
 ENV GIT_SHA=$GIT_SHA \
     STATEHOUSE_ADDR=0.0.0.0:50051 \
+    STATEHOUSE_FAST_PATH_PORT=52051 \
     STATEHOUSE_PEER_LISTEN=0.0.0.0:51051 \
     STATEHOUSE_HTTP_LISTEN=127.0.0.1:9464 \
     STATEHOUSE_DATA_DIR=/var/lib/statehouse/data \
     STATEHOUSE_CREDENTIALS=/var/lib/statehouse/data/secure/admin.toml
-EXPOSE 50051 51051
+EXPOSE 50051 51051 52051
 # Healthy while the node has a leader and keeps up with it. The check needs no credentials.
 HEALTHCHECK --interval=10s --start-period=5m \
     CMD ["python", "-c", "import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:9464/readyz')"]

@@ -26,7 +26,7 @@ spec:
   podSelector: {matchLabels: {app: statehouse}}
   ingress:
     - {from: [{podSelector: {matchLabels: {app: statehouse}}}]}
-    - {ports: [{port: 50051}, {port: 9464}]}
+    - {ports: [{port: 50051}, {port: 52051}, {port: 9464}]}
 ---
 # Keeps quorum during a drain: evicts one node at a time, and waits while another is down.
 apiVersion: policy/v1
@@ -76,6 +76,7 @@ spec:
           image: statehouse:0.2.0
           ports:
             - {name: clients, containerPort: 50051}
+            - {name: fast-path, containerPort: 52051}
             - {name: peers, containerPort: 51051}
             - {name: metrics, containerPort: 9464}
           env:

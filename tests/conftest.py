@@ -19,6 +19,7 @@ from statehouse_platform import IS_POSIX
 from statehouse_platform.process import raise_descriptor_limit
 
 from tests.helpers.embedded import SharedDirectory
+from tests.helpers.fast_path import transport  # noqa: F401  # a fixture
 from tests.helpers.platforms import IS_LINUX
 from tests.helpers.seeds import configure_hypothesis
 

@@ -2,7 +2,7 @@
 """Inject faults into a real cluster under load, and check every response that it gave.
 
     scripts/faults/chaos.py --minutes 2 [--seed S] [--nodes 3] [--rate 400] [--only KIND ...]
-                            [--balancer]
+                            [--balancer] [--transport {fast-path,grpc}]
 
 The seed determines the fault schedule. Needs root, because the nodes run in temporary network
 namespaces. The last line is a summary. Exit status: 0 if there was no violation; 1 if there was,
@@ -59,6 +59,12 @@ def _parser() -> argparse.ArgumentParser:
         help="disable a safety check in the nodes; see scripts/simulate.py --list-mutants",
     )
     parser.add_argument("--balancer", action="store_true", help="route all clients through HAProxy")
+    parser.add_argument(
+        "--transport",
+        default="fast-path",
+        choices=("fast-path", "grpc"),
+        help="what carries commits and short reads; fast-path still falls back to gRPC",
+    )
     parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
     return parser
 
@@ -96,7 +102,7 @@ def main() -> int:
     options += ["--nodes", str(arguments.nodes), "--rate", f"{arguments.rate:g}"]
     options += ["--faults-min", str(arguments.faults_min)]
     options += ["--operations-min", str(arguments.operations_min)]
-    options += ["--mutant", arguments.mutant]
+    options += ["--mutant", arguments.mutant, "--transport", arguments.transport]
     options += ["--balancer"] if arguments.balancer else []
     options += [word for kind in arguments.only for word in ("--only", kind)]
     sandbox.run_inside("tests.chaos.run", ["--directory", str(directory), *options])

@@ -2,8 +2,8 @@
 
 The environment variables are STATEHOUSE_URL (comma-separated host:port, or a directory),
 STATEHOUSE_CREDENTIALS (a file) or else STATEHOUSE_TOKEN with STATEHOUSE_CA (a file or PEM text),
-STATEHOUSE_NAMESPACE, STATEHOUSE_TIMEOUT (seconds), STATEHOUSE_TRACING (1, links or 0) and
-STATEHOUSE_PYTHON (the interpreter for an embedded node).
+STATEHOUSE_NAMESPACE, STATEHOUSE_TIMEOUT (seconds), STATEHOUSE_TRACING (1, links or 0),
+STATEHOUSE_FAST_PATH (1 or 0) and STATEHOUSE_PYTHON (the interpreter for an embedded node).
 """
 
 from __future__ import annotations
@@ -84,6 +84,7 @@ class ClientConfig:
         directory: The absolute path of the data directory in embedded mode, otherwise None.
         node_python: The interpreter that runs an embedded node. None for this program's.
         search_cache_bytes: The memory that search indexes may keep between calls.
+        fast_path: Whether commits and short reads use a node's fast path, if it can be reached.
     """
 
     endpoints: tuple[str, ...]
@@ -94,6 +95,7 @@ class ClientConfig:
     directory: Path | None = None
     node_python: str | None = None
     search_cache_bytes: int = DEFAULT_SEARCH_CACHE_BYTES
+    fast_path: bool = True
 
 
 def resolve(
@@ -141,6 +143,7 @@ def resolve(
         directory=directory,
         node_python=_command(environment.get("STATEHOUSE_PYTHON", "")),
         search_cache_bytes=search_cache_bytes,
+        fast_path=_fast_path(environment.get("STATEHOUSE_FAST_PATH")),
     )
 
 
@@ -188,6 +191,12 @@ def _tracing(argument: Tracing | None, setting: str | None) -> Tracing:
     if setting not in (None, "", "0", "1", "links"):
         raise InvalidRequestError(f"STATEHOUSE_TRACING is {setting!r}; use 1, links or 0")
     return "links" if setting == "links" else setting == "1"
+
+
+def _fast_path(setting: str | None) -> bool:
+    if setting not in (None, "", "0", "1"):
+        raise InvalidRequestError(f"STATEHOUSE_FAST_PATH is {setting!r}; use 1 or 0")
+    return setting != "0"
 
 
 def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:

@@ -1,4 +1,4 @@
-"""TCP options and counters, for the node."""
+"""TCP options and counters."""
 
 import socket
 import struct

@@ -5,7 +5,8 @@ and a body. The node sends HELLO first. A call is the client's CALL, then the no
 and one END. Calls are multiplexed, each with its own flow control window, as in HTTP/2.
 
 Both sides must be the same release. Only the frame header and HELLO must stay compatible, so that
-they can detect a mismatch.
+they can detect a mismatch. `fast_path` uses some of these frames between different releases, so the
+kinds must keep their numbers.
 """
 
 import json

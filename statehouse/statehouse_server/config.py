@@ -136,6 +136,23 @@ class NodeConfig:
         "Address to advertise to clients, if it differs from `listen`. A single node that listens "
         "on a wildcard address defaults to its host name.",
     )
+    fast_path_port: int = _setting(
+        0,
+        "--fast-path-port",
+        "STATEHOUSE_FAST_PATH_PORT",
+        click.IntRange(0, 65_535),
+        "PORT",
+        "Port of the fast path for commits and short reads, on the host of `listen` and with the "
+        "same TLS and authentication. 0 picks a free port. Clients that cannot reach it use gRPC.",
+    )
+    no_fast_path: bool = _setting(
+        False,
+        "--no-fast-path",
+        "STATEHOUSE_NO_FAST_PATH",
+        bool,
+        None,
+        "Serve clients only over gRPC, and open no port for the fast path.",
+    )
     peer_listen: str = _setting(
         "",
         "--peer-listen",

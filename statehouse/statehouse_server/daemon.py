@@ -18,6 +18,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from ssl import SSLCertVerificationError
 from typing import NoReturn
@@ -141,9 +142,13 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         owner_of=certificates.owner_of if certificates and settings.cert_name_patterns else None,
     )
     address = addresses.parse(settings.listen, port_zero=True)
-    port = await _bind(server, address, stop)
+    port = await _bind(server.bind, address, stop)
     if port is None:
         return
+    if not settings.no_fast_path:
+        fast_address = address._replace(port=settings.fast_path_port)
+        if await _bind(server.bind_fast_path, fast_address, stop) is None:
+            return
     bound_address = addresses.Address(address.host, port)
     http = await _bind_http(settings.http_listen, certificates, server.is_authenticated)
     if settings.log_format == "text":
@@ -185,6 +190,8 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
         )
         await monitor.start()
     _log.info("Node started", node=settings.name, listen=str(bound_address), version=version())
+    if server.fast_path is not None:
+        _log.info("Serving the fast path", port=server.fast_path.offer.port)
     reason = await stop
     _log.info("Stopping", signal=reason)
     await _stop(node, server)
@@ -242,14 +249,14 @@ def _boxed(line: str) -> str:
 
 
 async def _bind(
-    server: RpcServer, address: addresses.Address, stop: asyncio.Future[str]
+    bind: Callable[[str, int], int], address: addresses.Address, stop: asyncio.Future[str]
 ) -> int | None:
-    """Bind the client port, waiting up to 30 s while it is in use. Returns None if stopped."""
+    """Bind a client port, waiting up to 30 s while it is in use. Returns None if stopped."""
     deadline = time.monotonic() + _BIND_S
     is_logged = False
     while True:
         try:
-            return server.bind(address.host, address.port)
+            return bind(address.host, address.port)
         except BindError as error:
             if error.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
                 raise

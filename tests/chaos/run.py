@@ -5,6 +5,7 @@ Started by scripts/faults/chaos.py.
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import time
@@ -15,7 +16,7 @@ from pathlib import Path
 from tests.chaos import sandbox, verdict
 from tests.chaos.cluster import Cluster, StateNotReachedError
 from tests.chaos.nemesis import BY_KIND, Nemesis
-from tests.chaos.network import BALANCER_HOST, CLIENT_PORT, OUTSIDE, Network
+from tests.chaos.network import BALANCER_HOST, CLIENT_PORT, FAST_PATH_PORT, OUTSIDE, Network
 from tests.helpers.haproxy import HAProxy
 
 CLIENT_PROCESSES = 2
@@ -69,6 +70,9 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     """Run the test. Misbehavior of the cluster is reported as violations, not raised."""
     sandbox.prepare()
     directory: Path = arguments.directory
+    # The nodes and the clients inherit these.
+    os.environ["STATEHOUSE_FAST_PATH_PORT"] = str(FAST_PATH_PORT)
+    os.environ["STATEHOUSE_FAST_PATH"] = "0" if arguments.transport == "grpc" else "1"
     cluster = Cluster(directory, arguments.nodes, Network(), arguments.mutant)
     nemesis = Nemesis(cluster, arguments.seed, tuple(arguments.only), directory)
     problems: list[str] = []
@@ -88,6 +92,10 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
         clients = Clients(cluster, directory, arguments.seed, arguments.rate)
         try:
             nemesis.wait_busy()
+            if arguments.transport != "grpc" and not arguments.balancer:
+                cluster.wait_until(
+                    _uses_fast_path, "no client uses the fast path", SETTLE_TIMEOUT_S
+                )
             nemesis.run(arguments.minutes * 60, arguments.faults_min, arguments.operations_min)
         except StateNotReachedError as error:
             problems.append(f"not recovered: {error}")
@@ -103,6 +111,10 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     duration_s = time.monotonic() - started_s
     problems += cluster.violations
     return verdict.evaluate(directory, nemesis.injected, logs, problems, duration_s)
+
+
+def _uses_fast_path() -> bool:
+    return bool(sandbox.command("ss", "-Htn", "state", "established", f"dport = :{FAST_PATH_PORT}"))
 
 
 def _settle(cluster: Cluster) -> verdict.Logs:
@@ -131,6 +143,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--faults-min", type=int, required=True)
     parser.add_argument("--operations-min", type=int, required=True)
     parser.add_argument("--balancer", action="store_true")
+    parser.add_argument("--transport", required=True)
     parser.add_argument("--mutant", required=True)
     parser.add_argument("--only", action="append", default=[], choices=sorted(BY_KIND))
     return parser

@@ -6,6 +6,7 @@ Covers G10 of docs/guarantees.md.
 import os
 import pickle
 import random
+import re
 import socket
 import time
 from collections.abc import Iterator
@@ -16,6 +17,8 @@ import pytest
 from statehouse.testing import LocalCluster
 from statehouse_cluster.network import handshake, wire
 from statehouse_cluster.network.probe import probe
+from statehouse_proto import frames
+from statehouse_proto.v2 import state_pb2
 
 from statehouse import Statehouse
 from tests.conftest import StartCluster
@@ -57,6 +60,13 @@ def send(address: str, data: bytes) -> None:
     host, _, port = address.rpartition(":")
     try:
         with socket.create_connection((host, int(port)), timeout=2) as connection:
+            call = frames.encode(0, frames.CALL)
+            if data.startswith(call):
+                connection.sendall(call)
+                data, received = data.removeprefix(call), b""
+                while not received.endswith(frames.encode(0, frames.ACKNOWLEDGE)):
+                    received += (part := connection.recv(4096))
+                    assert part, "the node has rejected a valid call"
             connection.settimeout(0.02)
             connection.sendall(data)
             connection.recv(4096)
@@ -97,6 +107,21 @@ def client_inputs(rng: random.Random, canary: bytes) -> Iterator[bytes]:
         yield b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
+def fast_path_inputs(rng: random.Random, canary: bytes) -> Iterator[bytes]:
+    call = frames.encode(0, frames.CALL)
+    get = {"id": 1, "get": {"namespace": "default", "agent_id": "agent", "key": "key"}}
+    request = state_pb2.ExchangeRequest(calls=[get]).SerializeToString()
+    while True:
+        yield canary
+        yield rng.randbytes(rng.randrange(1, 4096))
+        yield mutated(rng, call)
+        # `send` waits for the node to accept the call before it sends the rest.
+        yield call + frames.encode(0, frames.MESSAGE, canary)
+        yield call + frames.encode(0, frames.MESSAGE, mutated(rng, request))
+        yield call + mutated(rng, frames.encode(0, frames.MESSAGE, request) * 3)
+        yield call + frames.encode(0, rng.randrange(12), rng.randbytes(rng.randrange(64)))
+
+
 @pytest.mark.slow
 @pytest.mark.seeded
 @pytest.mark.parametrize("seed", seeds_of("test_node_survives_random_input_on_its_ports"))
@@ -109,9 +134,13 @@ def test_node_survives_random_input_on_its_ports(
     with Statehouse(node.endpoints) as client:
         with client.begin_transaction() as tx:
             tx.write("agent", "key", {"before": True})
+        fast_port = re.findall(r"Serving the fast path.*port=(\d+)", node.node(1).log.read_text())[
+            -1
+        ]
         for address, inputs in (
             (node.node(1).peer_address, peer_inputs(rng, canary)),
             (node.node(1).client_address, client_inputs(rng, canary)),
+            (f"127.0.0.1:{fast_port}", fast_path_inputs(rng, canary)),
         ):
             deadline = time.monotonic() + SECONDS
             connections = 0
@@ -122,6 +151,7 @@ def test_node_survives_random_input_on_its_ports(
         assert client.get_state("agent", "key").value == {"before": True}
         with client.begin_transaction() as tx:
             tx.write("agent", "key", {"after": True})
+    assert "internal error" not in node.node(1).log.read_text()
     assert not marker.exists(), "a pickle from the network was executed"
     assert resident_mib(node) < RSS_MIB_MAX
 

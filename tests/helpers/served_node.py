@@ -187,6 +187,7 @@ async def serving(directory, now_us=_now_us, certificates=None):
     files = NodeFiles(directory / "data", "n1", now_us=now_us)
     server = RpcServer(certificates)
     port = server.bind("127.0.0.1", 0)
+    server.bind_fast_path("127.0.0.1", 0)
     settings = ClusterSettings(
         name="n1",
         directory=files.directory,

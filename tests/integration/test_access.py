@@ -65,6 +65,7 @@ def denied(call, *arguments, **options):
     return f"{error.user} {error.verb} {error.scope}"
 
 
+@pytest.mark.usefixtures("transport")
 def test_short_range_reads_need_permission_for_every_agent(secure):
     with secure.client("clerk") as clerk:
         assert denied(clerk.list_keys, "bob") == "clerk read default/bob"
@@ -74,6 +75,7 @@ def test_short_range_reads_need_permission_for_every_agent(secure):
 
 
 @pytest.mark.parametrize(("quota", "maximum"), [("reads_per_s", 1), ("bytes_per_s", 100)])
+@pytest.mark.usefixtures("transport")
 def test_short_range_reads_count_against_quotas(secure, quota, maximum):
     with secure.client() as admin:
         admin.put("short", "k" * 200, 1)
@@ -308,6 +310,7 @@ def commit_latencies_s(client, count):
     return latencies_s
 
 
+@pytest.mark.usefixtures("transport")
 def test_quota_throttles_only_its_user(secure):
     with secure.client() as admin:
         admin.auth.set_role("slow", quota=Quota(commits_per_s=2, watchers=1))
@@ -465,6 +468,7 @@ def test_cli_grants_and_revokes_access(secure, tmp_path, monkeypatch, capsys):
             carl.get("bob", "secret")
 
 
+@pytest.mark.usefixtures("transport")
 def test_token_rotation_causes_no_downtime(secure, monkeypatch):
     # Rotation must work even if the client never reconnects.
     monkeypatch.setattr(channel, "CONNECTED_S", 1000.0)
@@ -481,6 +485,7 @@ def test_token_rotation_causes_no_downtime(secure, monkeypatch):
         assert deputy.list_keys("deputy") == ["k"]
 
 
+@pytest.mark.usefixtures("transport")
 def test_revoked_token_is_rejected_on_open_streams_and_by_later_leaders(secure):
     token = secure.create_user("guest", Grant.on("default/guest", "read", "write"))
     with secure.client() as admin, secure.client("guest") as guest:

@@ -123,6 +123,7 @@ def test_custom_name_patterns_distinguish_nodes_from_users(tmp_path, monkeypatch
                 ada.get("scout", "k")
 
 
+@pytest.mark.usefixtures("transport")
 def test_certificates_issued_before_a_replacement_can_be_revoked(secure):
     with secure.client() as admin:
         admin.auth.set_user("admin", ["admin"])

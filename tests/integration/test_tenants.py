@@ -1,12 +1,17 @@
 """One user cannot exhaust a node or fail the commits of another, also through a follower."""
 
 import os
+import re
 import signal
 from contextlib import ExitStack
 from functools import partial
 
 import pytest
-from statehouse_proto.services import V1_SERVICE
+from statehouse._transport.fast_path.connection import Connection
+from statehouse.config import Credentials
+from statehouse_proto import frames
+from statehouse_proto.services import CLUSTER_SERVICE, V1_SERVICE
+from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 
 from statehouse import Grant, OverloadedError, StatehouseError
@@ -99,6 +104,23 @@ def test_unread_responses_fail_only_their_user(cluster, connect, leads):
     assert list(connect("ada", leads).start("Scan", namespace="ada", agent_id="a"))
     for call in unread:
         call.cancel()
+
+
+def test_unread_replies_on_the_fast_path_fail_only_their_user(cluster, connect):
+    leader, fields = node_of(cluster, leads=True), cluster.credentials("eve")
+    offer = connect("eve", True).start("Status", CLUSTER_SERVICE).result().fast_path
+    with cluster.client("eve", namespace="eve") as eve:
+        eve.put("a-large", "k", bytes(1_000_000))
+    get = {"id": 1, "get": {"namespace": "eve", "agent_id": "a-large", "key": "k"}}
+    request = state_pb2.ExchangeRequest(calls=[get] * 100).SerializeToString()
+    credentials = Credentials(fields["ca"], token=fields["token"])
+    connections = [Connection("127.0.0.1", offer, credentials) for _ in range(8)]
+    with ExitStack() as stack:
+        for connection in connections:
+            stack.callback(connection.close)
+            connection.socket.sendall(connection.codec.encode(frames.MESSAGE, request))
+        eventually(lambda: re.search("stopped reading.*client=fast:", leader.log.read_text()))
+        assert connect("ada", True).commit(put("ada", "k")).result().commit_ts
 
 
 def lease_batch(name):

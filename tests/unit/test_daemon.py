@@ -43,7 +43,7 @@ def test_port_that_stays_in_use_is_a_retryable_error(monkeypatch):
 
     async def bind(port):
         stop = asyncio.get_running_loop().create_future()
-        await daemon._bind(RpcServer(), addresses.Address("127.0.0.1", port), stop)
+        await daemon._bind(RpcServer().bind, addresses.Address("127.0.0.1", port), stop)
 
     with (
         socket.create_server(("127.0.0.1", 0)) as occupied,
@@ -70,7 +70,7 @@ def test_waiting_for_a_port_can_be_interrupted():
     async def bind(port):
         stop = asyncio.get_running_loop().create_future()
         stop.set_result("SIGINT")
-        return await daemon._bind(RpcServer(), addresses.Address("127.0.0.1", port), stop)
+        return await daemon._bind(RpcServer().bind, addresses.Address("127.0.0.1", port), stop)
 
     with socket.create_server(("127.0.0.1", 0)) as occupied:
         assert asyncio.run(bind(occupied.getsockname()[1])) is None

@@ -48,7 +48,7 @@ class BlockingSession(Session):
     def __init__(self, config: ClientConfig) -> None:
         self._channels: Transport | BlockingLocalTransport
         if config.directory is None:
-            self._channels = Transport(config.credentials)
+            self._channels = Transport(config.credentials, fast_path=config.fast_path)
             self._check_process = forked_process.check
         else:
             self._channels = BlockingLocalTransport(config.directory, config)
@@ -149,7 +149,7 @@ class AsyncSession(Session):
     def __init__(self, config: ClientConfig) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channels: AsyncTransport | AsyncLocalTransport = (
-            AsyncTransport(config.credentials)
+            AsyncTransport(config.credentials, fast_path=config.fast_path)
             if config.directory is None
             else AsyncLocalTransport(config.directory, config)
         )
@@ -266,7 +266,8 @@ class AsyncSession(Session):
                 self._loop = loop
             elif self._shared is None:
                 # Calls in flight on the first loop keep their connections.
-                channels = AsyncTransport(self._config.credentials)
+                config = self._config
+                channels = AsyncTransport(config.credentials, fast_path=config.fast_path)
                 channels.adopt_cluster(self._channels)
                 self._transport = self._shared = SharedTransport(channels)
 

@@ -17,6 +17,7 @@ from statehouse._transport import forked_process, status_codes
 from statehouse._transport.aio_exchange import AsyncExchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
 from statehouse._transport.failure import Certainty, FailedAttempt
+from statehouse._transport.fast_path.aio import AsyncDialer
 from statehouse.config import Credentials
 
 _END_OF_STREAM: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
@@ -26,11 +27,14 @@ _END_OF_STREAM: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs 
 class AsyncNodeChannel(NodeChannel):
     """A channel that tasks share."""
 
+    fast_path: AsyncDialer
+
     def __init__(
         self, transport: AsyncTransport, address: str, credentials: grpc.ChannelCredentials | None
     ) -> None:
         timeout_s = transport.connect_timeout_s(address)
         super().__init__(address, open_channel(grpc.aio, address, credentials, timeout_s))
+        self.fast_path = AsyncDialer(address)
         self._transport = transport
         self._exchange: AsyncExchange | None = None
         self.check: asyncio.Future[FailedAttempt | None] | None = None
@@ -41,7 +45,7 @@ class AsyncNodeChannel(NodeChannel):
     def call_on_exchange(
         self, field: str, request: Any, timeout_s: float, limit_s: float
     ) -> asyncio.Future[Any]:
-        exchange = self._exchange
+        exchange = self.fast_path.for_call() or self._exchange
         if exchange is None or exchange.ended:
             exchange = self._exchange = AsyncExchange(self.grpc_channel, self.metadata)
         return exchange.call(field, request, timeout_s, limit_s)
@@ -55,6 +59,7 @@ class AsyncNodeChannel(NodeChannel):
 
     async def close(self) -> None:
         """Close the channel. Calls in flight fail."""
+        await self.fast_path.close()
         if self._exchange is not None:
             await self._exchange.close()
         await self.grpc_channel.close()

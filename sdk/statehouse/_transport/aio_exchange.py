@@ -46,9 +46,14 @@ class AsyncExchange:
         self._timer_deadline_s = self._last_used_s + framing.IDLE_S
         self._timer = self._loop.call_at(self._timer_deadline_s, self._on_timer)
         self.ended = False
-        self._call = channel.stream_stream(framing.METHOD.path)(metadata=metadata)
+        self.is_stalled = False
+        """Whether a call has timed out, and no reply has arrived since."""
+        self._call = self._start(channel, metadata)
         self._writing = self._loop.create_task(self._write())
         self._reading = self._loop.create_task(self._read())
+
+    def _start(self, channel: Any, metadata: Any) -> Any:
+        return channel.stream_stream(framing.METHOD.path)(metadata=metadata)
 
     def call(
         self, field: str, request: Any, timeout_s: float, limit_s: float = 0.0
@@ -145,7 +150,7 @@ class AsyncExchange:
 
     def _receive(self, message: bytes) -> None:
         response, pending = state.ExchangeResponse.FromString(message), self._pending
-        self.members_checksum = response.members_checksum
+        self.members_checksum, self.is_stalled = response.members_checksum, False
         oldest_id = next(iter(pending), None)
         for reply in response.replies:
             call = pending.pop(reply.id, None)
@@ -190,9 +195,9 @@ class AsyncExchange:
             call_id: min(max(started_s, self._last_progress_s) + timeout_s, deadline_s)
             for call_id, (_, started_s, timeout_s, deadline_s) in self._pending.items()
         }
-        self._fail(
-            [call_id for call_id, at_s in deadlines_s.items() if at_s <= now_s], TimeoutError
-        )
+        if expired := [call_id for call_id, at_s in deadlines_s.items() if at_s <= now_s]:
+            self.is_stalled = True
+            self._fail(expired, TimeoutError)
         if self._pending:
             self._set_timer(min(deadlines_s[call_id] for call_id in self._pending))
         elif now_s < self._last_used_s + framing.IDLE_S:

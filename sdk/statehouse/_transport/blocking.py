@@ -11,13 +11,17 @@ from statehouse_proto.services import Method
 from statehouse._transport import forked_process
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
+from statehouse._transport.fast_path.blocking import BlockingDialer
 
 
 class _NodeChannel(NodeChannel):
     """A channel that threads share."""
 
+    fast_path: BlockingDialer
+
     def __init__(self, address: str, grpc_channel: Any) -> None:
         super().__init__(address, grpc_channel)
+        self.fast_path = BlockingDialer(address)
         self._lock = threading.Lock()
         self._exchange: Exchange | None = None
 
@@ -33,7 +37,7 @@ class _NodeChannel(NodeChannel):
         self, field: str, request: Any, timeout_s: float, limit_s: float
     ) -> Any:
         # Each thread has one call in flight, so no long queue forms that would need `limit_s`.
-        exchange = self._exchange
+        exchange = self.fast_path.for_call() or self._exchange
         if exchange is None or exchange.ended:
             exchange = self.exchange()
         return exchange.call(field, request, timeout_s)
@@ -43,6 +47,7 @@ class _NodeChannel(NodeChannel):
 
     def close(self) -> None:
         """Close the channel. Calls in flight fail."""
+        self.fast_path.close()
         with self._lock:
             if self._exchange is not None:
                 self._exchange.close()

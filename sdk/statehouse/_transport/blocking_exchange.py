@@ -29,7 +29,7 @@ class _PendingCall:
 class Exchange:
     """One multiplexed stream to a node. Thread-safe."""
 
-    def __init__(self, channel: grpc.Channel, metadata: Any = None) -> None:
+    def __init__(self, channel: Any, metadata: Any = None) -> None:
         self._ids = count(1)
         # Looked up now, because gevent may have replaced the class since this module was imported.
         self._outgoing: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -38,12 +38,17 @@ class Exchange:
         self._pending: dict[int, _PendingCall] = {}
         self.members_checksum = 0
         self.ended = False
+        self.is_stalled = False
+        """Whether a call has timed out, and no reply has arrived since."""
         self._error: grpc.RpcError | None = None
         self._owner: weakref.ref[object] | None = None
         forked_process.opened(self)
-        start = channel.stream_stream(framing.METHOD.path, None, self._receive)
-        self._call: Any = start(self._messages(), metadata=metadata)
+        self._call = self._start(channel, metadata)
         threading.Thread(target=self._wait_for_end, name="statehouse-exchange", daemon=True).start()
+
+    def _start(self, channel: Any, metadata: Any) -> Any:
+        start = channel.stream_stream(framing.METHOD.path, None, self._receive)
+        return start(self._messages(), metadata=metadata)
 
     def call(self, field: str, request: Any, timeout_s: float) -> state.Reply:
         """Make a call and return its reply. `field` is one of FIELDS.
@@ -69,6 +74,7 @@ class Exchange:
             return pending.reply
         if is_done:
             raise framing.ReplyLost(self._error)
+        self.is_stalled = True
         raise TimeoutError
 
     def close(self) -> None:
@@ -123,7 +129,7 @@ class Exchange:
     def _receive(self, message: bytes) -> bool:
         """Deliver replies from the deserializer, which saves a thread switch over iterating."""
         response = state.ExchangeResponse.FromString(message)
-        self.members_checksum = response.members_checksum
+        self.members_checksum, self.is_stalled = response.members_checksum, False
         for reply in response.replies:
             pending = self._pending.pop(reply.id, None)
             if pending is not None:

@@ -111,7 +111,7 @@ CODES: Final[dict[grpc.StatusCode, ErrorMapping]] = {
     grpc.StatusCode.DATA_LOSS: ErrorMapping(errors.ServerError, False, _MAYBE_APPLIED),
 }
 
-_CODES_BY_NUMBER: Final = {code.value[0]: code for code in CODES}
+CODES_BY_NUMBER: Final = {code.value[0]: code for code in CODES}
 
 _STATUS_ERRORS = grpc.Call | grpc.aio.AioRpcError
 """The errors of gRPC that carry a status."""
@@ -220,7 +220,7 @@ def exchange_failure(details: common.ErrorDetails, code_number: int, address: st
     """Translate the error reply to one call on an `Exchange` stream."""
     if details.reason in REASONS:
         return rejection_from_details(details, address)
-    code = _CODES_BY_NUMBER.get(code_number, grpc.StatusCode.UNKNOWN)
+    code = CODES_BY_NUMBER.get(code_number, grpc.StatusCode.UNKNOWN)
     return _failure_from_code(code, details.message, address)
 
 

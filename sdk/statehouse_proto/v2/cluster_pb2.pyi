@@ -141,6 +141,7 @@ class StatusResponse(_message.Message):
     CERTIFICATE_ISSUER_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_AT_US_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    FAST_PATH_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     cluster_id: _builtins.str
@@ -178,6 +179,10 @@ class StatusResponse(_message.Message):
     """Why the node is not making progress. Empty if it is."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
+    @_builtins.property
+    def fast_path(self) -> Global___FastPath:
+        """Unset if the node offers none."""
+
     def __init__(
         self,
         *,
@@ -208,14 +213,44 @@ class StatusResponse(_message.Message):
         certificate_issuer: _builtins.str = ...,
         certificate_expires_at_us: _builtins.int = ...,
         problem: _builtins.str = ...,
+        fast_path: Global___FastPath | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fast_path", b"fast_path"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "fast_path", b"fast_path", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class FastPath(_message.Message):
+    """A second port of the same host, on which the Python client can open an Exchange without gRPC."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PORT_FIELD_NUMBER: _builtins.int
+    GRPC_PORT_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    port: _builtins.int
+    grpc_port: _builtins.int
+    """The port on which the node serves gRPC. A client that dialed another is behind a proxy."""
+    process_id: _builtins.bytes
+    """Random for each start of the node, which sends it first on each connection. Not a secret."""
+    def __init__(
+        self,
+        *,
+        port: _builtins.int = ...,
+        grpc_port: _builtins.int = ...,
+        process_id: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grpc_port", b"grpc_port", "port", b"port", "process_id", b"process_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FastPath: _TypeAlias = FastPath  # noqa: Y015
 
 @_typing.final
 class AddMemberRequest(_message.Message):

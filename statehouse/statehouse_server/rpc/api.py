@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from statehouse_platform.process import return_free_memory
+from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server import process
 from statehouse_server.rpc import method_table
@@ -31,10 +32,19 @@ _MEMORY_RETRIM_DELAY_S = 3.0
 
 
 class Api:
-    """The services of one node. `now_us` is the clock for commit timestamps."""
+    """The services of one node. `now_us` is the clock for commit timestamps.
+
+    `fast_path` is the offer that its status carries.
+    """
 
     def __init__(
-        self, backend: Backend, budget: ResponseBudget, version: str, git_sha: str, now_us: NowUs
+        self,
+        backend: Backend,
+        budget: ResponseBudget,
+        version: str,
+        git_sha: str,
+        now_us: NowUs,
+        fast_path: cluster_pb2.FastPath | None = None,
     ) -> None:
         self.backend = backend
         self.response_budget = budget
@@ -42,7 +52,7 @@ class Api:
         self.reads = Reads(backend, pacer, now_us)
         self._watchers = WatchHub(backend, pacer)
         replays = Replays(self.reads, self._watchers)
-        cluster = ClusterService(backend, pacer, version, git_sha)
+        cluster = ClusterService(backend, pacer, version, git_sha, fast_path)
         self.state_methods = method_table.state_methods(StateService(self.reads), replays)
         self.methods = [
             *self.state_methods,
@@ -50,7 +60,7 @@ class Api:
             *method_table.cluster_methods(cluster),
             *method_table.access_methods(AccessService(backend), replays),
         ]
-        """All methods except Exchange, which only gRPC needs."""
+        """All methods except Exchange, which the local socket does not need."""
 
     def jobs(self) -> dict[str, Callable[[], Awaitable[None]]]:
         """The background jobs that must run while the services do, by name."""

@@ -36,6 +36,9 @@ class Counts(Protocol):
     def count_quota_rejection(self, name: str) -> None:
         """Count a call rejected by the named quota."""
 
+    def count_fast_path_connection(self) -> None:
+        """Count a client that has opened the fast path."""
+
     def confirm_history(self) -> None:
         """Record that a quorum has confirmed this node's history."""
 

@@ -35,6 +35,7 @@ from statehouse_server.rpc.backpressure.request_budget import RequestBudget
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.channels import Certificates, Channels, server_credentials
 from statehouse_server.rpc.divergence import DivergenceCheck
+from statehouse_server.rpc.fast_path.server import FastPathServer
 from statehouse_server.rpc.handlers import Handlers
 from statehouse_server.rpc.health import Health
 from statehouse_server.rpc.local.server import LocalServer
@@ -113,6 +114,8 @@ class RpcServer:
         """
         self._owner_of = owner_of
         self._client_auth = clients
+        self._certificates = certificates
+        self._connections_max = connections_max
         self._credentials = certificates and server_credentials(
             certificates, require_client_cert=clients == CERTIFICATES
         )
@@ -126,13 +129,12 @@ class RpcServer:
             maximum_concurrent_rpcs=limits.CALLS_MAX + limits.CONNECTION_STREAMS_MAX,
         )
         self._channels = Channels(certificates)
-        self._request_budget = RequestBudget(
-            lambda: sockets.received_bytes(self._port), self._disconnect
-        )
+        self._request_budget = RequestBudget(self._received_bytes, self._disconnect)
         self._response_budget = ResponseBudget(self._disconnect)
         self._tasks: list[asyncio.Task[None]] = []
         self._controller: AccessController | None = None
         self._local: LocalServer | None = None
+        self.fast_path: FastPathServer | None = None
 
     def bind(self, host: str, port: int) -> int:
         """Bind the port, a free one for 0, and return it; calls wait until `start`."""
@@ -147,15 +149,41 @@ class RpcServer:
         except RuntimeError as error:
             raise BindError(f"cannot listen on {bracketed}:{port}: {error}") from None
 
+    def bind_fast_path(self, host: str, port: int) -> int:
+        """Like `bind`, for the fast path. Call it after `bind`, with the same host."""
+        try:
+            self.fast_path = FastPathServer(
+                host,
+                port,
+                self._port,
+                self._certificates,
+                # It only saves time, so it leaves most file descriptors to gRPC.
+                lambda: (self._connections_max or process.connections_max()) // 2,
+                require_client_cert=self._client_auth == CERTIFICATES,
+            )
+        except OSError as error:
+            raise BindError(
+                f"cannot listen on {host}:{port} for the fast path: {error.strerror}; stop what "
+                "uses the address, or choose another fast_path_port",
+                error,
+            ) from error
+        return self.fast_path.offer.port
+
     def is_authenticated(self, header: str, certificate: bytes) -> bool:
         """Whether an authorization header, or a verified PEM certificate, is a user's or node's."""
         return self._controller is not None and self._controller.is_authenticated(
             header, certificate
         )
 
+    def _received_bytes(self) -> dict[str, int]:
+        received = sockets.received_bytes(self._port)
+        return received | self.fast_path.received_bytes() if self.fast_path else received
+
     def _disconnect(self, client: str) -> None:
         if self._local is not None and client in self._local.connections:
             self._local.disconnect(client)
+        elif self.fast_path is not None and client in self.fast_path.connections:
+            self.fast_path.connections[client].close()
         else:
             sockets.disconnect(self._port, client)
 
@@ -182,7 +210,8 @@ class RpcServer:
             max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
             set_revocations: Called periodically with `AccessRules.revoked`.
         """
-        api = self._api = Api(backend, self._response_budget, version, git_sha, now_us)
+        offer = self.fast_path.offer if self.fast_path else None
+        api = self._api = Api(backend, self._response_budget, version, git_sha, now_us, offer)
         route, controller = LeaderRoute(backend, api.state_methods, self._channels), None
         first_admin_digest: Callable[[], str] = str
         if certs_dir is not None and self._client_auth == TOKENS:
@@ -225,10 +254,15 @@ class RpcServer:
                 (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server
             )
         await self._server.start()
+        if self.fast_path is not None:
+            exchange = factory.serving(self._exchange.spec)
+            self._start_job("fast path", partial(self.fast_path.serve, exchange, backend.counts))
         self._start_job("health", self._health.run)
         for name, job in api.jobs().items():
             self._start_job(name, job)
-        self._start_job("file descriptors", partial(_guard_file_descriptors, self._port))
+        self._start_job(
+            "file descriptors", partial(_guard_file_descriptors, self._port, self.fast_path)
+        )
         self._start_job("forwarding", partial(every, forwarding.SWEEP_INTERVAL_S, forwarder.sweep))
         self._start_job("sweep", partial(every, SWEEP_INTERVAL_S, gateway.sweep))
         self._start_job("request budget", self._request_budget.run)
@@ -256,7 +290,10 @@ class RpcServer:
                 await task
         self._forwarder.end()
         self._exchange.end()
-        await self._server.stop(grace_s)
+        async with asyncio.TaskGroup() as stopping:
+            stopping.create_task(self._server.stop(grace_s))
+            if self.fast_path is not None:
+                stopping.create_task(self.fast_path.stop(grace_s))
         if self._local is not None:
             self._local.stop()
         await self._channels.close()
@@ -302,12 +339,15 @@ async def _enforce_revocations(
         set_revocations(*controller.rules().revoked)
 
 
-async def _guard_file_descriptors(port: int) -> None:
+async def _guard_file_descriptors(port: int, fast_path: FastPathServer | None) -> None:
     """Keep file descriptors available for the database."""
     loop = asyncio.get_running_loop()
     log_at_s = 0.0
     while True:
         count = sockets.disconnect_surplus(port)
+        if count and fast_path is not None:
+            # Its clients also have a gRPC connection, and so lose only speed.
+            fast_path.disconnect_all()
         if count and loop.time() >= log_at_s:
             _log.warning("Low on file descriptors; disconnected clients", count=count)
             log_at_s = loop.time() + _FD_CHECK_LOG_INTERVAL_S

@@ -3,12 +3,14 @@
 import asyncio
 import itertools
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import grpc
 import pytest
 from statehouse._values import manifests
+from statehouse.config import Credentials
 from statehouse_proto import frames, local_socket
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import common_pb2, state_pb2
@@ -17,6 +19,7 @@ from statehouse_server.rpc.method_table import cluster_methods, of_service
 from statehouse_server.rpc.v1 import leader_route
 
 from tests.helpers.certificates import CertificateAuthority
+from tests.helpers.fast_path import FastCall
 from tests.helpers.served_node import SERVICES, CallError, ServedNode, operation, run, serving
 
 V2 = {
@@ -115,12 +118,20 @@ async def over_grpc(user, name, fields):
     await user.send(V2[name][0], name, request_of(name, fields).SerializeToString())
 
 
-async def over_exchange(user, name, fields):
+async def over_exchange(user, name, fields, start=None):
     call = state_pb2.Call(id=1, **{EXCHANGE_KINDS[name]: request_of(name, fields)})
     request = EXCHANGE.request(calls=[call]).SerializeToString()
-    (message,) = [data async for data in user.channel.stream_stream(EXCHANGE.path)([request])]
-    (reply,) = EXCHANGE.response.FromString(message).replies
+    stream = (start or user.channel.stream_stream(EXCHANGE.path))()
+    await stream.write(request)
+    await stream.done_writing()
+    (reply,) = EXCHANGE.response.FromString(await stream.read()).replies
+    assert await stream.read() is grpc.aio.EOF
     return reply.error if reply.HasField("error") else None
+
+
+async def over_fast_path(user, name, fields):
+    start = partial(FastCall, user.server.fast_path.offer, user.credentials)
+    return await over_exchange(user, name, fields, start)
 
 
 async def over_v1(user, name, fields):
@@ -151,7 +162,7 @@ async def over_local_socket(user, name, fields):
 async def outcome(user, name, fields):
     """Make the call on each path that carries it, and return the reason that all of them give."""
     paths = [over_grpc]
-    paths += [over_exchange] if name in EXCHANGE_KINDS else []
+    paths += [over_exchange, over_fast_path] if name in EXCHANGE_KINDS else []
     paths += [over_v1] if name in V1_NAMES else []
     paths += [over_local_socket] if user.socket_path else []
     outcomes = {}
@@ -182,6 +193,7 @@ async def users_of_a_node(directory):
             pair = authority.make(f"user/{name}")
             pem = authority.pair.certificate, pair.key, pair.certificate
             user = users[name] = ServedNode(node.node, node.server, node.consensus, 0)
+            user.credentials = Credentials(*(pem[index].decode() for index in (0, 2, 1)))
             channel = grpc.aio.secure_channel(node.address, grpc.ssl_channel_credentials(*pem))
             user.channel, user.socket_path = await stack.enter_async_context(channel), None
         for record in (

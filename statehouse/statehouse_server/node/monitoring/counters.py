@@ -101,6 +101,7 @@ class Counts:
         """By service and name, such as StateService/Get."""
         self.quota_rejections = dict.fromkeys((*Quota.__struct_fields__, *_USER_LIMITS), 0)
         """By the name of the quota or user limit."""
+        self.fast_path_connections = 0
         self.leader_changes = 0
         self.history_confirmed_s: float | None = None
         """Monotonic time of the last successful consistency check."""
@@ -115,6 +116,10 @@ class Counts:
     def count_quota_rejection(self, name: str) -> None:
         """Count a call rejected by the named quota."""
         self.quota_rejections[name] += 1
+
+    def count_fast_path_connection(self) -> None:
+        """Count a client that has opened the fast path."""
+        self.fast_path_connections += 1
 
     def confirm_history(self) -> None:
         """Record a successful consistency check: a quorum has the same history hash."""

@@ -220,6 +220,11 @@ METRICS: Final = (
         lambda data: {(name,): count for name, count in data.counts.quota_rejections.items()},
         ("quota",),
     ),
+    _counter(
+        "statehouse_fast_path_connections_total",
+        "Authenticated connections to the fast path. If it stays 0, clients use only gRPC.",
+        lambda data: data.counts.fast_path_connections,
+    ),
     _gauge(
         "statehouse_commits_in_flight",
         "Transactions proposed but not yet completed.",

@@ -13,15 +13,25 @@ from statehouse_server.rpc.wire import cluster
 class ClusterService:
     """The ClusterService handlers; `version` and `git_sha` identify this build."""
 
-    def __init__(self, backend: Backend, pacer: Pacer, version: str, git_sha: str) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        pacer: Pacer,
+        version: str,
+        git_sha: str,
+        fast_path: cluster_pb2.FastPath | None = None,
+    ) -> None:
         self._backend = backend
         self._pacer = pacer
         self._version = version
         self._git_sha = git_sha
+        self._fast_path = fast_path
 
     async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
         response = cluster.status_to_wire(self._backend.status(), self._version, self._git_sha)
         response.problem = self._backend.health_problem()
+        if self._fast_path is not None:
+            response.fast_path.CopyFrom(self._fast_path)
         return response
 
     async def initialize(

@@ -45,12 +45,13 @@ def copy(source: str, directory: str) -> int:
 def run(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("-d", action="store_true")
-    for option in ("--name", "--restart", "-p", "-v", "image"):
+    parser.add_argument("-p", action="append")
+    for option in ("--name", "--restart", "-v", "image"):
         parser.add_argument(option)
     options = parser.parse_args(arguments)
     container = create(options.name, 1, {"volumes": [options.v]})
     container.start()
-    publish(container, [options.p])
+    publish(container, options.p)
     container.wait_until_started()
 
 

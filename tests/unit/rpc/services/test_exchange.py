@@ -21,6 +21,7 @@ from statehouse_server.rpc.services.exchange import Exchange
 from statehouse_server.rpc.services.reads import Reads
 from statehouse_server.storage.views import StateView
 
+from tests.helpers.fast_path import FastCall
 from tests.helpers.heap import allocated_bytes
 from tests.helpers.served_node import CLIENT, SERVICES, methods, operation, run, serving
 
@@ -44,8 +45,13 @@ def commit(call_id, text="1", sequence=None, key="k", **fields):
 class Stream:
     """One exchange stream to a node."""
 
+    uses_fast_path = False
+
     def __init__(self, node):
-        self.call = node.channel.stream_stream(EXCHANGE.path)()
+        if self.uses_fast_path:
+            self.call = FastCall(node.server.fast_path.offer)
+        else:
+            self.call = node.channel.stream_stream(EXCHANGE.path)()
 
     async def send(self, *calls):
         await self.call.write(EXCHANGE.request(calls=calls).SerializeToString())
@@ -75,6 +81,14 @@ class Stream:
         return code, encoded and common.ErrorDetails.FromString(encoded)
 
 
+@pytest.fixture(params=["grpc", "fast_path"])
+def _both_transports(request, monkeypatch):
+    monkeypatch.setattr(Stream, "uses_fast_path", request.param == "fast_path")
+
+
+over_both_transports = pytest.mark.usefixtures("_both_transports")
+
+
 @asynccontextmanager
 async def open_exchange(directory):
     """A leader and an exchange stream to it."""
@@ -86,6 +100,7 @@ def reason(reply):
     return common.Reason.Name(reply.error.reason)
 
 
+@over_both_transports
 def test_each_call_gets_a_reply_with_its_id(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
@@ -226,6 +241,7 @@ def test_reads_of_a_message_share_a_barrier_and_commits_one_wakeup(tmp_path):
     run(scenario)
 
 
+@over_both_transports
 def test_failing_call_does_not_affect_others(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
@@ -276,6 +292,7 @@ def test_repeated_op_id_returns_the_first_result(tmp_path):
     run(scenario)
 
 
+@over_both_transports
 def test_follower_redirects_each_call(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
@@ -323,6 +340,7 @@ def test_full_queue_rejects_only_the_excess(tmp_path, monkeypatch):
     run(scenario)
 
 
+@over_both_transports
 def test_reading_pauses_at_the_limit_of_calls_in_flight(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
 
@@ -378,6 +396,7 @@ def test_reading_pauses_while_replies_are_unread(tmp_path, monkeypatch):
     run(scenario)
 
 
+@over_both_transports
 def test_malformed_call_does_not_affect_others(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
@@ -393,6 +412,7 @@ def test_malformed_call_does_not_affect_others(tmp_path):
     run(scenario)
 
 
+@over_both_transports
 def test_too_many_calls_in_a_message_end_the_stream(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "EXCHANGE_CALLS_MAX", 4)
 
@@ -406,6 +426,7 @@ def test_too_many_calls_in_a_message_end_the_stream(tmp_path, monkeypatch):
     run(scenario)
 
 
+@over_both_transports
 def test_garbage_ends_the_stream_after_earlier_replies(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
@@ -423,6 +444,7 @@ def test_garbage_ends_the_stream_after_earlier_replies(tmp_path):
     run(scenario)
 
 
+@over_both_transports
 def test_half_closed_stream_still_gets_its_replies(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
@@ -438,6 +460,7 @@ def test_half_closed_stream_still_gets_its_replies(tmp_path):
     run(scenario)
 
 
+@over_both_transports
 def test_stopping_node_completes_accepted_calls_and_ends_streams(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
@@ -468,6 +491,7 @@ def test_draining_node_rejects_new_calls(tmp_path):
     run(scenario)
 
 
+@over_both_transports
 def test_disconnected_client_leaks_nothing(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):
@@ -486,6 +510,7 @@ def test_disconnected_client_leaks_nothing(tmp_path):
     run(scenario)
 
 
+@over_both_transports
 def test_commits_that_fail_after_a_disconnect_release_their_memory_budget(tmp_path):
     """Otherwise reads block indefinitely once enough clients have disconnected."""
 
@@ -556,6 +581,7 @@ def test_stream_ending_mid_message_completes_accepted_calls(tmp_path, monkeypatc
     run(scenario)
 
 
+@over_both_transports
 def test_large_replies_are_split_across_messages(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (_, stream):
@@ -685,6 +711,7 @@ def test_client_that_reads_no_replies_times_out(tmp_path, monkeypatch):
 
 
 @pytest.mark.linux
+@over_both_transports
 def test_idle_stream_does_not_retain_its_last_message(tmp_path):
     async def scenario():
         async with open_exchange(tmp_path) as (node, stream):

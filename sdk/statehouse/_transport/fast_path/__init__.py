@@ -1,0 +1,1 @@
+"""Carries the exchange over a TCP connection without gRPC. See `statehouse_proto.fast_path`."""
