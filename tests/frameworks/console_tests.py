@@ -142,3 +142,16 @@ def test_a_restored_memory_keeps_its_vector_and_an_edited_one_is_found(browser, 
         submit(browser, form, value=value, version=shown.version, served_at=shown.served_at)
         assert bool(client.get_state("store/restored", ":pet").embedding) == has_vector
         assert store.search(("restored",), query="puppy")[0].value == {"text": text}
+
+
+def test_a_memory_too_large_for_a_form_is_restored(browser, client):
+    store = StatehouseStore(client, index={"embed": bag_of_words, "dims": DIMS, "fields": ["text"]})
+    large = {"text": "dog", "photo": "x" * 5_000_000}
+    for value in (large, {"text": "none"}):
+        store.put(("large",), "pet", value)
+    form = "/change?do=write&id=store/large&key=:pet&from=1"
+
+    assert "written again as it is" in text_of(get(browser, form))
+    submit(browser, form, version=2, served_at=client.head().commit_ts)
+    assert client.get_state("store/large", ":pet").embedding
+    assert [item.value == large for item in store.search(("large",))] == [True]

@@ -17,6 +17,7 @@ from statehouse.conversations import find_threads
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph.store_items import stored_form
 from statehouse.integrations.langgraph.store_layout import item_address
 from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
@@ -192,7 +193,7 @@ def test_random_namespace_listings_are_sorted_pages(client):
 
 
 def test_store_pages_are_in_order_of_updates(client):
-    """Imports and TTL renewals make update order differ from commit order."""
+    """Imports make update order differ from commit order."""
     rng, warm_store, model = random.Random(2), StatehouseStore(client), {}
     namespaces = [("u",), ("u", "a"), ("u", "b"), ("v",)]
     for _ in range(60):
@@ -202,7 +203,7 @@ def test_store_pages_are_in_order_of_updates(client):
         value = {"n": rng.randint(0, 2)}
         if rng.random() < 0.3:
             updated_at = datetime(2020, 1, 1, tzinfo=UTC) + timedelta(days=rng.randint(0, 9))
-            record = {"value": value, "updated_at": updated_at.isoformat()}
+            record = stored_form(*names[0], value, {"updated_at": updated_at.isoformat()})
             client.put(*item_address(*names[0]), record)
             names = names[:1]
         else:

@@ -74,21 +74,28 @@ async def _label(context: RequestContext, form: Form, options: dict[str, Any]) -
 
 async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
     agent_id, key = context.text("id"), context.text("key") or form.get("name", "")
+    entered = _parsed(form["value"]) if "value" in form else None
     await context.client.ownerships.check(agent_id, [key])
-    try:
-        value = codec.parse_json(form.get("value", ""))
-    except (ValueError, RecursionError) as error:
-        raise InvalidRequestError(
-            f'the value is not valid JSON (strings need "quotes"): {error}'
-        ) from None
-    # A value that is restored or left unchanged keeps its vectors.
     shown = await context.client.get_state(
         agent_id, key, version=context.number("from") or None, verified=True, stale=False
     )
+    if "value" not in form and not (context.number("from") and shown.exists):
+        raise InvalidRequestError("there is no value to write; open the form again")
+    value = entered if "value" in form else shown.value
+    # A value that is restored or left unchanged keeps its vectors.
     attachment = shown.attachment if shown.exists and same(shown.value, value) else b""
     async with context.client.begin_transaction(**options) as tx:
         tx.write(agent_id, key, Attached(value, attachment), **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
+
+
+def _parsed(text: str) -> Any:
+    try:
+        return codec.parse_json(text)
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequestError(
+            f'the value is not valid JSON (strings need "quotes"): {error}'
+        ) from None
 
 
 async def _delete(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
@@ -266,6 +273,7 @@ async def show(context: RequestContext) -> Response:
         error=error,
         form=form,
         hint=hint,
+        is_editable=not (hint and context.number("from")),
         key=context.text("key"),
         note=change.note.format(at=context.text("at")),
         served_at=form.get("served_at", current.served_at if current is not None else 0),
@@ -284,10 +292,18 @@ async def _current_value(context: RequestContext) -> tuple[str, StateResult | No
     )
     value = current.value
     if version := context.number("from"):
-        older = await context.client.get_state(context.text("id"), key, version=version, stale=True)
+        older = await context.client.get_state(
+            context.text("id"),
+            key,
+            version=version,
+            preview_bytes=formatting.TEXT_LENGTH_MAX,
+            stale=True,
+        )
         value = older.value
     if isinstance(value, bytes | Preview):
         size = formatting.size_text(formatting.size_bytes(value))
-        hint = f"It holds {size}, which cannot be edited here. What you write replaces all of it."
-        return "", current, hint
+        effect = (
+            "It is written again as it is." if version else "What you write replaces all of it."
+        )
+        return "", current, f"It holds {size}, which cannot be edited here. {effect}"
     return formatting.text(value) if current.exists or version else "", current, ""

@@ -2,8 +2,9 @@
 
 import re
 import shutil
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from random import Random
 
 import pytest
@@ -16,12 +17,14 @@ from statehouse_server.core.apply.retention.watermarks import (
     TrimWatermark,
     watermark_of,
 )
+from statehouse_server.core.apply.timers import decode_ttl
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.core.generations import decode_agent
 from statehouse_server.core.keys import META_STATE, Table, agent_key, agent_of, names, u64
 from statehouse_server.core.model import Action, Expiration, Metadata, Submission
+from statehouse_server.recovery import commits
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.files.point_in_time import rewind
+from statehouse_server.storage.files.point_in_time import restart_ttls, rewind
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
@@ -97,6 +100,10 @@ def rows(database):
     tables[Table.EXPIRIES] = {
         row_key for row_key, key, row in expiries if is_alive(key) and u64(latest[key]) == row
     }
+    ttls = [(key, decode_ttl(row)) for key, row in database.forward(Table.TTLS, b"", b"")]
+    tables[Table.TTLS] = {
+        key: ttl for key, ttl in ttls if is_alive(key) and latest[key] == ttl.commit_ts
+    }
     pins = [
         (row_key, row_key[len(agent_of(row_key)) + 8 :], row)
         for row_key, row in database.forward(Table.PINS, b"", b"")
@@ -117,6 +124,22 @@ def test_rewind_reproduces_the_earlier_rows(tmp_path):
             shutil.copytree(database_dir, copy)
             rewind(copy, commit_ts)
             check(copy, *states[commit_ts])
+
+
+def test_a_restore_restarts_every_ttl(tmp_path):
+    store = StateStore(tmp_path / "state", now_us=lambda: START_US)
+    commits.append(store, Writer().submit(write("k", ttl_us=5 * SECOND_US)))
+    store.close()
+    (database_dir,) = (tmp_path / "state").glob("db-*")
+    restart_ttls(database_dir, START_US + DAY_US)
+
+    for age_s, is_expired in ((4, False), (5, True)):
+        time_us = START_US + DAY_US + age_s * SECOND_US
+        with closing(StateStore(tmp_path / "state", now_us=partial(int, time_us))) as store:
+            with store.view() as view:
+                expirations = due_expirations(view, Random(0))
+            [result] = commits.append(store, expirations)
+        assert bool(result.versions) == is_expired
 
 
 def make_history(directory, random):
