@@ -86,6 +86,7 @@ class WatchHub:
         self._send_queue: deque[_Watcher] = deque()
         self._has_watchers = asyncio.Event()
         self._has_work = asyncio.Event()
+        self._close_lock = asyncio.Lock()
         self._read_through = 0
         self._reported_at_s = 0.0
         self.members_checksum = 0
@@ -194,7 +195,14 @@ class WatchHub:
             raise watcher.failure
         if watcher.through < watcher.feed.last:
             self._queue(watcher)
-        await watcher.turn
+        try:
+            await watcher.turn
+        except asyncio.CancelledError:
+            # A closed connection cancels all of its streams at once. Ending one per iteration of
+            # the event loop lets other calls run in between.
+            async with self._close_lock:
+                await asyncio.sleep(0)
+            raise
 
     def _queue(self, watcher: _Watcher) -> None:
         if not watcher.is_queued:

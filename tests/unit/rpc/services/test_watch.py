@@ -141,6 +141,25 @@ def test_watchers_at_many_positions_use_bounded_memory():
     assert len(feed._messages) <= 16
 
 
+def test_watchers_that_are_cancelled_together_end_one_at_a_time(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as node:
+            hub = watch.WatchHub(node.node, Pacer(lambda: False, ResponseBudget(print)))
+            streams = [
+                hub.follow(EventScope("ns"), 0, applied=0, stale=False) for _ in range(WATCHERS)
+            ]
+            tasks = [asyncio.ensure_future(anext(stream)) for stream in streams]
+            await asyncio.sleep(0)
+            for task in tasks:
+                task.cancel()
+            while count := len(hub._watchers):
+                await asyncio.sleep(0)
+                assert len(hub._watchers) >= count - 1
+            assert all(task.cancelled() for task in tasks)
+
+    run(scenario)
+
+
 def test_watcher_gets_commits_made_while_it_replayed_history(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
