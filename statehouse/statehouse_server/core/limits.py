@@ -83,7 +83,7 @@ LEASE_TTL_US_MIN: Final = 1_000_000
 LEASE_TTL_US_MAX: Final = 24 * 60 * 60 * 1_000_000
 """Longest TTL of a lease, in microseconds."""
 
-ERASURE_ROWS_MAX: Final = 512
+ERASURE_ROWS_MAX: Final = 128
 """Rows that one log entry processes for an erasure in progress."""
 
 RETENTION_RULES_MAX: Final = 64

@@ -152,12 +152,12 @@ class CommitsInFlight:
     def _is_delayed(self, now_s: float) -> bool:
         return now_s - next(iter(self._waiters)).started_s > QUEUE_DELAY_S_MAX
 
-    def is_busy(self) -> bool:
-        """Whether clients are committing."""
+    def is_busy(self, grace_s: float = _BUSY_GRACE_S) -> bool:
+        """Whether clients are committing, or were until `grace_s` ago."""
         # Clients that have just received responses are about to send more commits.
         return (
             self.count > self._background_count
-            or time.monotonic() < self._last_client_commit_s + _BUSY_GRACE_S
+            or time.monotonic() < self._last_client_commit_s + grace_s
         )
 
     def overload(self) -> RequestError:

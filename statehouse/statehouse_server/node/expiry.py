@@ -20,7 +20,7 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.view import LeaseChange
 from statehouse_server.node.async_bridge import start_work
-from statehouse_server.node.expiry_backlog import ExpiryBacklog
+from statehouse_server.node.expiry_backlog import ExpiryBacklog, ExpiryPace
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.views import StateView
@@ -73,10 +73,12 @@ class LeaseClock:
             self._due = list(self._held.values())
             heapq.heapify(self._due)
 
-    def take_expired(self, view: StateView, now_s: float) -> list[Expiration]:
-        """Return the expired leases, up to the limit for one command."""
+    def take_expired(
+        self, view: StateView, now_s: float, count: int = limits.EXPIRATIONS_MAX
+    ) -> list[Expiration]:
+        """Return up to `count` expired leases."""
         expirations: list[Expiration] = []
-        while self._due and self._due[0][0] <= now_s and len(expirations) < limits.EXPIRATIONS_MAX:
+        while self._due and self._due[0][0] <= now_s and len(expirations) < count:
             entry = heapq.heappop(self._due)
             _, key, renewed_at = entry
             if self._held.get(key) != entry:
@@ -268,21 +270,27 @@ class ExpiryWorker:
             self._leases.renew(*self._renewals.popleft())
 
     async def _run(self) -> None:
-        stall_deadline_s, commit_s = self._loop.time(), 0.0
+        stall_deadline_s = self._loop.time()
+        pace = ExpiryPace(self._store.ttl_writes, self._loop.time())
         while True:
             if self._is_loading or self._loop.time() > stall_deadline_s + _STALL_S:
                 await self._load_leases()
+            has_clients = self._node.has_clients()
+            count = pace.batch_size(has_clients=has_clients)
             with self._store.view() as view:
                 self._apply_renewals()
-                leases = self._leases.take_expired(view, self._loop.time())
-                values = await self._backlog.next_batch(view.timers, self._store.now_us(), commit_s)
+                leases = self._leases.take_expired(view, self._loop.time(), count)
+                values = await self._backlog.next_batch(view.timers, self._store.now_us(), count)
             proposed_s = self._loop.time()
             # Leases first, because clients may be waiting for them.
             has_progress = bool(leases) and await self._propose(leases)
             if values and not self._clock_problem():
                 has_progress |= await self._propose(values)
-            commit_s = self._loop.time() - proposed_s
-            delay_s = 0.0 if has_progress else self._leases.delay_s(self._loop.time())
+            now_s = self._loop.time()
+            pace.record_round(now_s - proposed_s, self._store.ttl_writes, now_s)
+            delay_s = self._leases.delay_s(now_s)
+            if has_progress:
+                delay_s = min(delay_s, pace.pause_s(len(values), has_clients=has_clients))
             stall_deadline_s = self._loop.time() + delay_s
             await (next_tick(_POLL_S) if delay_s == _POLL_S else asyncio.sleep(delay_s))
 

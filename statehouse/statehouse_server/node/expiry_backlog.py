@@ -1,4 +1,4 @@
-"""Orders the expiration of values, so that one user's backlog does not delay another's values."""
+"""Orders and paces expirations, so that a backlog delays no other user's calls or values."""
 
 import asyncio
 from collections import Counter, deque
@@ -11,13 +11,50 @@ from statehouse_server.storage.mvcc.timers import StoredTimers
 
 _PRIORITY_VALUES_MAX: Final = 64
 """How many of a user's newly due values may overtake the backlog in each round."""
-_BATCH_MIN: Final = 16
-_VALUES_PER_S: Final = 10_000
-"""The rate at which a backlog drains."""
+_BATCH_MIN: Final = 32
+_IDLE_BATCH: Final = 128
+_VALUES_PER_S_MIN: Final = 2_000
+"""The rate at which a backlog drains while clients are active."""
+_WRITE_RATE_FACTOR: Final = 1.25
+_WRITE_RATE_WINDOW_S: Final = 0.5
 _RESTART_INTERVAL_US: Final = 500_000
 """How often the search for the oldest values restarts from the beginning."""
-_SCAN_ROWS_MAX: Final = 16_384
-_ROWS_PER_YIELD: Final = 128
+_SCAN_ROWS_MAX: Final = 2048
+"""Per batch. Nothing expires during a scan, and its counts take effect only at its end."""
+_ROWS_PER_PAUSE: Final = 128
+_SCAN_PAUSE_S: Final = 0.001
+"""Merely yielding to the event loop would still keep the GIL from the Raft thread."""
+
+
+class ExpiryPace:
+    """The size of batches and the pauses between them. No I/O.
+
+    Clients' calls wait behind each batch. While there are any, a backlog therefore drains at a
+    modest rate, though faster than values with a TTL are written, and in the smallest batches that
+    reach this rate.
+    """
+
+    def __init__(self, ttl_writes: int, now_s: float) -> None:
+        self._window = ttl_writes, now_s
+        self._values_per_s: float = _VALUES_PER_S_MIN
+        self._commit_s = 0.0
+
+    def record_round(self, commit_s: float, ttl_writes: int, now_s: float) -> None:
+        """Record how long a batch took to commit, and the store's total of writes with a TTL."""
+        self._commit_s = commit_s
+        earlier_writes, started_s = self._window
+        if now_s >= started_s + _WRITE_RATE_WINDOW_S:
+            writes_per_s = (ttl_writes - earlier_writes) / (now_s - started_s)
+            self._values_per_s = max(_VALUES_PER_S_MIN, _WRITE_RATE_FACTOR * writes_per_s)
+            self._window = ttl_writes, now_s
+
+    def batch_size(self, *, has_clients: bool) -> int:
+        needed = int(self._commit_s * self._values_per_s)
+        return min(max(needed, _BATCH_MIN if has_clients else _IDLE_BATCH), limits.EXPIRATIONS_MAX)
+
+    def pause_s(self, count: int, *, has_clients: bool) -> float:
+        """Return how long to wait after the last batch, which had `count` values."""
+        return max(count / self._values_per_s - self._commit_s, 0.0) if has_clients else 0.0
 
 
 class ExpiryBacklog:
@@ -37,15 +74,8 @@ class ExpiryBacklog:
         self._resume_after: Expiration | None = None
         self._restarted_us = 0
 
-    async def next_batch(
-        self, timers: StoredTimers, now_us: int, previous_commit_s: float
-    ) -> list[Expiration]:
-        """Return the values to expire next.
-
-        Clients' commits wait behind each batch, so it is only as large as the drain rate requires,
-        given how long the previous batch took to commit.
-        """
-        count = min(max(_BATCH_MIN, int(previous_commit_s * _VALUES_PER_S)), limits.EXPIRATIONS_MAX)
+    async def next_batch(self, timers: StoredTimers, now_us: int, count: int) -> list[Expiration]:
+        """Return the values to expire next: the `count` oldest, and any that overtake them."""
         oldest = self._oldest(timers, now_us, count)
         self._drop_scans_before(oldest[0] if oldest else None)
         if len(oldest) < count:
@@ -84,8 +114,8 @@ class ExpiryBacklog:
                 priority_values.append(expiration)
             else:
                 backlog_counts[user] += 1
-            if number % _ROWS_PER_YIELD == 0:
-                await asyncio.sleep(0)
+            if number % _ROWS_PER_PAUSE == 0:
+                await asyncio.sleep(_SCAN_PAUSE_S)
         if backlog_counts and self._last_scanned is not None:
             self._scans.append((self._last_scanned, backlog_counts))
             self.counts += backlog_counts

@@ -95,6 +95,8 @@ class StateStore:
         self._access = Access()
         self.trimming_s = 0.0
         """Duration of the last trim step, in seconds."""
+        self.ttl_writes = 0
+        """Values written with a TTL since the store was opened."""
         self.trimmed_bytes = 0
         """Estimated uncompressed bytes trimmed since the store was opened."""
 
@@ -311,6 +313,7 @@ class StateStore:
         self._state = state
         if configuration is not None:
             self._configuration = configuration
+        self.ttl_writes += engine.ttl_writes
         self.trimmed_bytes += engine.trimmed_bytes
         if leases:
             self._on_leases(leases)

@@ -10,7 +10,7 @@ APPLY_DIRECTORY = Path(limits.__file__).parent / "apply"
 
 LIMITS = {
     1: {
-        "ERASURE_ROWS_MAX": 512,
+        "ERASURE_ROWS_MAX": 128,
         "FORK_DEPTH_MAX": 64,
         "ENTRY_RANGE_EVENTS_MAX": 16_000,
         "RANGE_EVENTS_MAX": 1000,

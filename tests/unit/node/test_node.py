@@ -247,6 +247,23 @@ def test_stale_reads_on_a_follower_start_a_barrier_but_do_not_depend_on_it(tmp_p
     run(scenario)
 
 
+@pytest.mark.parametrize("call", ["commit", "read"])
+def test_clients_count_as_activity_but_background_work_does_not(tmp_path, monkeypatch, call):
+    monkeypatch.setattr(node_module, "_CLIENT_IDLE_S", 3600.0)
+
+    async def scenario():
+        async with serving(tmp_path) as server:
+            await server.node.commit(Submission(0, 0, b""))
+            assert not server.node.has_clients()
+            if call == "commit":
+                await server.node.commit(submission())
+            else:
+                (await server.node.view(stale=False)).close()
+            assert server.node.has_clients()
+
+    run(scenario)
+
+
 def test_wait_for_commit_wakes_on_a_commit_and_survives_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
