@@ -26,7 +26,7 @@ from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.raft.read_index import ReadIndex
 from statehouse_cluster.raft.transport import RaftTransport
 from statehouse_server.core.apply import engine as apply_engine
-from statehouse_server.core.apply import preconditions
+from statehouse_server.core.apply import preconditions, sessions
 from statehouse_server.core.apply.sessions import Sessions
 
 Owner = type | ModuleType
@@ -351,8 +351,8 @@ _ALL = (
     ),
     _mutant(
         "retried increment returns a wrong value",
-        apply_engine,
-        "original_result",
+        sessions,
+        "result_of_writes",
         "int(record_value(record))",
         "0",
     ),
