@@ -1,5 +1,6 @@
 """Searches of the attribute index: their cost, concurrent changes, and the index's integrity."""
 
+from contextlib import closing
 from itertools import islice
 
 import pytest
@@ -8,10 +9,12 @@ from statehouse_server.core.attribute_index import ENTRIES, POSTINGS, SECRET
 from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import Table, agent_key
-from statehouse_server.core.system_records import Erasure, Fork
+from statehouse_server.core.system_records import Erasure, Fork, Removal
 from statehouse_server.storage.agent_search import AgentQuery
+from statehouse_server.storage.files.point_in_time import rewind
 
 from tests.oracle.memory_store import MemoryStore
+from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import entry_body, system_operation, write
 
 INDEX = Table.ATTRIBUTE_INDEX
@@ -114,3 +117,17 @@ def test_verify_reports_every_missing_or_extra_index_row(writer):
         store.rows.tables[INDEX] = damaged
         assert "index" in fault(store)
     assert "agent 'f'" in fault(store, "default", "f")
+
+
+def test_a_point_in_time_restore_rebuilds_the_index(tmp_path, writer):
+    with closing(OnRocksDB(tmp_path)) as store:
+        commit(store, writer, *[tag(name, user="ann") for name in ("changed", "removed", "kept")])
+        expected = store.tables()[INDEX]
+        commit(store, writer, tag("changed", user="bob"), tag("new", user="ann"))
+        commit(store, writer, system_operation(Removal(), agent="removed"))
+        commit(store, writer, system_operation(Fork("kept", 3), agent="fork"))
+        assert found(store, ("user", "ann")) == ["new", "fork", "kept"]
+    (path,) = (tmp_path / "state").glob("db-*")
+    rewind(path, 3)
+    with closing(OnRocksDB(tmp_path)) as store:
+        assert store.tables()[INDEX] == expected
