@@ -4,11 +4,10 @@ from random import Random
 
 import pytest
 from statehouse_server.core import limits
-from statehouse_server.core.attributes import AttributesUpdate
+from statehouse_server.core.attributes import AgentQuery, AttributesUpdate
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import ATTRIBUTES_ALIAS, Erasure, Fork, Removal
-from statehouse_server.storage.agent_search import AgentQuery
 
 from tests.helpers.chain import check_chain
 from tests.helpers.seeds import seeds_of

@@ -10,10 +10,9 @@ from random import Random
 
 from statehouse_cluster.interfaces import Outcome
 from statehouse_server.core import codec, system_records
-from statehouse_server.core.attributes import AttributesUpdate
+from statehouse_server.core.attributes import AgentQuery, AttributesUpdate
 from statehouse_server.core.model import Committed, Submission, Transaction
 from statehouse_server.core.system_records import Erasure, Fork, Removal, SystemRecord
-from statehouse_server.storage.agent_search import AgentQuery
 from statehouse_server.storage.views import StateView
 
 from tests.simulation.checker import Violation

@@ -51,7 +51,7 @@ def sort_key(key: SortKey | None, argument: str = "sort_key") -> int | None:
 def interval(start: SortKey | None, end: SortKey | None, name: str) -> state.Interval:
     """Encode the arguments `<name>_from` and `<name>_before`."""
     return state.Interval(
-        start=sort_key(start, f"{name}_from"), end=sort_key(end, f"{name}_before")
+        start=sort_key(start, f"{name}_from") or 0, end=sort_key(end, f"{name}_before")
     )
 
 

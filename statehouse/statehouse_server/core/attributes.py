@@ -4,7 +4,8 @@ They are one system record per agent, which is versioned, inherited and erased l
 sends an `AttributesUpdate`, and the commit resolves it into the `Attributes` that are stored.
 """
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -52,3 +53,15 @@ class AttributesUpdate(Struct, frozen=True, gc=False):
             pairs = [*others[: limits.ATTRIBUTES_MAX - 1], OVERFLOW]
         sort_key = time_us if self.sort_key is None else self.sort_key
         return Attributes(tuple(pairs), max(sort_key, old.sort_key))
+
+
+class AgentQuery(NamedTuple):
+    """The conditions of a search. Each range includes its start and excludes its end."""
+
+    namespace: str
+    pairs: Sequence[Pair] = ()
+    prefix: str = ""
+    sort_keys: range = range(SORT_KEY_MAX + 1)
+    times_us: range = range(SORT_KEY_MAX + 1)
+    after: tuple[int, int, str] | None = None
+    """The sort key, commit_ts and name of the last agent of the previous page."""

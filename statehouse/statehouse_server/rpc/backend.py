@@ -10,7 +10,6 @@ from statehouse_server.core.codec import Head
 from statehouse_server.core.errors import LeaderHint
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.status import CopyPart, NodeStatus, Phase
-from statehouse_server.storage.agent_search import AgentQuery as AgentQuery
 from statehouse_server.storage.views import StateView as StateView
 
 CommitCallback = Callable[[Committed | Exception], None]

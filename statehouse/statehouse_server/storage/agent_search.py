@@ -9,14 +9,13 @@ rest of a name prefix is a filter. While it rejects agents, a second search list
 name, and takes over if it finishes first.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
 from itertools import cycle
 from typing import Final
 
 from statehouse_server.core import attribute_index, codec, system_records
 from statehouse_server.core.attribute_index import ENTRIES, SECRET, Entry, Terms, agent_id_at
-from statehouse_server.core.attributes import SORT_KEY_MAX, Pair
+from statehouse_server.core.attributes import AgentQuery
 from statehouse_server.core.keys import (
     Table,
     escaped,
@@ -32,19 +31,6 @@ from statehouse_server.storage.table_rows import MissingRowError, Rows
 _BY_NAME_MAX: Final = 4096
 """The search by name sorts in memory, so it gives up after this many matches."""
 _AFTER_ALL: Final = b"\xff"
-
-
-@dataclass(frozen=True, slots=True)
-class AgentQuery:
-    """The conditions of a search. Each range includes its start and excludes its end."""
-
-    namespace: str
-    pairs: Sequence[Pair] = ()
-    prefix: str = ""
-    sort_keys: range = range(SORT_KEY_MAX + 1)
-    times_us: range = range(SORT_KEY_MAX + 1)
-    after: tuple[int, int, str] | None = None
-    """The sort key, commit_ts and name of the last agent of the previous page."""
 
 
 class AgentSearch:

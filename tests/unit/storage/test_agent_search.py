@@ -6,11 +6,10 @@ from itertools import islice
 import pytest
 from statehouse_server.core import limits
 from statehouse_server.core.attribute_index import ENTRIES, POSTINGS, SECRET
-from statehouse_server.core.attributes import AttributesUpdate
+from statehouse_server.core.attributes import AgentQuery, AttributesUpdate
 from statehouse_server.core.errors import RequestError
 from statehouse_server.core.keys import Table, agent_key
 from statehouse_server.core.system_records import Erasure, Fork, Removal
-from statehouse_server.storage.agent_search import AgentQuery
 from statehouse_server.storage.files.point_in_time import rewind
 
 from tests.oracle.memory_store import MemoryStore

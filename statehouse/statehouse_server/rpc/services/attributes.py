@@ -7,10 +7,9 @@ from functools import partial
 
 from statehouse_proto.v2 import state_pb2
 
-from statehouse_server.core.attributes import SORT_KEY_MAX
+from statehouse_server.core.attributes import SORT_KEY_MAX, AgentQuery
 from statehouse_server.core.query_results import FoundAgent
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
-from statehouse_server.rpc.backend import AgentQuery
 from statehouse_server.rpc.backpressure.streaming import limit_rows
 from statehouse_server.rpc.services.point_resolution import LabelScope
 from statehouse_server.rpc.services.reads import Reads
