@@ -6,8 +6,7 @@ from uuid import uuid4
 import pytest
 from claude_agent_sdk import InMemorySessionStore
 from claude_agent_sdk.testing import run_session_store_conformance
-from statehouse.integrations._base import large_values
-from statehouse.integrations._base.large_values import ValueWriter
+from statehouse._calls import uploads
 from statehouse.integrations.claude import StatehouseSessionStore
 
 from statehouse import AsyncStatehouse, InvalidRequestError
@@ -136,20 +135,19 @@ def test_lone_surrogate_round_trips(statehouse):
 
 @pytest.mark.parametrize("key", [KEY, SUBAGENT])
 def test_a_transcript_that_is_deleted_while_it_grows_can_be_loaded(statehouse, monkeypatch, key):
-    """The delete may happen before or after the commit that references a large entry's parts."""
-    monkeypatch.setattr(large_values, "PART_BYTES_MAX", 1000)
-    large = [{"type": "user", "uuid": str(number), "text": "x" * 5000} for number in range(3)]
-
-    upload = ValueWriter.upload
+    """The delete may happen before or after the commit that adopts a large entry's upload."""
+    large = [{"type": "user", "uuid": str(number), "text": "x" * 1_100_000} for number in range(3)]
+    upload = uploads.upload
 
     async def check(store):
         async def store_then_delete(*arguments):
-            await upload(*arguments)
+            upload_id = await upload(*arguments)
             if deletions:
                 await deletions.pop()
+            return upload_id
 
         deletions = [store.delete(key)]
-        monkeypatch.setattr(ValueWriter, "upload", store_then_delete)
+        monkeypatch.setattr(uploads, "upload", store_then_delete)
         await store.append(key, large[:1])
         assert await store.load(key) == large[:1]
         for _ in range(5):

@@ -15,7 +15,6 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, UserPromptPart
 from statehouse.cli.main import cli
 from statehouse.errors import LostValueError
-from statehouse.integrations._base import large_values
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
@@ -26,7 +25,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, ManagedKeyError
 
-LARGE = "large" * 1000
+LARGE = "large" * 220_000
 
 
 class Driver:
@@ -191,8 +190,7 @@ ALL = [*CONVERSATIONS, *COLLECTIONS]
 
 
 @pytest.fixture
-async def client(statehouse, monkeypatch):
-    monkeypatch.setattr(large_values, "PART_BYTES_MAX", 2000)
+async def client(statehouse):
     async with AsyncStatehouse() as client:
         yield client
 
@@ -289,16 +287,6 @@ async def test_reads_need_no_version_that_retention_may_trim(client, kind):
     for row in await client.scan_prefix(driver.agent_id, ""):
         await client.erase(driver.agent_id, key=row.key, before=row.commit_ts, timeout=0)
     assert await driver.read() == ["a", LARGE, "x"]
-
-
-@pytest.mark.parametrize("kind", CONVERSATIONS)
-async def test_an_erased_part_is_a_typed_error(client, kind):
-    driver = kind(client, "s")
-    await add_texts(driver, "a", LARGE)
-    (_, part, *_) = await client.list_keys(driver.agent_id, prefix=".statehouse/part/")
-    await client.erase(driver.agent_id, key=part, timeout=0)
-    with pytest.raises(LostValueError):
-        await driver.read()
 
 
 @pytest.mark.parametrize("kind", CONVERSATIONS)

@@ -15,9 +15,10 @@ from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
 from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.types import Send
+from statehouse._session.session import Session
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, reader
 
-from statehouse import AsyncTransaction, Statehouse
+from statehouse import Statehouse
 
 THREAD = {"configurable": {"thread_id": "t", "checkpoint_ns": ""}}
 MIB = 1 << 20
@@ -149,59 +150,12 @@ def test_crash_between_parts_leaves_only_the_previous_checkpoint(url, namespace)
     result = subprocess.run([sys.executable, "-P", __file__, url, namespace], check=False)
     assert result.returncode == -signal.SIGKILL
     with StatehouseSaver(url, namespace=namespace) as saver, Statehouse(url, namespace) as client:
-
-        def parts():
-            keys = client.list_keys("t", prefix="langgraph/")
-            return [key for key in keys if "-" in key.rpartition("/")[2] and "channel" in key]
-
-        assert len(parts()) == 10
+        assert client.list_keys("t", prefix="langgraph/channel//data") == []
         assert values_at(saver, THREAD) == {"text": "before"}
         checkpoint_writer = CheckpointWriter(saver)
         checkpoint_writer.config = saver.get_tuple(THREAD).config
         checkpoint_writer.put(text="after")
-        assert not parts()
         assert values_at(saver, THREAD) == {"text": "after"}
-
-
-def test_parts_that_were_deleted_before_their_checkpoint_are_written_again(
-    url, namespace, saver, monkeypatch
-):
-    """Another process may mistake the parts of a slow writer for orphans."""
-    commits = []
-    commit = AsyncTransaction.commit
-
-    async def slow_commit(tx):
-        commit_ts = await commit(tx)
-        commits.append(commit_ts)
-        if len(commits) == 1:
-            with Statehouse(url, namespace) as client:
-                (key, *_) = client.list_keys("t", prefix="langgraph/channel/")
-                with client.begin_transaction() as other:
-                    other.delete("t", key)
-        return commit_ts
-
-    monkeypatch.setattr(AsyncTransaction, "commit", slow_commit)
-    large = os.urandom(3 * MIB)
-    CheckpointWriter(saver).put(data=large)
-    assert values_at(saver, THREAD) == {"data": large}
-
-
-def test_concurrent_reader_does_not_delete_the_parts_of_a_task(saver, monkeypatch):
-    """The parts are committed before the record that references them."""
-    checkpoint_writer, commit, reads = CheckpointWriter(saver), AsyncTransaction.commit, []
-    before = checkpoint_writer.put(text="before")
-
-    async def watched_commit(tx):
-        commit_ts = await commit(tx)
-        if not reads:
-            reads.append(saver.get_tuple(THREAD))
-        return commit_ts
-
-    monkeypatch.setattr(AsyncTransaction, "commit", watched_commit)
-    large = os.urandom(2 * MIB)
-    saver.put_writes(before, [("data", large)], "task")
-    checkpoint_writer.put(text="after")
-    assert saver.get_tuple(before).pending_writes == [("task", "data", large)]
 
 
 def test_a_task_may_write_thousands_of_values(saver):
@@ -291,19 +245,18 @@ def test_checkpoints_that_were_erased_are_not_listed(url, namespace, saver):
 
 
 def die_between_parts(url, namespace):
-    """Puts a small checkpoint, and dies after the third commit of the next one, a large one."""
+    """Puts a small checkpoint, and dies after the third part of the next one, a large one."""
     saver = StatehouseSaver(url, namespace=namespace)
     checkpoint_writer = CheckpointWriter(saver)
     checkpoint_writer.put(text="before")
-    commits, commit = [], AsyncTransaction.commit
+    unary = Session.unary
 
-    async def commit_or_die(tx):
-        if len(commits) == 3:
+    def send_or_die(session, name, request, **options):
+        if name == "UploadPart" and request.value == 3:
             os.kill(os.getpid(), signal.SIGKILL)
-        commits.append(tx)
-        return await commit(tx)
+        return unary(session, name, request, **options)
 
-    AsyncTransaction.commit = commit_or_die
+    Session.unary = send_or_die
     checkpoint_writer.put(text="after", data=os.urandom(20 * MIB))
 
 

@@ -8,8 +8,6 @@ from google.adk.events.event_actions import EventActions
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import Agent
 from pydantic_ai.conversation import Conversation
-from statehouse._values.parts import PARTS
-from statehouse.integrations._base.large_values import ValueWriter
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
@@ -22,10 +20,6 @@ from statehouse import TooLargeError, conversations
 MIB = 1024 * 1024
 LARGE_TEXT = "secret " * 200_000
 LONG_NAME = "記/\n" * 400
-
-
-def live_parts(client):
-    return [key for agent in client.list_agents() for key in client.list_keys(agent, prefix=PARTS)]
 
 
 def test_store_item_of_64_mib(statehouse):
@@ -48,7 +42,6 @@ def test_large_store_item_is_searched_renewed_and_erased(statehouse):
         (item,) = store.search((), filter={"kind": "log"})
         assert (item.namespace, item.key, item.created_at) == (namespace, LONG_NAME, created_at)
         assert (item.value, store.list_namespaces()) == (value, [namespace])
-        assert len(live_parts(statehouse)) == 3
         store.delete(namespace, LONG_NAME)
     assert not any(op.value for event in statehouse.replay() for op in event.operations)
 
@@ -123,7 +116,6 @@ async def test_adk(statehouse):
         )
         actions = EventActions(state_delta=dict.fromkeys(state, "small"))
         await service.append_event(session, Event(author="user", actions=actions))
-    assert live_parts(statehouse) == []
 
 
 async def test_openai_agents(statehouse):
@@ -134,7 +126,6 @@ async def test_openai_agents(statehouse):
             conversations.read(statehouse, *statehouse.list_agents()).messages[0].text == LARGE_TEXT
         )
         assert await session.pop_item() == item
-    assert live_parts(statehouse) == []
 
 
 async def test_claude(statehouse):
@@ -169,26 +160,6 @@ async def test_pydantic_ai(statehouse):
             == LARGE_TEXT
         )
         await store.delete(LONG_NAME)
-    assert live_parts(statehouse) == []
-
-
-def test_deletes_erase_the_parts_that_a_crashed_writer_left(statehouse, monkeypatch):
-    upload = ValueWriter.upload
-
-    async def crash(*arguments):
-        await upload(*arguments)
-        raise SystemExit
-
-    with (
-        StatehouseStore(statehouse, erase_on_delete=True) as store,
-    ):
-        with monkeypatch.context() as patch:
-            patch.setattr(ValueWriter, "upload", crash)
-            with pytest.raises(SystemExit):
-                store.put(("files",), "log", {"text": LARGE_TEXT})
-        assert len(live_parts(statehouse)) == 3
-        store.delete(("files",), "log")
-    assert not any("secret" in str(op.value) for e in statehouse.replay() for op in e.operations)
 
 
 def test_anthropic_memory(statehouse):
@@ -197,4 +168,3 @@ def test_anthropic_memory(statehouse):
         tool.create(SimpleNamespace(command="create", path=path, file_text=LARGE_TEXT))
         assert LARGE_TEXT in tool.view(SimpleNamespace(command="view", path=path, view_range=None))
         tool.delete(SimpleNamespace(command="delete", path=path))
-    assert live_parts(statehouse) == []

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from agents import Agent, RunConfig, Runner, SQLiteSession
 from agents.memory import OpenAIResponsesCompactionSession, Session, SessionSettings
-from statehouse.integrations._base.large_values import ValueWriter
+from statehouse._calls import uploads
 from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse
@@ -85,19 +85,20 @@ def test_large_items_round_trip(statehouse):
 
 
 def test_a_session_that_is_cleared_while_a_photo_is_added_can_be_read(statehouse, monkeypatch):
-    upload = ValueWriter.upload
+    upload = uploads.upload
 
     async def run():
         async with AsyncStatehouse() as client:
             session = StatehouseSession("s", client)
 
             async def store_then_clear(*arguments):
-                await upload(*arguments)
+                upload_id = await upload(*arguments)
                 if pending_clears:
                     await pending_clears.pop()
+                return upload_id
 
             pending_clears = [session.clear_session()]
-            monkeypatch.setattr(ValueWriter, "upload", store_then_clear)
+            monkeypatch.setattr(uploads, "upload", store_then_clear)
             photo = {"role": "user", "content": "x" * 2_000_000}
             await session.add_items([photo])
             assert await session.get_items() == [photo]

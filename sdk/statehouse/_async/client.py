@@ -57,7 +57,7 @@ from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import AsyncSession, open_session
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
-from statehouse._values import callbacks, parts
+from statehouse._values import callbacks
 from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Attached
 from statehouse._wire import attributes as wire_attributes
@@ -1448,9 +1448,6 @@ class AsyncStatehouse:
                     tx.require(agent_id, key, unchanged_since=commit_ts)
                 else:
                     tx.require(agent_id, key, version=version)
-            parts.check_no_references(
-                "revert", agent_id, {k: row.value for k, row in before.items()}
-            )
             advice = "write the correct values directly"
             await self._write_back(tx, agent_id, before, commit_ts - 1, advice)
             for declaration in ownerships:
@@ -1505,9 +1502,6 @@ class AsyncStatehouse:
             # This also guards against concurrent writes to keys that did not differ or exist.
             tx._require_unwritten(agent_id, prefix, diff.b)
             before = await self.get_many(agent_id, keys, at=diff.a, verified=True, stale=False)
-            parts.check_no_references(
-                operation, agent_id, {k: row.value for k, row in before.items()}
-            )
             advice = "exclude the key with prefix=, or delete it first"
             await self._write_back(tx, agent_id, before, diff.a, advice)
             for declaration in ownerships:

@@ -12,7 +12,6 @@ from statehouse._search.embedder import Embedder
 from statehouse._session.session import Session
 from statehouse._values.embedding import fields_of, pack
 from statehouse._values.names import RESERVED
-from statehouse._values.parts import is_reference
 from statehouse._wire import requests
 from statehouse.limits import ATTACHMENT_BYTES_MAX
 from statehouse.models.search import Backfill
@@ -59,7 +58,7 @@ class BackfillJob:
             and not self.embedder.matches(record.embedding)
             # An attachment in another format is the application's.
             and fields_of(record.attachment) is not None
-            and not (record.key.startswith(RESERVED) or is_reference(record.value))
+            and not record.key.startswith(RESERVED)
         ]
         record_values = [record.value for record in records]
         if session.is_blocking:

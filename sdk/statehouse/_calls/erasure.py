@@ -8,7 +8,6 @@ from statehouse_proto.v2 import history_pb2 as wire
 
 from statehouse import errors
 from statehouse._calls import cluster
-from statehouse._calls.erasure_parts import part_erasures
 from statehouse._calls.erasure_progress import wait_until_cleared
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
@@ -130,8 +129,7 @@ async def _preview_existing(session: Session, request: ErasureRequest) -> _Previ
     """Reject a key or prefix that never existed, so that a typo is not reported as erased."""
     key, prefix = request.change.key, request.change.prefix
     preview = await _preview(session, request)
-    # A writer that crashed may have stored the parts of a value, but never its key.
-    if (key or prefix) and not preview.own.found and not await _preview_parts(session, request):
+    if (key or prefix) and not preview.own.found:
         selection = f"a key {key!r}" if key else f"a key with prefix {prefix!r}"
         raise errors.NotFoundError(
             f"agent {request.agent_id!r} of namespace {request.namespace!r} never had"
@@ -169,15 +167,7 @@ async def _erase_fork(
 async def _erase_agent(
     session: Session, request: ErasureRequest, agent_preview: wire.ErasureReach
 ) -> ErasureStatus:
-    """Erase the selected keys of one agent, and the chunks (parts) of their large values."""
-    parts = await _preview_parts(session, request)
-    # Erase the parts first. A concurrent write whose parts are erased then fails with a conflict,
-    # instead of committing a reference to missing parts.
-    for change, part_preview in parts:
-        # Parts with no remaining values are erased too, because a backup may still have them.
-        await _commit(session, request._replace(change=change, remove=False), part_preview)
-    result = _result(request, agent_preview, await _commit(session, request, agent_preview))
-    return replace(result, parts=tuple(change for change, _ in parts))
+    return _result(request, agent_preview, await _commit(session, request, agent_preview))
 
 
 async def _commit(
@@ -196,18 +186,6 @@ async def _commit(
             raise
     # Another client has already removed the agent.
     return await _commit(session, request._replace(remove=False), agent_preview)
-
-
-async def _preview_parts(
-    session: Session, request: ErasureRequest
-) -> list[tuple[ErasureChange, wire.ErasureReach]]:
-    """Return the erasures that cover all chunks ever stored for the selected keys."""
-    erasures = []
-    for change in await part_erasures(session, request.namespace, request.agent_id, request.change):
-        agent_preview = (await _preview(session, request._replace(change=change))).own
-        if agent_preview.found:
-            erasures.append((change, agent_preview))
-    return erasures
 
 
 def _result(

@@ -27,7 +27,6 @@ from statehouse._merge.three_way import Choices, KeyValues, Outcome, merge
 from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._session.session import Session
 from statehouse._values.embedding import Attached
-from statehouse._values.parts import check_no_references
 from statehouse._wire import requests
 from statehouse.limits import GET_MANY_KEYS_MAX
 from statehouse.models.diff import ABSENT, Diff, value_or_absent
@@ -120,7 +119,6 @@ class _MergeState:
         self._ownerships = await ownership.check_copy(
             self._session, "merge", (request.namespace, request.target), source, names
         )
-        check_no_references("merge", request.target, {change.key: change.source for change in keys})
         outcome = merge(keys, request.choices)
         if request.dry_run:
             return self._result(base, source, head_ts, outcome)

@@ -57,7 +57,7 @@ from statehouse._sync.ownership import Ownerships
 from statehouse._sync.retention import Retention
 from statehouse._sync.subscription import Subscription
 from statehouse._sync.transaction import Transaction
-from statehouse._values import callbacks, parts
+from statehouse._values import callbacks
 from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Attached
 from statehouse._wire import attributes as wire_attributes
@@ -1442,9 +1442,6 @@ class Statehouse:
                     tx.require(agent_id, key, unchanged_since=commit_ts)
                 else:
                     tx.require(agent_id, key, version=version)
-            parts.check_no_references(
-                "revert", agent_id, {k: row.value for k, row in before.items()}
-            )
             advice = "write the correct values directly"
             self._write_back(tx, agent_id, before, commit_ts - 1, advice)
             for declaration in ownerships:
@@ -1499,9 +1496,6 @@ class Statehouse:
             # This also guards against concurrent writes to keys that did not differ or exist.
             tx._require_unwritten(agent_id, prefix, diff.b)
             before = self.get_many(agent_id, keys, at=diff.a, verified=True, stale=False)
-            parts.check_no_references(
-                operation, agent_id, {k: row.value for k, row in before.items()}
-            )
             advice = "exclude the key with prefix=, or delete it first"
             self._write_back(tx, agent_id, before, diff.a, advice)
             for declaration in ownerships:

@@ -32,6 +32,11 @@ _REASONING_BLOCKS: Final = ("thinking", "reasoning", "redacted_thinking")
 _TOOL_BLOCKS: Final = ("tool_use", "tool_result", "tool_call", "function_call")
 
 
+def decoded(value: Any) -> Any:
+    """Return the item in a stored value. Items that are not valid JSON are stored as bytes."""
+    return json.loads(value) if isinstance(value, bytes) else value
+
+
 def plain(value: Any, convert: Callable[[Any], Any] | None = None, depth: int = 0) -> Any:
     """Return JSON-compatible data of bounded depth. `convert` unwraps values of other types."""
     if depth > DEPTH_MAX:

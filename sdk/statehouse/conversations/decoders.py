@@ -8,7 +8,6 @@ from typing import Final
 
 from statehouse._shared.threads import wait_for_thread
 from statehouse._values.names import NAMES
-from statehouse._values.parts import PARTS
 from statehouse.conversations.model import Conversation, Step, Thread
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import LABELS, Labels, ThreadStatus
@@ -97,7 +96,7 @@ def installed() -> tuple[Decoder, ...]:
 
 def is_framework_key(agent_id: str, key: str, framework: str | None = None) -> bool:
     """Return whether a key's name fits the layout of a framework's integration, or of any."""
-    return key.startswith((PARTS, NAMES, LABELS)) or any(
+    return key.startswith((NAMES, LABELS)) or any(
         decoder.owns(agent_id, key)
         for decoder in installed()
         if framework in (None, decoder.framework)

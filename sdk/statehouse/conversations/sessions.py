@@ -7,12 +7,10 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from statehouse._values.names import NAMES, is_shortened
-from statehouse._values.parts import decoded, is_reference, join, parts_of_row
-from statehouse.conversations.content import MALFORMED_ERRORS, plain, unreadable
+from statehouse.conversations.content import MALFORMED_ERRORS, decoded, plain, unreadable
 from statehouse.conversations.decoders import Decoder
 from statehouse.conversations.model import Conversation, Placeholder, ResumePoint, Step
 from statehouse.conversations.source import Rows, Source
-from statehouse.errors import LostValueError
 from statehouse.models.state import StateResult
 
 
@@ -96,7 +94,7 @@ class SessionDecoder(Decoder):
             if isinstance(row, Placeholder):
                 entry = Entry(StateResult(None, 0, at, False, key), row)
             else:
-                entry = Entry(replace(row, commit_ts=at), await read_value(source, row))
+                entry = Entry(replace(row, commit_ts=at), read_value(row))
             resume_path = await self.resume_path(replace(source, commit_ts=at), key, commits[at])
             step = self._step_of(source, self.path_of(key) or "", entry, resume_path)
             if step is not None and is_deleted:
@@ -118,7 +116,7 @@ class SessionDecoder(Decoder):
         }
         (rows,) = await source.read(source.prefix(prefix, **page))
         boundary = rows.pop() if limit is not None and len(rows) > limit else None
-        entries = [Entry(row, await read_value(source, row)) for row in rows]
+        entries = [Entry(row, read_value(row)) for row in rows]
         entries += [
             Entry(row, Placeholder.of("erased"))
             for row in await _erased_rows(source, prefix, boundary)
@@ -164,17 +162,10 @@ async def last_name(source: Source) -> str:
     return name if isinstance(name, str) else segment
 
 
-async def read_value(source: Source, row: StateResult) -> Any:
-    """Return the JSON value in a row, which may refer to parts."""
+def read_value(row: StateResult) -> Any:
+    """Return the JSON value in a row."""
     try:
-        if not is_reference(row.value):
-            return plain(decoded(row.value))
-        (parts,) = await source.scan([source.prefix(parts_of_row(row), row.served_at)])
-        if isinstance(parts, Placeholder):
-            return parts
-        return plain(decoded(join(source.agent_id, row, parts)))
-    except LostValueError:
-        return Placeholder.of("erased")
+        return plain(decoded(row.value))
     except MALFORMED_ERRORS:
         return Placeholder.of("malformed")
 

@@ -12,11 +12,11 @@ from secrets import token_hex
 from types import SimpleNamespace
 from typing import Any, Final
 
+from statehouse import AsyncTransaction
 from statehouse._shared.extras import requires_extra
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
-from statehouse.integrations._base.large_values import ValueWriter, load_rows, transact
 
 with requires_extra("anthropic"):
     from anthropic.lib.tools import BetaAbstractMemoryTool, BetaAsyncAbstractMemoryTool, ToolError
@@ -123,7 +123,7 @@ class AsyncStatehouseMemoryTool(ClientOwner, BetaAsyncAbstractMemoryTool):
 
 async def _read(client: AsyncStatehouse, agent_id: str, command: Any) -> str:
     """Run `view`. Paths are in values, so that they can be erased, and all files are read."""
-    rows = await load_rows(client, agent_id, await client.scan_prefix(agent_id, f"{_ROOT}/"))
+    rows = await client.scan_prefix(agent_id, f"{_ROOT}/")
     return _view(dict(_stored_files(rows).values()), command)
 
 
@@ -134,15 +134,14 @@ async def _execute(
     erase = erase_on_delete and command.command in _DELETE_COMMANDS
     metadata: dict[str, Any] = {"actor": _ACTOR, "reason": command.command}
 
-    async def apply(writer: ValueWriter) -> str | None:
-        rows = await writer.tx.scan_prefix(agent_id, f"{_ROOT}/")
-        writer.release(agent_id, rows)
-        return _apply(writer, agent_id, command, await load_rows(client, agent_id, rows), erase)
+    async def apply(tx: AsyncTransaction) -> str | None:
+        rows = await tx.scan_prefix(agent_id, f"{_ROOT}/")
+        return _apply(tx, agent_id, command, rows, erase)
 
     if erase:
         # Do this first: the retry of an interrupted delete fails, because its file is gone.
         await finish_erasures(client, agent_id, **metadata)
-    while (text := await transact(client, apply, **metadata)) is None:
+    while (text := await client.transact(apply, **metadata)) is None:
         pass
     if erase:
         await finish_erasures(client, agent_id, **metadata)
@@ -150,7 +149,7 @@ async def _execute(
 
 
 def _apply(
-    writer: ValueWriter, agent_id: str, command: Any, rows: list[StateResult], erase: bool
+    tx: AsyncTransaction, agent_id: str, command: Any, rows: list[StateResult], erase: bool
 ) -> str | None:
     """Apply a command to the files, write the changes, and return the result for the model.
 
@@ -163,18 +162,18 @@ def _apply(
     paths = {key: _path_after(command, path) for key, (path, _) in stored.items()}
     deleted = [key for key, path in paths.items() if path not in files]
     for key in deleted[:OPERATIONS_MAX]:
-        writer.tx.delete(agent_id, key)
+        tx.delete(agent_id, key)
     for key, path in paths.items():
         if path in files and before.get(path) != files[path]:
-            writer.put(agent_id, key, {"path": path, "text": files[path]})
+            tx.put(agent_id, key, {"path": path, "text": files[path]})
     for path in files.keys() - paths.values():
-        writer.put(agent_id, f"{_ROOT}/{token_hex(16)}", {"path": path, "text": files[path]})
+        tx.put(agent_id, f"{_ROOT}/{token_hex(16)}", {"path": path, "text": files[path]})
     if erase and command is _CLEAR_COMMAND:
-        schedule_erasure(writer.tx, agent_id, prefixes=[f"{_ROOT}/"])
+        schedule_erasure(tx, agent_id, prefixes=[f"{_ROOT}/"])
     elif erase:
-        schedule_erasure(writer.tx, agent_id, keys=deleted[:OPERATIONS_MAX])
+        schedule_erasure(tx, agent_id, keys=deleted[:OPERATIONS_MAX])
     elif files == before:
-        writer.tx.abort()
+        tx.abort()
     return text if len(deleted) <= OPERATIONS_MAX else None
 
 

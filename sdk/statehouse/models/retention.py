@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from statehouse.models.events import ErasureChange
 from statehouse.models.state import Model
 
 
@@ -104,8 +103,6 @@ class ErasureStatus(Model):
         remaining: The first 100 related agents that may still hold the values.
         incomplete: Whether there may be more copies than `remaining` lists, because there are too
             many or the caller may not see them.
-        parts: The erasures, committed first, of the parts in which an integration stored large
-            values of these keys. A dry run omits them.
     """
 
     commit_ts: int
@@ -125,4 +122,3 @@ class ErasureStatus(Model):
     forks: tuple[ErasureStatus, ...] = ()
     remaining: tuple[RemainingCopy, ...] = ()
     incomplete: bool = False
-    parts: tuple[ErasureChange, ...] = ()

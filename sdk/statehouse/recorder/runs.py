@@ -22,7 +22,7 @@ from statehouse.recorder.writer import Rows, RunWriter
 
 CALL_BATCH_SIZE: Final = 500
 RUN_KEY_BYTES_MAX: Final = 900
-"""Leaves space for the longest suffix (that of a part) within the key limit of 1,024 bytes."""
+"""Leaves space for the longest suffix within the key limit of 1,024 bytes."""
 
 
 def new_run_id(started_at: datetime) -> str:
@@ -41,12 +41,6 @@ def key_of_run(run_id: str) -> str:
 def row_names(number: int) -> tuple[str, str, str]:
     """Return the key suffixes of a call's summary, request and response."""
     return f"/calls/{number:06}", f"/requests/{number:06}", f"/responses/{number:06}"
-
-
-def part_name(row_name: str, part: int) -> str:
-    """Return the key suffix of one part of a large request or response."""
-    _, kind, number = row_name.split("/")
-    return f"/parts/{number}/{kind}/{part:04}"
 
 
 def rows_of(call: Call) -> Rows:
@@ -266,19 +260,10 @@ def _calls(rows: Rows) -> tuple[Call, ...]:
         call_row, request_row, response_row = row_names(number)
         try:
             if request_row in rows:
-                requests[number] = restore(_reassemble(rows, request_row), requests)
-            stored_response = _reassemble(rows, response_row) if response_row in rows else None
+                requests[number] = restore(rows[request_row], requests)
         except KeyError as error:
-            raise NotFoundError(f"{key[1:]}: a part was erased or trimmed: {error}") from None
-        calls.append(Call(number, rows[call_row], requests.get(number, {}), stored_response))
+            raise NotFoundError(
+                f"{key[1:]}: an earlier request was erased or trimmed: {error}"
+            ) from None
+        calls.append(Call(number, rows[call_row], requests.get(number, {}), rows.get(response_row)))
     return tuple(calls)
-
-
-def _reassemble(rows: Rows, key: str) -> dict[str, Any]:
-    """Return a row's value, reassembled if it was split into parts."""
-    value: dict[str, Any] = rows[key]
-    if "parts" not in value:
-        return value
-    names = [part_name(key, part) for part in range(value["parts"])]
-    joined: dict[str, Any] = json.loads(b"".join(rows[name] for name in names))
-    return joined

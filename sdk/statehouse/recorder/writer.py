@@ -23,6 +23,7 @@ from statehouse import (
     OutcomeUnknownError,
     Ownership,
     Statehouse,
+    TooLargeError,
     Transaction,
     TransactionAbortedError,
     UnavailableError,
@@ -47,7 +48,6 @@ WAIT_TIMEOUT_S: Final = 2.0
 """Longer than a leader failover."""
 END_TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 0.5
-VALUE_BYTES_MAX: Final = 1_000_000
 TRANSACTION_BYTES_MAX: Final = 1_500_000
 REASON_LENGTH_MAX: Final = 500
 
@@ -237,7 +237,6 @@ class RunWriter:
         # If a call starts and ends in one batch, keep only the `reason` of its end.
         reasons = {min(entry.rows.keys() - {""}, default=""): entry.reason for entry in batch}
         reason = "; ".join(filter(None, reasons.values()))[:REASON_LENGTH_MAX]
-        may_be_large = any(entry.size_bytes > VALUE_BYTES_MAX for entry in batch)
         tx = self._begin(reason)
         rows = _merge(batch)
         if "" not in rows:
@@ -247,11 +246,9 @@ class RunWriter:
             # The id of a deleted run may be reused.
             since = None if key else self._since or None
             write = partial(tx.write, if_absent=not (key or since), if_unchanged_since=since)
-            if may_be_large:
-                value = self._split_large(key, value)
             try:
                 write(agent_id, run_key + key, value)
-            except InvalidValueError as error:
+            except (InvalidValueError, TooLargeError) as error:
                 LOG.warning("%s: %s cannot be recorded: %s", self, key, error)
                 write(agent_id, run_key + key, {"lost": str(error)})
         if "" in rows:
@@ -259,21 +256,6 @@ class RunWriter:
         commit_ts = self._send(tx)
         if "" in rows:
             self._since = commit_ts
-
-    def _split_large(self, key: str, value: Any) -> Any:
-        """Return the value, or commit a large one in parts and return a reference to them."""
-        if _size(value) <= VALUE_BYTES_MAX:
-            return value
-        data = _ENCODER.encode(value).encode()
-        agent_id, _, run_key = self._names
-        _, kind, number = key.split("/")
-        starts = range(0, len(data), VALUE_BYTES_MAX)
-        for part, start in enumerate(starts):
-            tx = self._begin(f"part of {kind} {int(number)}")
-            name = f"{run_key}/parts/{number}/{kind}/{part:04}"
-            tx.write(agent_id, name, data[start : start + VALUE_BYTES_MAX])
-            self._send(tx)
-        return {"parts": len(starts)}
 
     def _begin(self, reason: str) -> Transaction:
         return self._client.begin_transaction(

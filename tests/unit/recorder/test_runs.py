@@ -480,12 +480,12 @@ def test_long_error_is_truncated_in_the_call_summary(client, agent_id):
         fail()
 
 
-def test_a_large_result_is_stored_in_parts(client, agent_id):
+def test_a_large_result_is_one_record(client, agent_id):
     read = tool(lambda: "ü" * 1_200_000)
     with record(agent_id, "trip", client=client):
         text = read()
     row = client.get(agent_id, "runs/trip/responses/000001")
-    assert row == {"parts": 3}
+    assert row["result"] == text
     with replay(Run.load(agent_id, "trip", client)):
         assert read() == text
 

@@ -9,7 +9,6 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from statehouse._values.parts import REFERENCE, parts_of_token
 from statehouse.conversations.source import Source
 from statehouse.integrations.langgraph.decoder.serialization import loads, message_of, split_items
 from statehouse.testing import Server
@@ -223,15 +222,6 @@ def test_a_removed_session_has_no_conversation(client):
     client.remove_agent("openai-agents/refund")
     assert conversations.list_paths(client, "openai-agents/refund") == []
     assert len(conversations.read(client, "openai-agents/refund", before_ts).messages) == 8
-
-
-def test_large_items_are_reassembled(client):
-    session, data = "openai-agents/large", json.dumps({"role": "user", "content": "hi"}).encode()
-    client.put(session, f"{parts_of_token('item/1', 'token')}00000", data[:5])
-    client.put(session, f"{parts_of_token('item/1', 'token')}00001", data[5:])
-    client.put(session, "item/1", {REFERENCE: ["token", 2, True]})
-    client.put(session, "item/2", {REFERENCE: ["gone", 2, True]})
-    assert texts(conversations.read(client, session)) == ["hi", "<erased>"]
 
 
 def test_claude_follows_the_last_branch_and_nests_subagents(client):

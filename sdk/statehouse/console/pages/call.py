@@ -15,7 +15,7 @@ from statehouse.conversations.prompts import Prompt, prompt_of, response_message
 from statehouse.recorder.calls import MODEL
 from statehouse.recorder.providers import items_of
 from statehouse.recorder.requests import restore
-from statehouse.recorder.runs import key_of_run, part_name, row_names
+from statehouse.recorder.runs import key_of_run, row_names
 
 RAW_CHARACTERS_MAX: Final = 500_000
 """Limits the JSON on the page, which may contain images. Messages are never shortened."""
@@ -28,14 +28,6 @@ class _RunReader:
         self._view = view
         self._agent_id = agent_id
         self._run_key = key_of_run(run_id)
-
-    async def row(self, name: str) -> Any:
-        """Return a row, reassembled if it was split. Raises LookupError if any of it is gone."""
-        value = await self._value(name)
-        if "parts" not in value:
-            return value
-        parts = [await self._value(part_name(name, part)) for part in range(value["parts"])]
-        return json.loads(b"".join(parts))
 
     async def request(self, number: int) -> dict[str, Any]:
         """Return a request, with the parts that it shares with earlier ones."""
@@ -50,7 +42,8 @@ class _RunReader:
             request = restore(row, {as_dict(row.get("base")).get("call", 0): request})
         return request
 
-    async def _value(self, name: str) -> Any:
+    async def row(self, name: str) -> Any:
+        """Return a row. Raises LookupError if it is gone."""
         value = await self._view.get(self._agent_id, self._run_key + name, self._view.head, None)
         if value is None:
             raise LookupError(name)

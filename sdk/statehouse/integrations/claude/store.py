@@ -20,14 +20,13 @@ from urllib.parse import quote
 from statehouse import AsyncTransaction, Get, InvalidRequestError, Ownership, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path, fit_name, is_shortened
-from statehouse._values.parts import parts_of_prefix
 from statehouse.conversations import tag_thread
-from statehouse.conversations.content import as_time
+from statehouse.conversations.content import as_time, decoded
 from statehouse.integrations._base.agent_names import list_names, store_names
 from statehouse.integrations._base.batching import OPERATIONS_MAX, batches, encoded
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
-from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
+from statehouse.integrations._base.items import append_items, items_of
 from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
 
 with requires_extra("claude"):
@@ -49,7 +48,7 @@ _OWNERSHIP: Final = Ownership(
     advice="fork or roll back the whole agent, or use the SDK's fork_session",
 )
 _TRANSCRIPT_KINDS: Final = ("entry", "uuid")
-"""Deleted in this order, so that an entry never exists without its marker and its parts."""
+"""Deleted in this order, so that an entry never exists without its marker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +89,7 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         """
         for batch in batches(_with_markers(entries), lambda item: len(json.dumps(item.entry)), 2):
             append = partial(self._append, key=key, batch=batch)
-            await transact(self._client, append, actor=_ACTOR)
+            await self._client.transact(append, actor=_ACTOR)
 
     async def load(self, key: SessionKey) -> list[SessionStoreEntry] | None:
         """Read a transcript.
@@ -100,12 +99,9 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
 
         Returns:
             All entries in order, or None if there are none.
-
-        Raises:
-            LostValueError: Part of a large entry was erased.
         """
         rows = await self._client.scan_prefix(_agent_id(key), f"entry/{_subpath(key)}/")
-        return await load_items(self._client, _agent_id(key), rows) or None
+        return items_of(rows) or None
 
     async def list_sessions(self, project_key: str) -> list[SessionStoreListEntry]:
         """List a project's sessions.
@@ -129,8 +125,8 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             The fields of `list_sessions`, and the SDK's summary as "data".
         """
         summaries: list[SessionSummaryEntry] = []
-        for name, agent_id, row in await self._summaries(project_key):
-            (data,) = await load_items(self._client, agent_id, [row])
+        for name, _, row in await self._summaries(project_key):
+            data = decoded(row.value)
             summaries.append({"session_id": name, "mtime": _mtime_ms(row), "data": data})
         return summaries
 
@@ -188,14 +184,14 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         return summaries
 
     async def _append(
-        self, writer: ValueWriter, key: SessionKey, batch: list[_MarkedEntry]
+        self, tx: AsyncTransaction, key: SessionKey, batch: list[_MarkedEntry]
     ) -> None:
-        tx, agent_id, subpath = writer.tx, _agent_id(key), _subpath(key)
+        agent_id, subpath = _agent_id(key), _subpath(key)
         entries = await self._mark_new(tx, agent_id, f"uuid/{subpath}/", batch)
         if not entries:
             tx.abort()
             return
-        await writer.append(agent_id, f"entry/{subpath}/", [encoded(entry)[0] for entry in entries])
+        await append_items(self._client, tx, agent_id, f"entry/{subpath}/", entries)
         store_names(tx, agent_id, [key["project_key"], key["session_id"]])
         tx.own(agent_id, _OWNERSHIP)
         if subpath:
@@ -207,11 +203,10 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         _tag(tx, key, entries, is_new=not before.exists)
         summary: SessionSummaryEntry | None = None
         if before.exists:
-            (data,) = await load_items(self._client, agent_id, [before])
+            data = decoded(before.value)
             summary = {"session_id": key["session_id"], "mtime": 0, "data": data}
         new_summary = fold_session_summary(summary, key, entries)
-        writer.release(agent_id, [before])
-        writer.put(agent_id, "summary", encoded(new_summary["data"])[0])
+        tx.put(agent_id, "summary", encoded(new_summary["data"])[0])
 
     async def _mark_new(
         self, tx: AsyncTransaction, agent_id: str, prefix: str, batch: list[_MarkedEntry]
@@ -278,8 +273,7 @@ async def _delete_batch(tx: AsyncTransaction, key: SessionKey, erase: bool) -> b
     agent_id, subpath = _agent_id(key), _subpath(key)
     prefixes = [f"{kind}/{subpath}/" for kind in _TRANSCRIPT_KINDS]
     keys: list[str] = []
-    # Also delete parts that no entry refers to yet, so that a concurrent append conflicts.
-    for prefix in filter(None, [*prefixes, parts_of_prefix(prefixes[0])]):
+    for prefix in prefixes:
         keys += await tx.list_keys(agent_id, prefix=prefix, limit=OPERATIONS_MAX - len(keys))
     has_more = len(keys) == OPERATIONS_MAX
     subpath_record = await tx.get_state(agent_id, f"subpath/{subpath}")

@@ -120,7 +120,7 @@ class GoogleAdkDecoder(SessionDecoder):
                 scope_source = replace(source, agent_id=agent_id)
                 (rows,) = await scope_source.scan([scope_source.prefix(ADK_STATE)])
                 for row in as_list(rows):
-                    entry = adk_state_of(row.key, await read_value(scope_source, row))
+                    entry = adk_state_of(row.key, read_value(row))
                     state |= {scope + name: value for name, value in entry.items()}
         return replace(conversation, state=state)
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse.integrations._base.batching import batches, encoded
-from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
+from statehouse.integrations._base.items import items_of
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.google_adk import records
 from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_entry
@@ -34,7 +34,7 @@ async def copy_state(
     """
     agent_id = records.agent_of(*names)
     rows = await client.scan_prefix(agent_id, ADK_STATE)
-    stored, by_key = await records.load_state(client, agent_id, rows), {r.key: r for r in rows}
+    stored, by_key = records.state_of(rows), {r.key: r for r in rows}
     changes = _differences(state, stored)
     counts.present += len(state) - len(changes)
     for name in changes.keys() & stored.keys():
@@ -94,7 +94,7 @@ async def _extend(
     names = source.app_name, source.user_id, source.id
     revision = head.commit_ts if head.exists else await _commit(client, partial(_create, source))
     for index, event in enumerate(events, len(source.events) - len(events)):
-        append = partial(_append, source, event, index, revision)
+        append = partial(_append, client, source, event, index, revision)
         revision = await _commit(client, append, run_id=event["invocation_id"])
     # Events are ordered by their clocks, so replaying them may not give the source's state.
     corrections = Counts()
@@ -105,28 +105,33 @@ async def _extend(
     return revision != head.commit_ts
 
 
-async def _create(source: Session, writer: ValueWriter) -> None:
+async def _create(source: Session, tx: AsyncTransaction) -> None:
     """Write the session with the state that no event changes. Other initial values are unknown."""
     changed = {name for event in source.events for name in event.actions.state_delta}
     state = {name: value for name, value in source.state.items() if name not in changed}
     start = {"last_update_time": source.events[0].timestamp} if source.events else {}
-    await records.create(writer, source.model_copy(update={"state": state} | start))
+    await records.create(tx, source.model_copy(update={"state": state} | start))
 
 
 async def _append(
-    source: Session, event: dict[str, Any], index: int, revision: int, writer: ValueWriter
+    client: AsyncStatehouse,
+    source: Session,
+    event: dict[str, Any],
+    index: int,
+    revision: int,
+    tx: AsyncTransaction,
 ) -> None:
-    agent_id = await _require_revision(writer.tx, source, revision)
-    await records.write_event(writer, agent_id, event, revision)
+    agent_id = await _require_revision(tx, source, revision)
+    await records.write_event(client, tx, agent_id, event, revision)
     delta = event.get("actions", {}).get("state_delta", {})
     own_changes = {name: value for name, value in delta.items() if name in source.state}
-    await records.write_state(writer, source, own_changes)
-    records.tag(writer.tx, source, map(source.events.__getitem__, range(index, -1, -1)))
+    records.write_state(tx, source, own_changes)
+    records.tag(tx, source, map(source.events.__getitem__, range(index, -1, -1)))
 
 
-async def _set_update_time(source: Session, revision: int, writer: ValueWriter) -> None:
-    agent_id = await _require_revision(writer.tx, source, revision)
-    writer.tx.write(agent_id, "session", source.last_update_time)
+async def _set_update_time(source: Session, revision: int, tx: AsyncTransaction) -> None:
+    agent_id = await _require_revision(tx, source, revision)
+    tx.write(agent_id, "session", source.last_update_time)
 
 
 async def _require_revision(tx: AsyncTransaction, source: Session, revision: int) -> str:
@@ -138,26 +143,25 @@ async def _require_revision(tx: AsyncTransaction, source: Session, revision: int
 
 
 async def _replace_state(
-    agent_id: str, values: dict[str, Any], old: dict[str, StateResult], writer: ValueWriter
+    agent_id: str, values: dict[str, Any], old: dict[str, StateResult], tx: AsyncTransaction
 ) -> None:
-    for key, row in (await writer.tx.get_many(agent_id, list(values))).items():
+    for key, row in (await tx.get_many(agent_id, list(values))).items():
         if row.exists and (key not in old or row.commit_ts != old[key].commit_ts):
             raise ValueError("another client wrote it during the import")
-        writer.release(agent_id, [row])
-        writer.put(agent_id, key, encoded(values[key])[0])
+        tx.put(agent_id, key, encoded(values[key])[0])
 
 
 async def _commit(
-    client: AsyncStatehouse, change: Callable[[ValueWriter], Awaitable[None]], **metadata: Any
+    client: AsyncStatehouse, change: Callable[[AsyncTransaction], Awaitable[None]], **metadata: Any
 ) -> int:
     """Run a transaction, and return its commit_ts."""
 
-    async def write(writer: ValueWriter) -> Any:
-        await change(writer)
-        return writer.tx
+    async def write(tx: AsyncTransaction) -> Any:
+        await change(tx)
+        return tx
 
     try:
-        tx = await transact(client, write, actor=records.ACTOR, reason=_REASON, **metadata)
+        tx = await client.transact(write, actor=records.ACTOR, reason=_REASON, **metadata)
     except (AlreadyExistsError, ConflictError) as error:
         raise ValueError(str(error)) from None
     return int(tx.commit_ts)
@@ -179,11 +183,11 @@ async def _verify(
 
 
 async def _stored_events(client: AsyncStatehouse, agent_id: str) -> list[Any]:
-    return await load_items(client, agent_id, await client.scan_prefix(agent_id, "event/"))
+    return items_of(await client.scan_prefix(agent_id, "event/"))
 
 
 async def _stored_state(client: AsyncStatehouse, agent_id: str) -> dict[str, Any]:
-    return await records.load_state(client, agent_id, await client.scan_prefix(agent_id, ADK_STATE))
+    return records.state_of(await client.scan_prefix(agent_id, ADK_STATE))
 
 
 def _is_same_event(first: dict[str, Any], second: dict[str, Any]) -> bool:

@@ -22,11 +22,11 @@ from typing import Any, Final
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Ownership, Scan, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path
-from statehouse._values.parts import decoded
 from statehouse.conversations import tag_thread
+from statehouse.conversations.content import decoded
 from statehouse.integrations._base.agent_names import store_names
 from statehouse.integrations._base.batching import encoded
-from statehouse.integrations._base.large_values import ValueWriter, load_rows
+from statehouse.integrations._base.items import append_items
 from statehouse.integrations.google_adk.layout import adk_state_entry, adk_state_of
 
 with requires_extra("google-adk"):
@@ -52,11 +52,11 @@ def agent_of(*names: str) -> str:
     return agent_path(ROOT, names, AGENT_PATH_DEPTH)
 
 
-async def create(writer: ValueWriter, session: Session) -> None:
+async def create(tx: AsyncTransaction, session: Session) -> None:
     """Write a session without events. Raises AlreadyExistsError if its id is in use."""
     names = session.app_name, session.user_id, session.id
     agent_id = agent_of(*names)
-    session_record, *leftovers = await writer.tx.read(
+    session_record, *leftovers = await tx.read(
         Get(agent_id, "session"),
         Scan(agent_id, "event/", limit=1),
         Scan(agent_id, "state/", limit=1),
@@ -68,11 +68,11 @@ async def create(writer: ValueWriter, session: Session) -> None:
         raise AlreadyExistsError(
             f"Session with id {session.id} was partly erased. Delete it to reuse its id."
         )
-    writer.tx.write(agent_id, "session", None)
-    store_names(writer.tx, agent_id, names)
-    writer.tx.own(agent_id, _OWNERSHIP)
-    await write_state(writer, session, json_safe_state(session.state))
-    tag(writer.tx, session, ())
+    tx.write(agent_id, "session", None)
+    store_names(tx, agent_id, names)
+    write_state(tx, session, json_safe_state(session.state))
+    tx.own(agent_id, _OWNERSHIP)
+    tag(tx, session, ())
 
 
 def tag(tx: AsyncTransaction, session: Session, newest_first: Iterable[Event]) -> None:
@@ -122,14 +122,13 @@ def as_json(event: Event) -> dict[str, Any]:
     return fields
 
 
-async def write_state(writer: ValueWriter, session: Session, state: dict[str, Any]) -> None:
+def write_state(tx: AsyncTransaction, session: Session, state: dict[str, Any]) -> None:
     """Write each value to the agent of its scope."""
     app_agent, user_agent = (
         agent_of(session.app_name),
         agent_of(session.app_name, session.user_id),
     )
     session_agent = agent_of(session.app_name, session.user_id, session.id)
-    written_keys = []
     for key, value in state.items():
         if key.startswith(State.APP_PREFIX):
             agent_id, name = app_agent, key.removeprefix(State.APP_PREFIX)
@@ -138,18 +137,14 @@ async def write_state(writer: ValueWriter, session: Session, state: dict[str, An
         else:
             agent_id, name = session_agent, key
         stored_key, stored = adk_state_entry(name, value)
-        writer.put(agent_id, stored_key, encoded(stored)[0])
-        written_keys.append((agent_id, stored_key))
-    await writer.release_keys(written_keys)
+        tx.put(agent_id, stored_key, encoded(stored)[0])
 
 
-async def load_state(
-    client: AsyncStatehouse, agent_id: str, rows: list[StateResult]
-) -> dict[str, Any]:
+def state_of(rows: list[StateResult]) -> dict[str, Any]:
     """Decode an agent's state rows. The names have no scope prefix."""
     return {
         name: value
-        for row in await load_rows(client, agent_id, rows)
+        for row in rows
         for name, value in adk_state_of(row.key, decoded(row.value)).items()
     }
 
@@ -160,11 +155,13 @@ def dedup_key(event: dict[str, Any]) -> str:
 
 
 async def write_event(
-    writer: ValueWriter, agent_id: str, event: dict[str, Any], revision: int
+    client: AsyncStatehouse,
+    tx: AsyncTransaction,
+    agent_id: str,
+    event: dict[str, Any],
+    revision: int,
 ) -> None:
     """Append an event to a session that is at this revision. Its state changes are not written."""
-    await writer.append(agent_id, "event/", [encoded(event)[0]])
-    writer.tx.write(
-        agent_id, dedup_key(event), {"digest": digest(event), "revision": str(revision)}
-    )
-    writer.tx.write(agent_id, "session", event["timestamp"])
+    await append_items(client, tx, agent_id, "event/", [event])
+    tx.write(agent_id, dedup_key(event), {"digest": digest(event), "revision": str(revision)})
+    tx.write(agent_id, "session", event["timestamp"])

@@ -17,7 +17,7 @@ from statehouse._shared.extras import requires_extra
 from statehouse.integrations._base.agent_names import list_names
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import delete_agent
-from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
+from statehouse.integrations._base.items import items_of
 from statehouse.integrations._base.locations import one_location, url_of_service
 from statehouse.integrations.google_adk import records
 from statehouse.integrations.google_adk.records import agent_of
@@ -98,7 +98,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         session_id = (session_id or "").strip() or str(uuid4())
         session = Session(app_name=app_name, user_id=user_id, id=session_id, state=state or {})
         create = partial(records.create, session=session)
-        await transact(self._client, create, actor=records.ACTOR, reason="session created")
+        await self._client.transact(create, actor=records.ACTOR, reason="session created")
         names = {"app_name": app_name, "user_id": user_id, "session_id": session_id}
         return await self.get_session(**names) or session
 
@@ -120,9 +120,6 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
 
         Returns:
             The session, or None if it does not exist.
-
-        Raises:
-            LostValueError: Part of a large event was erased.
         """
         session_id, config = session_id.strip(), config or GetSessionConfig()
         agent_id, count = agent_of(app_name, user_id, session_id), config.num_recent_events
@@ -138,7 +135,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         )
         if not session_record.exists:
             return None
-        stored = await load_items(self._client, agent_id, rows[0] if rows else [])
+        stored = items_of(rows[0] if rows else [])
         newest_first = list(map(Event.model_validate, stored))
         since = config.after_timestamp or 0.0
         shared_state = await self._state(app_rows, app_name) | await self._state(
@@ -215,7 +212,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
     async def _state(self, rows: list[StateResult], *names: str) -> dict[str, Any]:
         """Decode the state rows of an app, a user or a session, with the prefix of that scope."""
         scope = (State.APP_PREFIX, State.USER_PREFIX, "")[len(names) - 1]
-        state = await records.load_state(self._client, agent_of(*names), rows)
+        state = records.state_of(rows)
         return {scope + name: value for name, value in state.items()}
 
     async def delete_session(self, *, app_name: str, user_id: str, session_id: str) -> None:
@@ -268,8 +265,8 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         append = partial(self._append, session=session, new=event, delta=delta)
         # Tasks that share one `Session` object must not make each other stale.
         async with self._locks.setdefault((asyncio.get_running_loop(), agent_id), asyncio.Lock()):
-            tx, dedup_record = await transact(
-                self._client, append, actor=records.ACTOR, run_id=event.invocation_id
+            tx, dedup_record = await self._client.transact(
+                append, actor=records.ACTOR, run_id=event.invocation_id
             )
             if dedup_record is None:
                 session._storage_update_marker = str(tx.commit_ts)
@@ -284,10 +281,10 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             return event
 
     async def _append(
-        self, writer: ValueWriter, session: Session, new: Event, delta: dict[str, Any]
+        self, tx: AsyncTransaction, session: Session, new: Event, delta: dict[str, Any]
     ) -> tuple[AsyncTransaction, Any]:
         """Store the event. Return the transaction and, for a duplicate, its `stored/` record."""
-        tx, agent_id = writer.tx, agent_of(session.app_name, session.user_id, session.id)
+        agent_id = agent_of(session.app_name, session.user_id, session.id)
         event = records.as_json(new)
         session_record, dedup_record = await tx.read(
             Get(agent_id, "session"), Get(agent_id, records.dedup_key(event))
@@ -302,10 +299,10 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
                 f"Session {session.id} was modified in storage after it was loaded, so the event"
                 " was not appended. Reload the session before appending more events."
             )
-        await records.write_event(writer, agent_id, event, session_record.commit_ts)
+        await records.write_event(self._client, tx, agent_id, event, session_record.commit_ts)
         for shared_id, row in self._shared_reads.get(id(session), ()):
             tx.observe(shared_id, row)
-        await records.write_state(writer, session, delta)
+        records.write_state(tx, session, delta)
         records.tag(tx, session, chain([new], reversed(session.events)))
         return tx, None
 
@@ -317,7 +314,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
             return bool(revision != str(session_record.commit_ts))
         # The object was built by hand or deserialized: it is current if it has the last event.
         rows = await tx.scan_prefix(agent_id, "event/", limit=1, reverse=True)
-        last = await load_items(self._client, agent_id, rows)
+        last = items_of(rows)
         if session.events:
             return not last or last[0]["id"] != session.events[-1].id
         return bool(last) and session_record.value != session.last_update_time

@@ -142,7 +142,7 @@ def decode_latest(
 ) -> tuple[Any, GraphState]:
     """Return LangGraph's `CheckpointTuple`, which shares no object with the state to cache."""
     record, newest = latest.records[0], latest.newest
-    writes, orphaned = ordered_writes(codec, graph, write_rows)
+    writes = ordered_writes(codec, write_rows)
     layouts = {name: layout for name, (_, layout) in cached.channels.items()} if cached else {}
     known = cached.messages if cached else {}
     values, channels, messages = {}, {}, {}
@@ -154,14 +154,13 @@ def decode_latest(
     deltas = set(delta_channels(checkpoint.metadata)).difference(values)
     prefixes = tuple(prefix for name in deltas for prefix in chunk_prefixes(graph.channel(name)))
     keys = [row.key for row in latest.channels if not row.key.startswith(prefixes)]
-    orphaned += [key for key in keys if key not in referenced]
+    orphaned = [key for key in keys if key not in referenced]
     rows = {
         row.key: Row(row.commit_ts, encode(row.value))
         for row in (record, *latest.channels)
         if row is record or (row.key in referenced and row.commit_ts <= record.commit_ts)
     }
-    read_at = newest.served_at
-    stored = newest.value, newest.version, read_at, channels, tuple(orphaned), read_at
+    stored = newest.value, newest.version, newest.served_at, channels, tuple(orphaned)
     return checkpoint, GraphState(*stored, rows, us_of_datetime(record.committed_at), messages)
 
 

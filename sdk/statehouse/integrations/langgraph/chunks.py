@@ -5,14 +5,13 @@ length header changes, and it is stored separately.
 """
 
 from hashlib import blake2b
-from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from statehouse._values.names import SUFFIX_BYTES, fit_name
 from statehouse.limits import NAME_BYTES_MAX
 
 CHUNK_BYTES_MAX: Final = 960_000
-"""A value is limited to 1 MiB, and three chunks of this size fit in one transaction."""
+"""A chunk of this size is written and read in one message."""
 
 CHUNK_BYTES_MIN: Final = 2048
 """A shorter last chunk is merged with the data that follows it, to keep reads fast."""
@@ -39,8 +38,6 @@ _HEADER_SIZES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | 
 class Chunk(NamedTuple):
     """A non-empty chunk of a value."""
 
-    suffix: str
-    """The suffix of its key, if it was written before the commit that references it."""
     size_bytes: int
     digest: bytes
     data: bytes | None = None
@@ -63,28 +60,23 @@ class Layout(NamedTuple):
 
     def keys(self, channel: str) -> list[str]:
         """Return the keys of its chunks, in order."""
-        return [_chunk_key(channel, index, chunk.suffix) for index, chunk in enumerate(self.chunks)]
+        return [_chunk_key(channel, index, "") for index in range(len(self.chunks))]
 
     def without_data(self) -> "Layout":
         """Return the same layout without the bytes of its chunks."""
-        return self._replace(chunks=tuple(Chunk(*chunk[:3]) for chunk in self.chunks))
+        return self._replace(chunks=tuple(Chunk(*chunk[:2]) for chunk in self.chunks))
 
     def descriptor(self) -> list[Any]:
         """Return the JSON form that is stored in the checkpoint's record."""
-        suffixes = groupby(chunk.suffix for chunk in self.chunks)
-        return [
-            self.kind,
-            self.header.hex(),
-            [[suffix, len(list(group))] for suffix, group in suffixes],
-        ]
+        # Each run of chunks has a key suffix, which marks those of a lost channel.
+        runs = [["", len(self.chunks)]] if self.chunks else []
+        return [self.kind, self.header.hex(), runs]
 
 
-def split(
-    kind: str, data: bytes, before: Layout | None, suffix: str = ""
-) -> tuple[Layout, list[bytes]]:
+def split(kind: str, data: bytes, before: Layout | None) -> tuple[Layout, list[bytes]]:
     """Split a value. Return its layout, and the bytes of the new chunks, which are the last ones.
 
-    `before` is the channel's current layout. `suffix` is appended to the keys of new chunks.
+    `before` is the channel's current layout.
     """
     if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBER_TYPE_BYTES):
         # Numbers and empty values are inlined. Other values go in chunks, which can be erased.
@@ -101,7 +93,7 @@ def split(
         offset -= sum(chunks.pop().size_bytes for _ in range(_merge_count(chunks)))
     starts = range(offset, len(data), CHUNK_BYTES_MAX)
     new_chunks = [bytes(data[start : start + CHUNK_BYTES_MAX]) for start in starts]
-    chunks += [Chunk(suffix, len(part), _digest(part), part) for part in new_chunks]
+    chunks += [Chunk(len(part), _digest(part), part) for part in new_chunks]
     return Layout(kind, data[:length_bytes], tuple(chunks)), new_chunks
 
 
@@ -148,7 +140,7 @@ def _shortened_channel(channel: str) -> str:
 
 
 def join(
-    descriptor: list[Any], keys: list[str], parts: list[bytes], before: Layout | None = None
+    descriptor: list[Any], parts: list[bytes], before: Layout | None = None
 ) -> tuple[Layout, bytes]:
     """Reverse `split`: return a value's layout and bytes, given its chunks.
 
@@ -156,10 +148,7 @@ def join(
     """
     digests = {} if before is None else {chunk.data: chunk.digest for chunk in before.chunks}
     kind, header = descriptor[0], bytes.fromhex(descriptor[1])
-    chunks = [
-        Chunk(key.rpartition("/")[2][6:], len(part), digests.get(part) or _digest(part), part)
-        for key, part in zip(keys, parts, strict=True)
-    ]
+    chunks = [Chunk(len(part), digests.get(part) or _digest(part), part) for part in parts]
     return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])
 
 

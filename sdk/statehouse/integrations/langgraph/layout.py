@@ -2,12 +2,10 @@
 
 import json
 import re
-from base64 import urlsafe_b64encode
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from hashlib import sha256
 from typing import Any, Final, Literal, NamedTuple, Self
 from urllib.parse import quote, unquote
 
@@ -21,7 +19,6 @@ from statehouse._values.names import (
     is_shortened,
     name_or_segment,
 )
-from statehouse.errors import LostValueError
 from statehouse.limits import NAME_BYTES_MAX
 
 STORE_WRITES: Final = "store_writes"
@@ -254,37 +251,13 @@ class Packed:
     data: bytes
 
 
-def part_key(record_key: str, token: str, number: int) -> str:
-    """Return the key of a part of a record's value."""
-    key = f"{record_key}.{token}.{number:05}"
-    if len(key) <= NAME_BYTES_MAX or not key.startswith(WRITES):
-        return key
-    # The longest namespaces leave nine bytes after a task's key prefix.
-    digest = urlsafe_b64encode(sha256(key.encode()).digest()[:6]).decode()
-    return f"{record_key.rpartition('/')[0]}/.{digest}"
-
-
-def unpack_records(thread: str, rows: Iterable[Any]) -> tuple[list[Packed], list[str]]:
-    """Reassemble values from rows, in commit order. Also return the keys of orphaned parts."""
-    records, parts = [], dict[str, bytes]()
-    for row in sorted(rows, key=lambda row: row.commit_ts):
-        if "." in row.key.rpartition("/")[2]:
-            parts[row.key] = row.value
-        else:
-            records.append(row)
+def unpack_records(rows: Iterable[Any]) -> list[Packed]:
+    """Return the values in rows, in commit order."""
     packed = []
-    for row in records:
-        header_json, _, data = row.value.partition(b"\n")
-        header = json.loads(header_json)
-        if "parts" in header:
-            token, count = header["parts"]
-            keys = [part_key(row.key, token, number) for number in range(min(count, len(parts)))]
-            if len(keys) < count or any(key not in parts for key in keys):
-                raise LostValueError(f"thread {thread}: parts of {row.key} were erased or trimmed")
-            data = b"".join(parts.pop(key) for key in keys)
-        packed.append(Packed(row.key, header, data))
-    # Never report a part with a hashed key as orphaned: its record may be about to commit.
-    return packed, [key for key in parts if not key.rpartition("/")[2].startswith(".")]
+    for row in sorted(rows, key=lambda row: row.commit_ts):
+        header, _, data = row.value.partition(b"\n")
+        packed.append(Packed(row.key, json.loads(header), data))
+    return packed
 
 
 class StoredWrite(NamedTuple):

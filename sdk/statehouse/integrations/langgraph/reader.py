@@ -78,7 +78,7 @@ def join_channels(
         if any(key not in parts for key in keys):
             raise _lost_value_error(graph, record, f"channel {name}")
         previous = None if before is None else before.get(name)
-        yield name, *join(descriptor, keys, [parts[key] for key in keys], previous)
+        yield name, *join(descriptor, [parts[key] for key in keys], previous)
 
 
 async def load_channel(
@@ -147,7 +147,7 @@ def _decode(
     codec: Codec, graph: GraphKeys, record: Any, channels: Any, writes: Any
 ) -> CheckpointTuple:
     values = read_channels(codec, graph, record, channels)
-    return checkpoint_of(codec, graph, record, values, ordered_writes(codec, graph, writes)[0])
+    return checkpoint_of(codec, graph, record, values, ordered_writes(codec, writes))
 
 
 def _size_upper_bound(match: Match) -> int:
@@ -185,15 +185,13 @@ def checkpoint_of(
     )
 
 
-def ordered_writes(
-    codec: Codec, graph: GraphKeys, rows: Iterable[Any]
-) -> tuple[list[Write], list[str]]:
-    """Return a checkpoint's pending writes in LangGraph's order, and any orphaned keys."""
-    packed, orphaned = unpack_records(graph.thread, rows)
+def ordered_writes(codec: Codec, rows: Iterable[Any]) -> list[Write]:
+    """Return a checkpoint's pending writes in LangGraph's order."""
+    packed = unpack_records(rows)
     writes = sorted(
         stored_writes(packed), key=lambda write: writes_sort_key(write.path, write.task, write.idx)
     )
-    return [(write.task, write.channel, codec.loads(*write.value)) for write in writes], orphaned
+    return [(write.task, write.channel, codec.loads(*write.value)) for write in writes]
 
 
 async def ancestors(
@@ -267,7 +265,7 @@ async def delta_history(
         batch = records[start : start + ANCESTOR_BATCH_SIZE]
         scans = [Scan(graph.thread, graph.writes(ancestor.value["id"])) for ancestor in batch]
         for record, rows in zip(batch, (await client.read(*scans)), strict=True):
-            for write in reversed(ordered_writes(codec, graph, rows)[0]):
+            for write in reversed(ordered_writes(codec, rows)):
                 if write[1] in remaining:
                     history[write[1]]["writes"].insert(0, write)
             for name in [name for name, seed in seeds.items() if seed is record]:

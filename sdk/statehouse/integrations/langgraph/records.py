@@ -1,33 +1,25 @@
-"""Serializes a thread's values, and splits those that are too large for one record."""
+"""Serializes a thread's values."""
 
 from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
-from statehouse import AsyncTransaction
-from statehouse.integrations._base.batching import batches, to_bytes
-from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX
+from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations.langgraph.layout import (
     PLAIN_JSON,
     SERIALIZED_LIST,
     Packed,
     Serialized,
-    part_key,
 )
-
-# A transaction is limited to 3 MiB. Leave headroom for keys, headers and the checkpoint's record.
-COMMIT_BYTES_MAX: Final = 2_900_000
-INLINE_BYTES_MAX: Final = 1_000_000
-"""Bytes that one `pack_records` call stores inline. The rest is committed earlier, as parts."""
 
 
 class _PassThrough:
@@ -96,39 +88,6 @@ class RawCodec(Codec):
         return Serialized(kind, data)
 
 
-async def write_parts(
-    begin: Callable[[], AsyncTransaction], thread: str, parts: dict[str, bytes]
-) -> dict[str, int]:
-    """Commit the parts that do not fit in the main transaction, and return each one's commit_ts.
-
-    Nothing references them yet, so another writer may delete them as orphans. The main transaction
-    must therefore require that they are unchanged.
-    """
-    commits: dict[str, int] = {}
-    for batch in batches(parts, lambda key: len(parts[key]), bytes_max=COMMIT_BYTES_MAX):
-        tx = begin()
-        for key in batch:
-            tx.write(thread, key, parts[key])
-        commits |= dict.fromkeys(batch, await tx.commit())
-    return commits
-
-
-def pack_records(values: Iterable[Packed], token: str) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """Return the records of values, and separate parts for values that are too large to inline.
-
-    `token` distinguishes the parts from those of other attempts.
-    """
-    records: dict[str, bytes] = {}
-    parts: dict[str, bytes] = {}
-    remaining_bytes = INLINE_BYTES_MAX
-    for value in values:
-        header, data = value.header, value.data
-        if len(data) > remaining_bytes:
-            starts = range(0, len(data), CHUNK_BYTES_MAX)
-            for number, start in enumerate(starts):
-                key = part_key(value.key, token, number)
-                parts[key] = data[start : start + CHUNK_BYTES_MAX]
-            header, data = header | {"parts": [token, len(starts)]}, b""
-        remaining_bytes -= len(data)
-        records[value.key] = to_bytes(header) + b"\n" + data
-    return records, parts
+def pack_records(values: Iterable[Packed]) -> dict[str, bytes]:
+    """Return the record of each value, by key."""
+    return {value.key: to_bytes(value.header) + b"\n" + value.data for value in values}

@@ -270,7 +270,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         begin = partial(self._begin, client, graph.thread, reason=reason, extra=inputs.extra)
         tag = self._tagger.for_task(graph, {channel for channel, _ in writes})
         await self._save_head(
-            client, await writer.put_writes(client, begin, graph.thread, packed, inputs, tag)
+            client, await writer.put_writes(begin, graph.thread, packed, inputs, tag)
         )
 
     async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
@@ -609,5 +609,4 @@ def _task_result(reason: str, packed: Sequence[Packed]) -> TaskResult | None:
     first = packed[0]  # Errors and interrupts come first.
     if writer.is_error_or_interrupt(first.key) or len(first.data) > group_commit.RESULT_BYTES_MAX:
         return None
-    records, _ = pack_records(packed, token="")
-    return TaskResult(reason, first.key, records[first.key])
+    return TaskResult(reason, first.key, pack_records([first])[first.key])

@@ -96,7 +96,7 @@ async def read(client: AsyncStatehouse, codec: Codec, graph: GraphKeys, ref: Any
         if has_later_entries is None:
             has_later_entries = record["last"] > ref.head
             was_stored = record["last"] >= ref.head if log.exists else log.version > 0
-        for packed in unpack_records(graph.thread, rows)[0]:
+        for packed in unpack_records(rows):
             first = int(packed.key.rpartition("/")[2])
             if first <= head:
                 pairs = zip(packed.header["ids"], codec.unpack(packed), strict=True)
@@ -120,7 +120,7 @@ def pointers(values: Iterable[Any]) -> list[Any]:
 
 
 def unreachable_entries(graph: GraphKeys, refs: Iterable[Any], rows: Iterable[Any]) -> set[str]:
-    """Return the keys of the entries, and of their parts, that no pointer reaches.
+    """Return the keys of the entries that no pointer reaches.
 
     Args:
         graph: The graph that the pointers belong to.
@@ -139,7 +139,7 @@ def unreachable_entries(graph: GraphKeys, refs: Iterable[Any], rows: Iterable[An
     unreachable = set()
     for key, value in values.items():
         log, _, entry = key.rpartition("/")
-        if isinstance(value, bytes) and int(entry.partition(".")[0]) > heads.get(log, 0):
+        if isinstance(value, bytes) and int(entry) > heads.get(log, 0):
             unreachable.add(key)
     return unreachable
 

@@ -1,33 +1,24 @@
-"""Commits checkpoints and pending writes, each in one transaction.
-
-Data that does not fit is committed first, and the final commit references it. If that commit never
-happens, the data is orphaned and the next checkpoint deletes it.
-"""
+"""Commits checkpoints and pending writes, each in one transaction."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from secrets import token_hex
 from typing import Any, Final, NamedTuple, Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import to_bytes
-from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.langgraph import message_lists, transcripts
 from statehouse.integrations.langgraph.chunks import Layout, split
 from statehouse.integrations.langgraph.layout import (
     LARGE_METADATA,
     OWNERSHIP,
-    WRITES,
     GraphKeys,
     Packed,
     delta_channels,
 )
 from statehouse.integrations.langgraph.records import (
-    INLINE_BYTES_MAX,
     Codec,
     pack_records,
-    write_parts,
 )
 from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
 from statehouse.integrations.langgraph.tagging import Tag, no_tag
@@ -72,8 +63,6 @@ class GraphState:
     channels: StoredChannels
     orphaned: tuple[str, ...] = ()
     """Keys that the latest checkpoint does not reference. Older ones read them from history."""
-    read_at: int = 0
-    """A commit_ts at or before the read that found these keys orphaned."""
     rows: Mapping[str, Row] = field(default_factory=dict)
     """The checkpoint's record and some or all of its chunks, by key. May be empty."""
     committed_at_us: int = 0
@@ -145,12 +134,7 @@ async def put(
     )
     channels, chunks, messages = _split_changed(codec, graph, state, values)
     entries = [append.entries for append in appends if append.entries]
-    records, parts = pack_records(entries, checkpoint_id[-12:])
-    if sum(map(len, chunks.values())) > INLINE_BYTES_MAX:
-        suffix = f"-{checkpoint_id}"
-        channels, chunks, messages = _split_changed(codec, graph, state, values, suffix)
-        chunks, parts = {}, parts | chunks
-    part_commits = await write_parts(begin, thread, parts)
+    records = pack_records(entries)
     tx, results = (begin(), {}) if begin_with_results is None else begin_with_results()
     inputs.add_to(tx, thread)
     if state is None and new.parent_id is not None:
@@ -163,8 +147,8 @@ async def put(
     encoded_record = encode(names | new.record(codec, channels))
     # A copy: another thread may change the metadata, and the cache must hold what is stored.
     tx.write(thread, graph.checkpoint(checkpoint_id), encoded_record.decoded())
-    for key, part in (chunks | records).items():
-        tx.write(thread, key, part)
+    for key, data in (chunks | records).items():
+        tx.write(thread, key, data)
     for append in appends:
         tx.require(thread, append.key, version=append.version, unchanged_since=append.read_at)
         tx.write(thread, append.key, append.record)
@@ -181,27 +165,18 @@ async def put(
     orphaned = _orphaned_keys(graph, state, referenced)
     for key in orphaned[:DELETES_MAX]:
         tx.delete(thread, key)
-        if state is not None and key.startswith(WRITES):
-            # A task may be about to commit the record that references these parts.
-            record = key.rsplit(".", 2)[0]
-            tx.require(thread, record, unchanged_since=state.read_at)
-    _require_parts(tx, thread, part_commits)
     tag(tx)
     if state is None or new.parent_id is None:
         tx.own(thread, OWNERSHIP)
     commit_ts = await tx.commit()
-    remaining, read_at = tuple(orphaned[DELETES_MAX:]), 0 if state is None else state.read_at
     rows = {} if state is None else {key: state.rows[key] for key in referenced & state.rows.keys()}
     rows[graph.checkpoint(checkpoint_id)] = Row(commit_ts, encoded_record)
-    for key, part in (parts | chunks).items():
-        if key in referenced:
-            rows[key] = Row(part_commits.get(key, commit_ts), Encoded(part, is_json=False))
-    stored = checkpoint_id, tx.versions[0], commit_ts, retained, remaining, read_at
+    rows |= {key: Row(commit_ts, Encoded(data, is_json=False)) for key, data in chunks.items()}
+    stored = checkpoint_id, tx.versions[0], commit_ts, retained, tuple(orphaned[DELETES_MAX:])
     return tx, GraphState(*stored, rows, tx.committed_at_us or 0, messages)
 
 
 async def put_writes(
-    client: AsyncStatehouse,
     begin: Begin,
     thread: str,
     packed: Sequence[Packed],
@@ -209,22 +184,15 @@ async def put_writes(
     tag: Tag = no_tag,
 ) -> Any:
     """Commit the result of `pack_writes`, and return the transaction."""
-
-    async def attempt() -> AsyncTransaction:
-        records, parts = pack_records(packed, token_hex(6))
-        part_commits = await write_parts(begin, thread, parts)
-        tx = begin()
-        inputs.add_to(tx, thread)
-        for key, value in records.items():
-            # Errors and interrupts are overwritten. Otherwise the first wins.
-            write = tx.write if is_error_or_interrupt(key) else tx.create
-            write(thread, key, value)
-        _require_parts(tx, thread, part_commits)
-        tag(tx)
-        await tx.commit()  # Conflicts if a concurrent checkpoint deleted the parts as orphans.
-        return tx
-
-    return await retry_conflicts(client, attempt)
+    tx = begin()
+    inputs.add_to(tx, thread)
+    for key, value in pack_records(packed).items():
+        # Errors and interrupts are overwritten. Otherwise the first wins.
+        write = tx.write if is_error_or_interrupt(key) else tx.create
+        write(thread, key, value)
+    tag(tx)
+    await tx.commit()
+    return tx
 
 
 def _split_changed(
@@ -232,7 +200,6 @@ def _split_changed(
     graph: GraphKeys,
     state: GraphState | None,
     values: dict[str, Any],
-    suffix: str = "",
 ) -> tuple[StoredChannels, dict[str, bytes], dict[str, message_lists.Known]]:
     """Return the new layout of all channels, the chunks to write by key, and the known messages.
 
@@ -247,7 +214,7 @@ def _split_changed(
             channels[name] = previous
             continue
         kind, data, messages[name] = message_lists.dumps(codec, content, known.get(name, {}))
-        layout, parts = split(kind, data, previous and previous[1], suffix)
+        layout, parts = split(kind, data, previous and previous[1])
         channels[name] = digest, layout
         if parts:
             keys = layout.keys(graph.channel(name))[-len(parts) :]
@@ -293,8 +260,3 @@ def pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) -> 
 def is_error_or_interrupt(key: str) -> bool:
     """Return whether a key from `pack_writes` is that of a write with a negative index."""
     return key.rpartition("/")[2].startswith("-")
-
-
-def _require_parts(tx: AsyncTransaction, thread: str, commits: dict[str, int]) -> None:
-    for key, commit_ts in commits.items():
-        tx.require(thread, key, unchanged_since=commit_ts)

@@ -15,10 +15,10 @@ from statehouse._shared.extras import requires_extra
 from statehouse._values.names import NAMES, fit_name, is_shortened
 from statehouse.conversations import tag_thread
 from statehouse.conversations.content import as_dict, as_text
-from statehouse.integrations._base.batching import OPERATIONS_MAX, encoded
+from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
-from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
+from statehouse.integrations._base.items import append_items, items_of
 from statehouse.integrations._base.locations import one_location
 
 with requires_extra("openai-agents"):
@@ -125,9 +125,6 @@ class StatehouseSession(ClientOwner):
 
         Returns:
             The items, oldest first.
-
-        Raises:
-            LostValueError: Part of a large item was erased.
         """
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is None:
@@ -139,7 +136,7 @@ class StatehouseSession(ClientOwner):
             rows.reverse()
         else:
             rows = []
-        return await load_items(self._client, self._agent_id, rows)
+        return items_of(rows)
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Append items atomically.
@@ -152,7 +149,7 @@ class StatehouseSession(ClientOwner):
             for start in range(0, len(items), OPERATIONS_MAX):
                 batch = items[start : start + OPERATIONS_MAX]
                 write = partial(self._add, items=batch)
-                await transact(self._client, write, actor=_ACTOR)
+                await self._client.transact(write, actor=_ACTOR)
 
         await await_session_mutation(add())
 
@@ -185,7 +182,7 @@ class StatehouseSession(ClientOwner):
             self._agent_id, _ITEM_PREFIX, limit=limit + 1, reverse=True
         )
         last = rows[:limit][::-1]
-        items = await load_items(self._client, self._agent_id, last)
+        items = items_of(last)
 
         async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
             replace = partial(self._replace, rows=last[start:], items=output)
@@ -197,10 +194,10 @@ class StatehouseSession(ClientOwner):
         snapshot = await self._get_compaction_snapshot(_REPLACED_ITEMS_MAX)
         return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
 
-    async def _add(self, writer: ValueWriter, items: list[TResponseInputItem]) -> None:
-        await writer.append(self._agent_id, _ITEM_PREFIX, [encoded(item)[0] for item in items])
-        writer.tx.own(self._agent_id, _OWNERSHIP)
-        self._tag(writer.tx, items)
+    async def _add(self, tx: AsyncTransaction, items: list[TResponseInputItem]) -> None:
+        await append_items(self._client, tx, self._agent_id, _ITEM_PREFIX, items)
+        tx.own(self._agent_id, _OWNERSHIP)
+        self._tag(tx, items)
 
     def _tag(self, tx: AsyncTransaction, last_items: Sequence[Any]) -> None:
         if is_shortened(self._agent_id):
@@ -215,48 +212,45 @@ class StatehouseSession(ClientOwner):
         )
 
     async def _delete(
-        self, change: Callable[[ValueWriter], Awaitable[Result]], reason: str
+        self, change: Callable[[AsyncTransaction], Awaitable[Result]], reason: str
     ) -> Result:
         """Commit a transaction that deletes items, then run the erasures that it scheduled."""
-        result = await transact(self._client, change, actor=_ACTOR, reason=reason)
+        result = await self._client.transact(change, actor=_ACTOR, reason=reason)
         if self._erase_on_delete:
             await finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason)
         return result
 
     async def _replace(
         self,
-        writer: ValueWriter,
+        tx: AsyncTransaction,
         rows: list[StateResult],
         items: list[TResponseInputItem],
     ) -> bool:
         """Replace the items of these rows. Return False if they are no longer the last ones."""
-        last = await writer.tx.scan_prefix(
-            self._agent_id, _ITEM_PREFIX, limit=len(rows), reverse=True
-        )
+        last = await tx.scan_prefix(self._agent_id, _ITEM_PREFIX, limit=len(rows), reverse=True)
         if not rows or _versions(last[::-1]) != _versions(rows):
-            writer.tx.abort()
+            tx.abort()
             return False
-        await self._delete_last(writer, rows)
-        await self._add(writer, items)
+        await self._delete_last(tx, rows)
+        await self._add(tx, items)
         return True
 
-    async def _pop(self, writer: ValueWriter) -> Any:
-        last = await writer.tx.scan_prefix(self._agent_id, _ITEM_PREFIX, limit=1, reverse=True)
+    async def _pop(self, tx: AsyncTransaction) -> Any:
+        last = await tx.scan_prefix(self._agent_id, _ITEM_PREFIX, limit=1, reverse=True)
         if not last:
-            writer.tx.abort()
+            tx.abort()
             return None
-        (item,) = await load_items(self._client, self._agent_id, last)
-        await self._delete_last(writer, last)
-        self._tag(writer.tx, [])
+        (item,) = items_of(last)
+        await self._delete_last(tx, last)
+        self._tag(tx, [])
         return item
 
-    async def _delete_last(self, writer: ValueWriter, rows: list[StateResult]) -> None:
+    async def _delete_last(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
         """Delete the last items of the session."""
-        writer.release(self._agent_id, rows)
         for row in rows:
-            writer.tx.delete(self._agent_id, row.key)
+            tx.delete(self._agent_id, row.key)
         if self._erase_on_delete:
-            schedule_erasure(writer.tx, self._agent_id, keys=[row.key for row in rows])
+            schedule_erasure(tx, self._agent_id, keys=[row.key for row in rows])
 
 
 def _has_open_call(items: Sequence[Any]) -> bool:

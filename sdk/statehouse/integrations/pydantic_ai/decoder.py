@@ -73,7 +73,7 @@ class PydanticAIDecoder(SessionDecoder):
         return [updated.item for updated in found]
 
     async def _thread(self, source: Source, row: Any) -> Thread | None:
-        record = as_dict(await read_value(source, row))
+        record = as_dict(read_value(row))
         if not (name := as_text(record.get("conversation_id"))):
             return None
         deferred = as_dict(record.get("deferred_tool_requests"))
@@ -184,7 +184,7 @@ class PydanticAIDecoder(SessionDecoder):
 
 async def _record(source: Source, path: str) -> dict[str, Any]:
     (row,) = await source.read(source.key(pydantic_record_key(path)))
-    return as_dict(await read_value(source, row))
+    return as_dict(read_value(row))
 
 
 async def _conversation_id(source: Source, key: str) -> str:
@@ -193,7 +193,7 @@ async def _conversation_id(source: Source, key: str) -> str:
     (row,) = await source.versions([source.key(key)])
     if isinstance(row, Placeholder):
         return ""
-    return as_text(as_dict(await read_value(source, row)).get("conversation_id"))
+    return as_text(as_dict(read_value(row)).get("conversation_id"))
 
 
 def _tool_call(part: dict[str, Any]) -> Any:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from secrets import token_hex
@@ -29,7 +28,7 @@ from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import ERASURE_JOBS, delete_job, erase_values
-from statehouse.integrations._base.large_values import ValueWriter, load_items, transact
+from statehouse.integrations._base.items import items_of
 from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_record_key
 
 with requires_extra("pydantic-ai"):
@@ -97,7 +96,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             Its record, or None if it does not exist.
         """
         row = await self._client.get_state(self._agent_id, pydantic_record_key(conversation_id))
-        return await self._record(row) if row.exists else None
+        return self._record(row) if row.exists else None
 
     async def read_records(
         self, *, scope: str | None = None, limit: int | None = None
@@ -113,7 +112,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         """
 
         async def select(rows: list[StateResult]) -> list[Updated[ConversationRecord]]:
-            records = [(row, await self._record(row)) for row in rows]
+            records = [(row, self._record(row)) for row in rows]
             return [
                 Updated(record.updated_at, row, record)
                 for row, record in records
@@ -144,13 +143,12 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         arguments: dict[str, Any] = {"record": record, "expected_revision": expected_revision}
         while len(new_entries) > _ENTRY_BATCH_SIZE:
             first, new_entries = new_entries[:_ENTRY_BATCH_SIZE], new_entries[_ENTRY_BATCH_SIZE:]
-            await transact(
-                self._client,
+            await self._client.transact(
                 partial(self._write, entries=first, is_final=False, **arguments),
                 actor=_ACTOR,
             )
-        await transact(
-            self._client, partial(self._write, entries=new_entries, **arguments), actor=_ACTOR
+        await self._client.transact(
+            partial(self._write, entries=new_entries, **arguments), actor=_ACTOR
         )
 
     async def write_details(
@@ -176,16 +174,16 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             ConversationConflict: The revision or an expected field differs.
         """
 
-        async def write(writer: ValueWriter) -> ConversationRecord:
+        async def write(tx: AsyncTransaction) -> ConversationRecord:
             # A revision is expected, so there is a record.
-            stored: Any = await self._stored(writer, conversation_id, expected_revision)
+            stored: Any = await self._stored(tx, conversation_id, expected_revision)
             if any(getattr(stored, name) != value for name, value in (expected or {}).items()):
                 raise ConversationConflict(conversation_id)
             changed: ConversationRecord = replace(stored, **details)
-            self._put_record(writer, changed)
+            self._put_record(tx, changed)
             return changed
 
-        return await transact(self._client, write, actor=_ACTOR)
+        return await self._client.transact(write, actor=_ACTOR)
 
     async def delete(self, conversation_id: str, *, scope: str | None = None) -> None:
         """Delete a conversation, and finish the erasures of interrupted deletes.
@@ -209,9 +207,8 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             ConversationConflict: The revision differs.
         """
 
-        async def delete(writer: ValueWriter) -> None:
-            tx = writer.tx
-            stored: Any = await self._stored(writer, conversation_id, expected_revision)
+        async def delete(tx: AsyncTransaction) -> None:
+            stored: Any = await self._stored(tx, conversation_id, expected_revision)
             tx.delete(self._agent_id, pydantic_record_key(conversation_id))
             if self._erase_on_delete:
                 job = {
@@ -221,7 +218,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                 tx.write(self._agent_id, _jobs_prefix(conversation_id) + token_hex(16), job)
                 tx.own(self._agent_id, ERASURE_JOBS)
 
-        await transact(self._client, delete, **_DELETION_METADATA)
+        await self._client.transact(delete, **_DELETION_METADATA)
         if self._erase_on_delete:
             await self._finish_erasures()
 
@@ -261,10 +258,8 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             for line, position in locations:
                 lines[line] = max(position, lines.get(line, 0))
             for row in await self._existing_rows(_line_key(line, 0) for line in new_lines):
-                # A history cannot be read past a lost entry, so it uses nothing before it.
-                with suppress(LostValueError):
-                    (first,) = await load_items(self._client, self._agent_id, [row])
-                    tips += [first["parent_id"]] if first["parent_id"] else []
+                first: Any = row.value
+                tips += [first["parent_id"]] if first["parent_id"] else []
         return lines
 
     async def _existing_rows(self, keys: Iterable[str]) -> list[StateResult]:
@@ -298,8 +293,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
             The entries, oldest first.
 
         Raises:
-            LostValueError: An entry is missing or erased. The error is then also a LookupError,
-                unless only part of a large entry is missing.
+            LostValueError: An entry is missing or erased. The error is also a LookupError.
         """
         newest_first: list[ConversationEntry] = []
         while head_id is not None and (limit is None or len(newest_first) < limit):
@@ -314,7 +308,7 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                 reverse=True,
                 after=_line_key(line, position + 1),
             )
-            stored = await load_items(self._client, self._agent_id, rows)
+            stored = items_of(rows)
             entries = [_decoded(_ENTRY_ADAPTER, entry) for entry in stored]
             # A scan skips what was erased, so each entry must be the parent of the one after it.
             expected = [head_id, *(entry.parent_id for entry in entries[:-1])]
@@ -328,33 +322,32 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
         return newest_first[::-1]
 
     async def _stored(
-        self, writer: ValueWriter, conversation_id: str, expected_revision: str | None
+        self, tx: AsyncTransaction, conversation_id: str, expected_revision: str | None
     ) -> ConversationRecord | None:
         """Return the record to replace. Raises ConversationConflict if its revision differs."""
-        row = await writer.tx.get_state(self._agent_id, pydantic_record_key(conversation_id))
-        writer.release(self._agent_id, [row])
-        stored = await self._record(row) if row.exists else None
+        row = await tx.get_state(self._agent_id, pydantic_record_key(conversation_id))
+        stored = self._record(row) if row.exists else None
         if (stored.revision if stored else None) != expected_revision:
             raise ConversationConflict(conversation_id)
         return stored
 
     async def _write(
         self,
-        writer: ValueWriter,
+        tx: AsyncTransaction,
         record: ConversationRecord,
         entries: Sequence[ConversationEntry],
         expected_revision: str | None,
         is_final: bool = True,
     ) -> None:
-        tx, conversation_id = writer.tx, record.conversation_id
-        stored = await self._stored(writer, conversation_id, expected_revision)
+        conversation_id = record.conversation_id
+        stored = await self._stored(tx, conversation_id, expected_revision)
         previous_id, line, position = None, "", 0
         for entry in entries:
             if previous_id is not None and entry.parent_id == previous_id:
                 position += 1
             else:
                 line, position = await self._next_location(tx, entry, conversation_id)
-            writer.put(self._agent_id, _line_key(line, position), _encoded(_ENTRY_ADAPTER, entry))
+            tx.put(self._agent_id, _line_key(line, position), _encoded(_ENTRY_ADAPTER, entry))
             tx.write(self._agent_id, _entry_key(entry.id), [line, position])
             previous_id = entry.id
         if not is_final:
@@ -365,22 +358,17 @@ class StatehouseConversationStore(ClientOwner, ConversationStore):
                 await self._require_source(tx, record.forked_from, conversation_id)
         if stored:
             record = replace(record, title=stored.title, metadata=stored.metadata)
-        self._put_record(writer, record)
+        self._put_record(tx, record)
         if not stored:  # The decoder reads each conversation's metadata and status from its record.
             tag_thread(tx, self._agent_id, "pydantic-ai")
 
-    def _put_record(self, writer: ValueWriter, record: ConversationRecord) -> None:
-        writer.tx.own(self._agent_id, _OWNERSHIP)
+    def _put_record(self, tx: AsyncTransaction, record: ConversationRecord) -> None:
+        tx.own(self._agent_id, _OWNERSHIP)
         fields = _encoded(_RECORD_ADAPTER, record)
-        # The conversation decoder recognizes a store by these fields.
-        header = {name: fields[name] for name in ("head_id", "revision")}
-        writer.put(
-            self._agent_id, pydantic_record_key(record.conversation_id), fields, header=header
-        )
+        tx.put(self._agent_id, pydantic_record_key(record.conversation_id), fields)
 
-    async def _record(self, row: StateResult) -> ConversationRecord:
-        (fields,) = await load_items(self._client, self._agent_id, [row])
-        record: ConversationRecord = _decoded(_RECORD_ADAPTER, fields)
+    def _record(self, row: StateResult) -> ConversationRecord:
+        record: ConversationRecord = _decoded(_RECORD_ADAPTER, row.value)
         return record
 
     async def _next_location(

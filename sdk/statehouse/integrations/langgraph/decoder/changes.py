@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, unreadable
 from statehouse.conversations.model import Message, Placeholder
-from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX, chunk_count
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
 from statehouse.integrations.langgraph.decoder.serialization import (
@@ -276,16 +275,15 @@ def _transcript_pointer(value: Any) -> tuple[str, int] | None:
 def _entries(rows: list[Any]) -> list[tuple[int, Message]]:
     """Decode the entries of a transcript, with their positions. Unreadable ones are left out."""
     entries: list[tuple[int, Message]] = []
-    parts = [row for row in rows if "." in row.key.rpartition("/")[2]]
     for row in rows:
         try:
-            for packed in unpack_records("", [row, *parts])[0]:
+            for packed in unpack_records([row]):
                 ids, values = packed.header["ids"], loads(packed.header["kind"], packed.data)
                 if isinstance(values, Placeholder):
                     messages = [unreadable(values, str(message_id)) for message_id in ids]
                 else:
                     messages = [message_of(value) for value in values]
                 entries += enumerate(messages, int(packed.key.rpartition("/")[2]))
-        except (LostValueError, *MALFORMED_ERRORS):
+        except MALFORMED_ERRORS:
             continue
     return entries

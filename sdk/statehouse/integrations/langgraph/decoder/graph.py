@@ -13,7 +13,6 @@ import msgspec
 from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, as_list, as_text, as_time
 from statehouse.conversations.model import Placeholder
 from statehouse.conversations.source import Rows, Source
-from statehouse.errors import LostValueError
 from statehouse.integrations.langgraph.chunks import chunk_keys
 from statehouse.integrations.langgraph.decoder.serialization import loads, opaque, written_items
 from statehouse.integrations.langgraph.layout import (
@@ -325,14 +324,13 @@ class GraphReader:
 
     async def _attempts(self, task_id: str, rows: list[Any]) -> list[Task]:
         """Split a task's records by commit. Each attempt overwrites the error or interrupt."""
-        parts = [row for row in rows if "." in row.key.rpartition("/")[2]]
-        records = [row for row in rows if "." not in row.key.rpartition("/")[2]]
-        for row in list(records):
+        records = list(rows)
+        for row in rows:
             if row.version > 1 and is_stop_key(row.key):
                 records += [old for old in await self.source.earlier_versions(row) if old.exists]
         records.sort(key=lambda row: row.commit_ts)
         by_commit = groupby(records, lambda row: row.commit_ts)
-        return [_task_of(task_id, list(group), parts) for _, group in by_commit]
+        return [_task_of(task_id, list(group)) for _, group in by_commit]
 
 
 def _unseen_trigger_of(checkpoint: Checkpoint, channel: str) -> str:
@@ -360,16 +358,14 @@ def _is_waiting(channel: str, value: Any) -> bool:
     )
 
 
-def _task_of(task_id: str, records: list[Any], parts: Rows) -> Task:
+def _task_of(task_id: str, records: list[Any]) -> Task:
     path, values, imported_node = "", list[tuple[str, Any]](), None
     try:
-        packed = unpack_records("", [*records, *parts])[0]
+        packed = unpack_records(records)
         imported_node = packed[0].header.get(IMPORTED_NODE)
         for write in stored_writes(packed):
             path = str(write.path)
             values.append((str(write.channel), loads(*write.value)))
-    except LostValueError:
-        values = [("writes", Placeholder.of("erased"))]
     except MALFORMED_ERRORS:
         values = [("writes", Placeholder.of("malformed"))]
     ended_at = records[0].committed_at if imported_node is None else None

@@ -159,7 +159,7 @@ class _ThreadCopier:
             ]
             channels = {write.channel for write in writes if write.task == task}
             tag = self._tagger.for_task(graph, channels, time_of_id(checkpoint_id))
-            await writer.put_writes(self._client, self._begin, graph.thread, packed, tag=tag)
+            await writer.put_writes(self._begin, graph.thread, packed, tag=tag)
         if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
             raise ValueError("Statehouse has different pending writes for it")
 
@@ -171,7 +171,7 @@ async def _stored_writes(
     client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str
 ) -> list[StoredWrite]:
     rows = await client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
-    return sorted(stored_writes(unpack_records(graph.thread, rows)[0]))
+    return sorted(stored_writes(unpack_records(rows)))
 
 
 def _attempt_of(write: StoredWrite) -> tuple[str, str, bool]:
