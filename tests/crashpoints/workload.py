@@ -14,6 +14,8 @@ TAGGED_AGENT = "tagged"
 """Each transaction also sets an attribute of this agent to its id."""
 KEYS = 7
 PADDING_BYTES = (0, 50, 3000, 30_000)
+LARGE_BYTES, LARGE_EVERY = 1_100_000, 12
+"""Every so many transactions upload a value in parts."""
 COMMIT_TIMEOUT_S = 1.0
 READ_TIMEOUT_S = 10.0
 
@@ -39,18 +41,15 @@ class Workload:
         number = self._written
         tx = client.begin_transaction(actor="script", reason=f"transaction {number}")
         writes = []
+        padding_bytes = PADDING_BYTES[number % len(PADDING_BYTES)]
+        padding = "." * (padding_bytes if number % LARGE_EVERY else LARGE_BYTES)
         for step in range(1 + number % 3):
             key = f"k{(number + step) % KEYS}"
             value = None
             if (number + step) % 5 == 0:
                 tx.delete(AGENT, key)
             else:
-                value = text_of(
-                    payload := {
-                        "n": number,
-                        "pad": "." * PADDING_BYTES[number % len(PADDING_BYTES)],
-                    }
-                )
+                value = text_of(payload := {"n": number, "pad": padding})
                 tx.write(AGENT, key, payload)
             writes.append(history.Write(f"{AGENT}/{key}", value))
         tx.update_attributes(TAGGED_AGENT, set={"txn": tx.txn_id})

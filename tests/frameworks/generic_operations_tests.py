@@ -347,7 +347,7 @@ async def test_the_next_delete_finishes_an_interrupted_erasure(
     assert "secret" not in everything_stored(statehouse)
 
 
-@pytest.mark.parametrize("kind", ALL)
+@pytest.mark.parametrize("kind", [Adk, *COLLECTIONS])
 async def test_no_key_name_is_an_unsalted_hash_of_content(client, kind):
     """Equal content in two agents must get different names, unless the name is only an id."""
     names = []

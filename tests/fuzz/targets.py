@@ -20,12 +20,14 @@ from statehouse_cluster.raft import configuration
 from statehouse_proto.v1 import statehouse_pb2 as v1
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.config import ConfigError, load
-from statehouse_server.core import codec, model, validation
+from statehouse_server.core import codec, large_values, model, validation
 from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.errors import RequestError
+from statehouse_server.core.keys import Table, latest_key
 from statehouse_server.rpc import validators
 from statehouse_server.rpc.services.attributes import query_from_wire
+from statehouse_server.rpc.services.large_values import check_begin_upload
 from statehouse_server.rpc.v1 import values
 from statehouse_server.rpc.wire import commits
 
@@ -120,6 +122,41 @@ def _tagged_store() -> MemoryStore:
     return store
 
 
+def upload_commands(data: bytes) -> None:
+    """A submission that follows the start of an upload, and the request that starts one."""
+    store = MemoryStore()
+    upload_id = _begin_upload(store)
+    with contextlib.suppress(CodecError):
+        if codec.decode_submission(data).upload is not None:
+            store.apply(writing.entry_body(data))
+    close = model.Submission(0, 0, b"", upload=model.CloseUpload(upload_id))
+    store.apply(writing.entry_body(codec.encode_submission(close)))
+    if store.count(Table.PARTS):
+        raise AssertionError("a part outlives its upload")
+    with contextlib.suppress(DecodeError, RequestError):
+        check_begin_upload(state_pb2.BeginUploadRequest.FromString(data))
+
+
+_MANIFEST = large_values.single_part_manifest(model.Kind.BYTES, b"part")
+_BEGIN = model.BeginUpload((model.UploadValue(latest_key("n", "a", "k"), _MANIFEST),))
+
+
+def _begin_upload(store: MemoryStore) -> bytes:
+    command = codec.encode_submission(model.Submission(0, 0, b"", upload=_BEGIN))
+    [[result]] = store.apply(writing.entry_body(command))
+    return bytes.fromhex(result.results[0].key)
+
+
+def _upload_seeds() -> list[bytes]:
+    upload_id = _begin_upload(MemoryStore())
+    commands = _BEGIN, model.UploadPart(upload_id, 0, 0, b"part"), model.CloseUpload(upload_id)
+    value = {"namespace": "n", "agent_id": "a", "key": "k", "manifest": _MANIFEST}
+    return [
+        state_pb2.BeginUploadRequest(values=[value]).SerializeToString(),
+        *(codec.encode_submission(model.Submission(0, 0, b"", upload=step)) for step in commands),
+    ]
+
+
 def client_value(data: bytes) -> None:
     """A JSON value as a client sends it, and as a v1 client would read it back."""
     with contextlib.suppress(RequestError):
@@ -177,6 +214,7 @@ TARGETS: dict[str, Callable[[bytes], None]] = {
         log_entry,
         client_commit,
         agent_search,
+        upload_commands,
         client_value,
         v1_write,
         settings_file,
@@ -201,6 +239,8 @@ def seeds() -> dict[str, list[bytes]]:
     commit = state_pb2.CommitRequest(op_id={"client_id": b"c" * 16, "sequence": 1})
     write = commit.operations.add(namespace="default", agent_id="agent", key="key")
     write.value.json = b'{"nested": [1, 2.5, "text", null, true]}'
+    large = commit.operations.add(namespace="default", agent_id="agent", key="large")
+    large.value.large.manifest = _MANIFEST
     transaction = codec.encode_transaction(commits.transaction_from_wire(commit)[0])
     submission = codec.encode_submission(model.Submission(0, 0, transaction))
     v1_request = v1.WriteRequest(txn_id="t", namespace="n", agent_id="a", key="k")
@@ -228,6 +268,7 @@ def seeds() -> dict[str, list[bytes]]:
             *_attach_and_touch_commits(),
         ],
         "agent_search": [search.SerializeToString()],
+        "upload_commands": _upload_seeds(),
         "client_value": [write.value.json, b"[[[[]]]]", b"1e3"],
         "v1_write": [v1_request.SerializeToString()],
         "settings_file": [b'name = "n1"\nlisten = "127.0.0.1:1"\n'],

@@ -5,18 +5,24 @@ import os
 import random
 from datetime import timedelta
 
+import grpc
 import pytest
+from click.testing import CliRunner
 from statehouse._calls import uploads
 from statehouse._session import downloads
 from statehouse._session.session import Session
 from statehouse._values import manifests
+from statehouse.cli.main import cli
 from statehouse.limits import PART_BYTES_MAX, VALUE_BYTES_MAX
+from statehouse_proto.services import V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2, state_pb2
 
 from statehouse import (
     AsyncStatehouse,
+    Attached,
     ConflictError,
     Get,
+    IdempotencyKeyError,
     NotAnIntegerError,
     Preview,
     Scan,
@@ -25,6 +31,7 @@ from statehouse import (
     TooLargeError,
     check_events,
 )
+from tests.helpers.waiting import eventually
 
 FIRST = {"text": "é" * 600_000, "draft": 1}
 SECOND = random.Random(1).randbytes(2 * PART_BYTES_MAX + 1)
@@ -204,3 +211,68 @@ def test_no_file_of_an_embedded_node_holds_an_erased_part(tmp_path):
         assert client.erase("a", everything=True)
         assert client.get("b", "k") == SECOND
     assert found() == []
+
+
+@pytest.mark.network
+def test_the_v1_protocol_rejects_a_large_value_by_name(cluster, client, agent_id):
+    client.put(agent_id, "k", FIRST)
+    get_state = methods(V1_SERVICE)["GetState"]
+    request = get_state.request(namespace="default", agent_id=agent_id, key="k")
+    with (
+        grpc.insecure_channel(cluster.endpoints.split(",")[0]) as channel,
+        pytest.raises(grpc.RpcError, match=r"INVALID_ARGUMENT(?s:.*)a large value"),
+    ):
+        channel.unary_unary(get_state.path)(request.SerializeToString(), timeout=60)
+
+
+def test_a_write_that_loses_to_an_erasure_leaves_nothing(client, agent_id):
+    client.put(agent_id, "k", FIRST, ttl=60)
+    record = client.get_state(agent_id, "k")
+    client.erase(agent_id, key="k")
+    with pytest.raises(ConflictError), client.begin_transaction() as tx:
+        tx.put(agent_id, "k", record.value, if_unchanged_since=record.served_at)
+    assert client.touch(agent_id, "k") == []
+    assert values_in(client.replay(agent_id)) == [None]
+
+
+def test_an_idempotency_key_compares_large_values(client, agent_id):
+    first_ts = client.put(agent_id, "k", SECOND, idempotency_key=agent_id)
+    assert client.put(agent_id, "k", SECOND, idempotency_key=agent_id) == first_ts
+    with pytest.raises(IdempotencyKeyError):
+        client.put(agent_id, "k", SECOND + b"!", idempotency_key=agent_id)
+
+
+def test_an_attachment_follows_a_large_value(client, agent_id):
+    client.put(agent_id, "k", Attached(FIRST, b"first"))
+    assert client.attach(agent_id, [(client.get_state(agent_id, "k"), b"second")]) == ["k"]
+    client.revert(agent_id, client.put(agent_id, "k", 1))
+    record = client.get_state(agent_id, "k")
+    assert (record.value, record.attachment) == (FIRST, b"second")
+    assert check_events(client.replay(agent_id, with_proof=True)).ok
+
+
+def test_dump_and_load_copy_large_values(cluster, client, agent_id, tmp_path):
+    client.put(agent_id, "json", FIRST)
+    client.put(agent_id, "raw", SECOND)
+    url, path = ["--url", cluster.endpoints], str(tmp_path / "dump")
+    for command in (["dump", agent_id, "--output", path], ["load", f"{agent_id}-copy", path]):
+        result = CliRunner().invoke(cli, [*url, *command])
+        assert result.exit_code == 0, result.output
+    assert [row.value for row in client.scan_prefix(f"{agent_id}-copy", "")] == [FIRST, SECOND]
+
+
+@pytest.mark.slow
+def test_an_upload_continues_after_a_failover(fresh_cluster, monkeypatch):
+    cluster, unary, killed = fresh_cluster(), Session.unary, []
+
+    def kill_before_second_part(session, name, request, **options):
+        if name == "UploadPart" and request.part == 1:
+            killed.append(eventually(cluster.leader))
+            cluster.kill(killed[-1])
+        return unary(session, name, request, **options)
+
+    monkeypatch.setattr(Session, "unary", kill_before_second_part)
+    with Statehouse(cluster.endpoints, timeout=60) as client:
+        client.put("a", "k", SECOND)
+        assert len(killed) == 1
+        assert values_in(client.replay("a")) == [SECOND]

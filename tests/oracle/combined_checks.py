@@ -18,16 +18,24 @@ from tests.oracle.sdk_model import NAMESPACE, identity, value_of
 TEXT = re.compile(r"<([a-zA-Z]{24})>")
 """Each written text is random and unique, so that it can be searched for."""
 ERASED = "erased"
+PADDING = "." * 2**20
+"""Makes a value large."""
+
+
+def abridged(text):
+    return text.replace(PADDING, "<padding>")
 
 
 def check(subject, actual, expected):
     if actual != expected:
-        raise AssertionError(f"{subject}\n  actual:   {actual!r}\n  expected: {expected!r}")
+        raise AssertionError(
+            abridged(f"{subject}\n  actual:   {actual!r}\n  expected: {expected!r}")
+        )
 
 
 def require(condition, subject):
     if not condition:
-        raise AssertionError(subject)
+        raise AssertionError(abridged(subject))
 
 
 def texts_of(versions):
@@ -36,7 +44,7 @@ def texts_of(versions):
 
 def attachment_for(value, note):
     """An attachment that can be searched for: it has the value's text in the opposite case."""
-    return f"{note} {value}".swapcase().encode()
+    return abridged(f"{note} {value}").swapcase().encode()
 
 
 def operation_of(operation):
@@ -230,10 +238,14 @@ def check_blame(client, model, agent):
         writers = _writers_of_value(model, versions)
         require(blamed.last.commit_ts in writers, f"blame in {agent!r}: {blamed}, not {writers}")
         if all(identity(version) not in model.trimmable for version in versions):
+            # The node does not parse large values, so it cannot tell which fields they had.
+            large = {version.version for version in versions if len(version.value) > len(PADDING)}
+            is_large = blamed.last.version in large
+            known = [field for field in fields if not is_large and field[1] - 1 not in large]
             check(
                 f"blame of the fields of {blamed.key!r} in {agent!r}",
                 sorted((f.field, f.version, f.agent_id) for f in blamed.fields.values()),
-                sorted(fields),
+                sorted(known),
             )
 
 

@@ -244,6 +244,9 @@ class Steps:
         value = {"shade": self.random.randrange(2), "text": self.text()}
         value = self.random.randrange(1000) if key == COUNTER_KEY else value
         attachment = checks.attachment_for(value, kind) if self.chance(0.4) else b""
+        if key != COUNTER_KEY and kind != "append" and self.chance(0.06):
+            value = {"padding": checks.PADDING} | value  # The text is in the second part.
+            self.counts["large value"] += 1
         getattr(tx, kind)(agent, key, sdk.Attached(value, attachment), ttl=ttl)
         operation = getattr(writing, kind)(key, json.dumps(value).encode(), **options)
         return structs.replace(operation, attachment=attachment)
@@ -752,4 +755,5 @@ def _is_selected(version, erasure, before):
 def _describe(operation):
     action = Action(operation.action).name.lower() if operation.kind else "delete"
     ttl = " with a ttl" if operation.ttl_us else ""
-    return f"[{action} {operation.agent_id} {operation.key} {operation.value.decode()}{ttl}]"
+    value = checks.abridged(operation.value.decode())
+    return f"[{action} {operation.agent_id} {operation.key} {value}{ttl}]"

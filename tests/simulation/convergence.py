@@ -269,7 +269,8 @@ class Convergence:
         history = sorted(self._world.history, key=lambda operation: operation.called_at_ns)
         if self._world.options.has("holders"):
             LeaseChecker(self._world).check()
-        if self._world.options.has("attributes", "holders", "bookings", "erasers", "retention"):
+        others = "attributes", "holders", "bookings", "erasers", "retention", "uploads"
+        if self._world.options.has(*others):
             history = [*commits_of_others(events), *history]
         validate(history)
         for problem in order.check(history, events):

@@ -90,6 +90,8 @@ WORKLOADS = {
     "touches": 0.6,
     # Nodes are upgraded and downgraded when they restart.
     "upgrades": 0.2,
+    # Clients upload large values, and commit, abandon or erase them.
+    "uploads": 0.25,
 }
 """What a run can do in addition to reads and writes, and the probability that a seed draws it."""
 

@@ -21,6 +21,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.holders import LeaseHolders
 from tests.simulation.options import Options
 from tests.simulation.taggers import Taggers
+from tests.simulation.uploaders import Uploaders
 from tests.simulation.users import Users, virtual_sdk
 from tests.simulation.world import Report, World
 
@@ -36,6 +37,7 @@ class Simulation:
         self._lease_holders = LeaseHolders(world)
         self._bookings = Bookings(world)
         self._erasers = Erasers(world)
+        self._uploaders = Uploaders(world)
         self._faults = Faults(world, self._clients)
         world.stop_callbacks += [self._clients.on_node_stopped, self.users.on_node_stopped]
 
@@ -66,6 +68,7 @@ class Simulation:
     def settle(self) -> None:
         """Heal the cluster, and raise Violation unless it recovers completely."""
         Convergence(self.world, self._clients, self.users, self._bookings, self._erasers).settle()
+        self._uploaders.check()
 
     def _run_phases(self) -> None:
         world = self.world
@@ -78,6 +81,7 @@ class Simulation:
         self._bookings.begin()
         self._erasers.begin()
         Taggers(world).begin()
+        self._uploaders.begin()
         world.run_until(heals_at)
         self.settle()
 

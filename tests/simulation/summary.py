@@ -53,6 +53,8 @@ _WORKLOAD_EFFECTS = (
     "history trimmed",
     "holder write: rejected",
     "lease expired",
+    "upload: committed",
+    "upload: rejected",
     "value expired",
     "touched value expired",
     "old release rejected",

@@ -1,1 +1,1 @@
-"""What the integrations share: clients, batching, deletion, large values and listings."""
+"""What the integrations share: clients, batching, deletion, and lists of items."""

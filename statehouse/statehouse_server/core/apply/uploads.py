@@ -15,7 +15,7 @@ from statehouse_server.core.apply.commits import Commits
 from statehouse_server.core.apply.preconditions import invalid
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.errors import Reason
-from statehouse_server.core.keys import Table, latest_key, record_key
+from statehouse_server.core.keys import Table, latest_key, record_key, u64
 from statehouse_server.core.large_values import (
     OPEN,
     UPLOAD_ID_BYTES,
@@ -60,16 +60,16 @@ class Uploads:
 
     # -- Commands
 
-    def apply(self, command: UploadCommand, user: str) -> CommitResult:
+    def apply(self, command: UploadCommand, user: str, log_index: int) -> CommitResult:
         """Applies a command of this user."""
         if isinstance(command, BeginUpload):
-            return self._begin(command, user)
+            return self._begin(command, user, log_index)
         if isinstance(command, UploadPart):
             return self._add_part(command, user)
         self.close(user, command.upload_id, if_idle=command.if_idle)
         return self._accepted()
 
-    def _begin(self, command: BeginUpload, user: str) -> CommitResult:
+    def _begin(self, command: BeginUpload, user: str, log_index: int) -> CommitResult:
         held = [value for _, value in self._scan(open_key(user))]
         values = [OpenValue(new.key, new.manifest, self._commits.time_us) for new in command.values]
         try:
@@ -80,7 +80,7 @@ class Uploads:
             return _too_many("user_upload_values_max", limits.USER_UPLOAD_VALUES_MAX)
         if size_bytes > limits.USER_UPLOAD_BYTES_MAX:
             return _too_many("user_upload_bytes_max", limits.USER_UPLOAD_BYTES_MAX)
-        upload_id = next(self._commits.salts)[:UPLOAD_ID_BYTES]
+        upload_id = (u64(log_index) + next(self._commits.salts))[:UPLOAD_ID_BYTES]
         for index, value in enumerate(values):
             self._values[open_key(user, _value_id(upload_id, index))] = value
         return self._accepted(OperationResult(0, key=upload_id.hex()))
