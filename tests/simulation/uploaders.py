@@ -12,6 +12,7 @@ from random import Random
 from statehouse_cluster.interfaces import Outcome
 from statehouse_server.core import codec, large_values, system_records
 from statehouse_server.core.keys import SUFFIX_BYTES, Table, latest_key
+from statehouse_server.core.large_values import PartAddress
 from statehouse_server.core.model import (
     BeginUpload,
     CloseUpload,
@@ -27,7 +28,6 @@ from statehouse_server.core.model import (
     UploadPart,
     UploadValue,
 )
-from statehouse_server.storage.mvcc.parts import PartAddress
 from statehouse_server.storage.views import StateView
 
 from tests.simulation.checker import Violation

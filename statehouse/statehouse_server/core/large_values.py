@@ -63,6 +63,18 @@ def manifest_of(row: bytes) -> Manifest | None:
     return decode_manifest(codec.record_value(row)) if is_large else None
 
 
+class PartAddress(NamedTuple):
+    """One part of a version that an agent wrote or inherited."""
+
+    namespace: str
+    agent_id: str
+    key: str
+    commit_ts: int
+    version: int
+    part: int
+    digest: bytes
+
+
 def part_key(key: bytes, value_id: bytes, index: int) -> bytes:
     """The key of a part; `key` is as in `Table.LATEST`."""
     return key + value_id + index.to_bytes(2, "big")

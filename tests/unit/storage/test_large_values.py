@@ -8,6 +8,7 @@ from statehouse._values import manifests
 from statehouse_server.core import codec, large_values, limits
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table, latest_key
+from statehouse_server.core.large_values import PartAddress
 from statehouse_server.core.model import (
     BeginUpload,
     CloseUpload,
@@ -21,7 +22,6 @@ from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.node.uploads import close_idle_once
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.files.point_in_time import rewind
-from statehouse_server.storage.mvcc.parts import PartAddress
 
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import (

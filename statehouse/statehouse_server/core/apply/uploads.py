@@ -180,7 +180,8 @@ class Uploads:
     def add_rows(self, puts: list[Put], deletes: list[Delete]) -> None:
         """Adds the changed rows."""
         for key, value in self._values.items():
-            self._rows[Table.UPLOADS, key] = value and large_values.encode_open_value(value)
+            encoded = None if value is None else large_values.encode_open_value(value)
+            self._rows[Table.UPLOADS, key] = encoded
         for (table, key), row in self._rows.items():
             if row is None:
                 deletes.append((table, key))

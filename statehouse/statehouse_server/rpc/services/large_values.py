@@ -7,7 +7,7 @@ from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits, validation
 from statehouse_server.core.errors import invalid_argument, too_large
 from statehouse_server.core.keys import latest_key
-from statehouse_server.core.large_values import UPLOAD_ID_BYTES
+from statehouse_server.core.large_values import UPLOAD_ID_BYTES, PartAddress
 from statehouse_server.core.model import (
     BeginUpload,
     CloseUpload,
@@ -22,7 +22,6 @@ from statehouse_server.core.model import (
 )
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.services.reads import Reads
-from statehouse_server.storage.mvcc.parts import PartAddress
 
 _EMPTY_TRANSACTION = Transaction(b"", 0, "", ())
 

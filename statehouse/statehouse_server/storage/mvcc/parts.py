@@ -3,28 +3,15 @@
 from collections.abc import Generator, Iterator
 from hashlib import sha256
 from itertools import groupby
-from typing import NamedTuple
 
 from statehouse_server.core import large_values
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import Table, agent_key, names, record_key, terminated
-from statehouse_server.core.large_values import OPEN, UPLOAD_ID_BYTES, VALUE_ID_BYTES
+from statehouse_server.core.large_values import OPEN, UPLOAD_ID_BYTES, VALUE_ID_BYTES, PartAddress
 from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.table_rows import Rows
-
-
-class PartAddress(NamedTuple):
-    """One part of a version that an agent wrote or inherited."""
-
-    namespace: str
-    agent_id: str
-    key: str
-    commit_ts: int
-    version: int
-    part: int
-    digest: bytes
 
 
 class Parts:
