@@ -43,14 +43,9 @@ def check(
     keys: Iterable[str],
 ) -> None:
     """Raise ManagedKeyError unless an operation may write or delete these keys of an agent."""
-    forbidding = [ownership for ownership in ownerships if operation not in ownership.allows]
-    for key in keys:
-        for ownership in forbidding:
-            if ownership.covers(key):
-                raise ManagedKeyError(
-                    f"key {key!r} of agent {agent_id!r} is part of its {ownership.name}, which this"
-                    f" {operation} would corrupt; nothing was written. Instead: {ownership.advice}"
-                )
+    keys = list(keys)
+    for ownership in ownerships:
+        ownership.check(operation, agent_id, keys)
 
 
 async def check_copy(

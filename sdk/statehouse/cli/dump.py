@@ -1,27 +1,26 @@
 """The `dump` and `load` commands: export an agent's state to a file, and import it.
 
-The JSON format maps each key to its value (`value_base64` for bytes), version and commit_ts, and to
-the commit_ts of the snapshot. `--history` uses the format in history_file.py instead.
+dump_file.py defines the JSON format. `--history` uses the format in history_file.py instead.
 
-`load` writes each key once, in transactions of bounded size. Every write is conditional on the
-key's version at the start of the load, so concurrent writes are never overwritten.
+`load` writes in transactions of bounded size. Every write is conditional on the key being as the
+load found or left it, so concurrent writes are never overwritten.
 """
 
-import base64
-import binascii
 import json
 import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO
 
 import click
 from statehouse_platform.files import allow_rename, sync, sync_directory
 
+from statehouse import Transaction
 from statehouse._values.embedding import Attached
-from statehouse.cli import history_file, output
+from statehouse.cli import dump_file, history_file, output
+from statehouse.cli.dump_file import Commit, Dump, Entry
 from statehouse.cli.settings import (
     Point,
     Settings,
@@ -32,6 +31,7 @@ from statehouse.cli.settings import (
     reason_option,
 )
 from statehouse.models.diff import same
+from statehouse.models.ownership import GenericOperation
 from statehouse.models.state import Snapshot, value_to_dict
 
 # Well below the transaction limits, so that a batch with one large value still fits.
@@ -85,7 +85,7 @@ def dump(
     snapshot = client.snapshot(agent, at=at)
     if target and not snapshot.records:
         settings.require_agent(agent)
-    text = _text(snapshot) if file_format == "text" else _json(snapshot)
+    text = _text(snapshot) if file_format == "text" else dump_file.to_json(client, snapshot)
     with _open_output(target) as file:
         file.write(text + "\n")
     destination = f", in {target}" if target else ""
@@ -124,21 +124,6 @@ def _open_output(target: Path | None) -> Iterator[IO[str]]:
     sync_directory(target.parent)
 
 
-def _json(snapshot: Snapshot) -> str:
-    document = {
-        key: value_to_dict(record.value)
-        | {"version": record.version, "commit_ts": record.commit_ts}
-        | {"served_at": snapshot.commit_ts}
-        | (
-            {"attachment": base64.b64encode(record.attachment).decode()}
-            if record.attachment
-            else {}
-        )
-        for key, record in snapshot.records.items()
-    }
-    return output.json_text(document, indent=2)
-
-
 def _text(snapshot: Snapshot) -> str:
     head = f"agent {snapshot.agent_id}, namespace {snapshot.namespace}"
     lines = [output.escape(f"# {head}, commit_ts {snapshot.commit_ts}")]
@@ -149,15 +134,6 @@ def _text(snapshot: Snapshot) -> str:
 
 
 # -- Loading
-
-
-class Entry(NamedTuple):
-    """A key to write, with its approximate size."""
-
-    key: str
-    value: Any
-    size_bytes: int
-    attachment: bytes
 
 
 @command("agent")
@@ -172,52 +148,27 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
     """Import a dump into AGENT.
 
     If FILE is "-", it is read from stdin. Fails if the agent already has keys, unless --merge is
-    given. To resume an interrupted load, run it again with --merge.
+    given.
     """
-    entries = list(_entries(file))
+    contents = dump_file.parse(file)
     before = settings.client.snapshot(agent)
     if before.records and not merge:
         raise click.ClickException(
             f"agent {agent!r} has {len(before.records)} keys: "
             "load into another agent, or use --merge"
         )
+    entries = contents.entries
     changed = [entry for entry in entries if _differs(entry, before)]
-    # After an interrupted load, the agent has only keys from the file.
-    has_only_dump_keys = len(before.records) == len(entries) - len(changed)
-    settings.client.ownerships.check(
-        agent, (entry.key for entry in changed), "load" if has_only_dump_keys else "merge"
-    )
-    commits = _write(settings, agent, changed, before)
-    summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}
     unchanged = len(entries) - len(changed)
+    # An interrupted load leaves only keys from the file, but not the point to resume commits at.
+    is_resumable = len(before.records) == unchanged and not contents.commits
+    operation: GenericOperation = "load" if is_resumable or not before.records else "merge"
+    for ownership in contents.ownerships + settings.client.ownerships.list(agent):
+        ownership.check(operation, agent, [entry.key for entry in changed])
+    commits = _write(settings, contents, changed, before)
+    summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}
     text = f"wrote {len(changed)} keys to {agent}, {unchanged} unchanged"
     settings.show(summary | {"commits": commits}, text)
-
-
-def _entries(file: IO[str]) -> Iterator[Entry]:
-    try:
-        document = json.load(file)
-    except (ValueError, RecursionError) as error:
-        raise click.ClickException(
-            f"FILE is not a JSON dump: {error}; create one with `statehousectl dump`, without "
-            "--history"
-        ) from None
-    if not isinstance(document, dict):
-        raise click.ClickException("FILE is not a dump: expected a JSON object")
-    for key, record in document.items():
-        if not isinstance(record, dict) or "value" not in record:
-            raise click.ClickException(f"FILE is not a dump: {key!r} has no value")
-        encoded = record.get("value_base64")
-        try:
-            value = record["value"] if encoded is None else base64.b64decode(encoded, validate=True)
-            attachment = base64.b64decode(record.get("attachment", ""), validate=True)
-        except (TypeError, binascii.Error) as error:
-            raise click.ClickException(
-                f"FILE is not a dump: {key!r} is not base64: {error}"
-            ) from None
-        size = len(value) if isinstance(value, bytes) else len(json.dumps(value))
-        size += len(key.encode(errors="replace")) + len(attachment)
-        yield Entry(key, value, size, attachment)
 
 
 def _differs(entry: Entry, before: Snapshot) -> bool:
@@ -229,25 +180,48 @@ def _differs(entry: Entry, before: Snapshot) -> bool:
     )
 
 
-def _write(settings: Settings, agent: str, entries: list[Entry], before: Snapshot) -> list[int]:
+def _write(settings: Settings, contents: Dump, changed: list[Entry], before: Snapshot) -> list[int]:
+    """Write the declarations first, and last the attributes by which the agent is found."""
+    client, agent = settings.client, before.agent_id
+    is_rebuilt = contents.commits and not before.records
+    batches = [
+        Commit(batch, commit.metadata)
+        for commit in (contents.commits if is_rebuilt else [Commit(changed, {})])
+        for batch in _batches(commit.entries)
+    ]
+    is_tagged = not contents.attributes or client.get_attributes(agent) == contents.attributes
+    if not (batches or is_tagged):
+        batches = [Commit([], {})]
     commits: list[int] = []
-    written = 0
+    known_at = dict.fromkeys(before.records, before.commit_ts)
     try:
-        for batch in _batches(entries):
-            tx = settings.client.begin_transaction(**settings.metadata)
-            for entry in batch:
-                existing = before.records.get(entry.key)
-                value = Attached(entry.value, entry.attachment)
-                if existing is None:
-                    tx.write(agent, entry.key, value, if_absent=True)
-                else:
-                    tx.write(agent, entry.key, value, if_unchanged_since=before.commit_ts)
+        for batch in batches:
+            tx = client.begin_transaction(**settings.metadata | batch.metadata)
+            for entry in batch.entries:
+                _buffer(tx, agent, entry, known_at.get(entry.key))
+            for ownership in () if commits else contents.ownerships:
+                tx.own(agent, ownership)
+            if batch is batches[-1] and contents.attributes:
+                tx.set_attributes(agent, contents.attributes, sort_key=contents.sort_key)
             commits.append(tx.commit())
-            written += len(batch)
+            known_at |= {entry.key: commits[-1] for entry in batch.entries}
     except BaseException:  # including KeyboardInterrupt
-        output.note(f"stopped after {written} of {len(entries)} keys; use --merge to resume")
+        if is_rebuilt and commits:
+            output.note(f"{agent} is incomplete; remove it, and load again")
+        elif not is_rebuilt:
+            written = sum(len(batch.entries) for batch in batches[: len(commits)])
+            output.note(f"stopped after {written} of {len(changed)} keys; use --merge to resume")
         raise
     return commits
+
+
+def _buffer(tx: Transaction, agent: str, entry: Entry, known_at: int | None) -> None:
+    """Buffer a change of a key that is absent, or else unchanged since commit_ts `known_at`."""
+    if entry.is_delete:
+        tx.delete(agent, entry.key, if_unchanged_since=known_at)
+    else:
+        value = Attached(entry.value, entry.attachment)
+        tx.write(agent, entry.key, value, if_absent=known_at is None, if_unchanged_since=known_at)
 
 
 def _batches(entries: list[Entry]) -> Iterator[list[Entry]]:

@@ -1,11 +1,11 @@
 """An integration's declaration of the keys that it owns in an agent."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import ClassVar, Literal
 
-from statehouse.errors import InvalidRequestError
+from statehouse.errors import InvalidRequestError, ManagedKeyError
 from statehouse.models.state import Model
 
 GenericOperation = Literal["merge", "rollback", "partial rollback", "revert", "load", "edit"]
@@ -60,6 +60,23 @@ class Ownership(Model):
     def covers(self, key: str) -> bool:
         """Return whether this key is one of the owned keys."""
         return any(fnmatchcase(key, pattern) for pattern in self.keys)
+
+    def check(self, operation: GenericOperation, agent_id: str, keys: Iterable[str]) -> None:
+        """Check that an operation may write or delete these keys of an agent.
+
+        Args:
+            operation: The kind of change.
+            agent_id: The agent, for the error message.
+            keys: The keys.
+
+        Raises:
+            ManagedKeyError: One of the keys is owned, and the operation is not allowed.
+        """
+        for key in () if operation in self.allows else filter(self.covers, keys):
+            raise ManagedKeyError(
+                f"key {key!r} of agent {agent_id!r} is part of its {self.name}, which this"
+                f" {operation} would corrupt; nothing was written. Instead: {self.advice}"
+            )
 
     def __str__(self) -> str:
         return f"{self.name} owns {', '.join(self.keys) or 'nothing'}"

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from statehouse.cli.dump import BATCH_KEYS_MAX
 
-from statehouse import Statehouse, Transaction
+from statehouse import Attached, Ownership, Statehouse, Transaction
 
 
 @pytest.fixture
@@ -117,10 +117,70 @@ def test_interrupted_load_explains_how_to_resume(ctl, fail):
 
 
 @pytest.mark.parametrize(
-    "text", ["", "[1]", '{"k": 1}', '{"k": {}}', '{"k": {"value": null, "value_base64": "*"}}']
+    "text",
+    [
+        '{"": 1}',
+        '{"": {"ownerships": [{}]}}',
+        '{"": {"commits": [1]}}',
+        "",
+        "[1]",
+        '{"k": 1}',
+        '{"k": {}}',
+        '{"k": {"value": null, "value_base64": "*"}}',
+    ],
 )
 def test_invalid_dump_is_rejected_before_writing(ctl, client, ts, text):
     result = ctl("load", "a", "-", stdin=text)
     assert (result.code, result.out) == (1, "")
     assert result.err.startswith("Error: ")
     assert client.head().commit_ts == ts(0)
+
+
+def test_load_keeps_large_values_attachments_attributes_and_ownership(ctl, client):
+    chat, large = Ownership("chat", ["turn/*"]), os.urandom(1_500_000)
+    with client.begin_transaction() as tx:
+        tx.put("a", "turn/1", Attached(large, b"vector"))
+        tx.own("a", chat)
+        # More values than fit, so the node marks the agent.
+        tx.update_attributes("a", add={"tag": [str(n) for n in range(30)]}, sort_key=7)
+    client.transact(lambda tx: tx.update_attributes("a", add={"more": list("abc")}, sort_key=7))
+    assert ctl("load", "b", "-", stdin=ctl("dump", "a").out).code == 0
+    record = client.get_state("b", "turn/1")
+    assert (record.value, record.attachment) == (large, b"vector")
+    assert client.ownerships.list("b") == [chat]
+    copy, original = client.find_agents({"tag": "1"})
+    assert (copy.agent_id, copy.attributes, copy.sort_key) == ("b", original.attributes, 7)
+
+
+def test_load_keeps_what_each_key_reads_as_of_its_own_commit(ctl, client):
+    def read(agent):
+        return {
+            row.key: {v.key: v.value for v in client.scan_prefix(agent, "v/", at=row.commit_ts)}
+            for row in client.scan_prefix(agent, "step/")
+        }
+
+    for step, (key, value) in enumerate(
+        [("x", "secret"), ("x", 1), ("y", 2), ("x", None), ("y", "pruned"), ("y", 3)]
+    ):
+        with client.begin_transaction(run_id=f"run {step}") as tx:
+            tx.own("a", Ownership("steps", ["step/*", "v/*"], ["load"], history=["v/"]))
+            tx.put("a", f"step/{step}", step)
+            tx.delete("a", f"v/{key}") if value is None else tx.put("a", f"v/{key}", value)
+    client.erase("a", key="v/x", before=client.get_state("a", "step/1").commit_ts, timeout=0)
+    client.delete("a", "step/4")
+    dump = ctl("dump", "a").out
+    assert ("secret" in dump, "pruned" in dump) == (False, False)
+    assert ctl("load", "b", "-", stdin=dump).code == 0
+    assert (read("b"), client.list_keys("b")) == (read("a"), client.list_keys("a"))
+    assert len(list(client.replay("b", run_id="run 2"))) == 1
+    client.put("c", "other", 1)
+    assert "part of its steps" in ctl("load", "c", "-", "--merge", stdin=dump).err
+
+
+def test_dump_rejects_what_load_would_reject(ctl, client, tmp_path):
+    with client.begin_transaction() as tx:
+        tx.put("a", "job/1", 1)
+        tx.own("a", Ownership("jobs", ["job/*"], allows=[], advice="finish the job"))
+    result = ctl("dump", "a", "-o", tmp_path / "dump.json")
+    assert (result.code, "finish the job" in result.err) == (1, True)
+    assert not (tmp_path / "dump.json").exists()

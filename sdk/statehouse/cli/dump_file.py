@@ -1,0 +1,202 @@
+"""The contents and the JSON format of a dump: an agent's state at one commit.
+
+The file maps each key to its value (`value_base64` for bytes), attachment, version and commit_ts,
+and to the commit_ts of the snapshot. The empty key, which no agent can have, holds the rest:
+
+    ownerships            the declarations of owned keys
+    attributes, sort_key  what `find_agents` finds the agent by
+    commits               only if a declaration has `history`: for each commit that wrote a key of
+                          the dump, its metadata and how the earlier values changed up to it
+"""
+
+import base64
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import IO, Any, Final, NamedTuple
+
+import click
+
+from statehouse import Ownership, Snapshot, Statehouse, StateResult, TrimmedError
+from statehouse.cli import output
+from statehouse.limits import GET_MANY_KEYS_MAX
+from statehouse.models.state import us_of_datetime, value_to_dict
+
+_HEADER: Final = ""
+_METADATA_FIELDS: Final = ("actor", "reason", "run_id", "tool_call_id")
+"""`caused_by` and `extra` are left out: they may name commits, which another cluster lacks."""
+
+
+class Entry(NamedTuple):
+    """A write or a delete, with its approximate size."""
+
+    key: str
+    value: Any = None
+    attachment: bytes = b""
+    size_bytes: int = 0
+    is_delete: bool = False
+
+
+class Commit(NamedTuple):
+    """Changes to make in this order."""
+
+    entries: list[Entry]
+    metadata: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Dump:
+    """A parsed dump."""
+
+    entries: list[Entry]
+    """The agent's keys."""
+    ownerships: list[Ownership] = field(default_factory=list)
+    attributes: dict[str, list[str]] = field(default_factory=dict)
+    sort_key: int | None = None
+    commits: list[Commit] = field(default_factory=list)
+    """If not empty, how to build up those keys in an empty agent."""
+
+
+# -- Writing
+
+
+def to_json(client: Statehouse, snapshot: Snapshot) -> str:
+    """Return the dump of a snapshot. Raises ManagedKeyError if it could not be loaded."""
+    agent, at = snapshot.agent_id, snapshot.commit_ts
+    ownerships = client.ownerships.list(agent, at=at)
+    for ownership in ownerships:
+        ownership.check("load", agent, snapshot.records)
+    prefixes = sorted({prefix for ownership in ownerships for prefix in ownership.history})
+    header = {
+        "ownerships": [ownership.to_dict() for ownership in ownerships],
+        **_attributes(client, snapshot),
+        "commits": list(_commits(client, snapshot, prefixes)) if prefixes else [],
+    }
+    header = {name: part for name, part in header.items() if part not in ([], None)}
+    document = {key: _record(row) | {"served_at": at} for key, row in snapshot.records.items()}
+    return output.json_text(({_HEADER: header} if header else {}) | document, indent=2)
+
+
+def _record(row: StateResult) -> dict[str, Any]:
+    record = value_to_dict(row.value) | {"version": row.version, "commit_ts": row.commit_ts}
+    if row.attachment:
+        record["attachment"] = base64.b64encode(row.attachment).decode()
+    return record
+
+
+def _attributes(client: Statehouse, snapshot: Snapshot) -> dict[str, Any]:
+    agent, at = snapshot.agent_id, snapshot.commit_ts
+    attributes = client.get_attributes(agent, at=at)
+    if not attributes:
+        return {}
+    for found in client.find_agents(attributes, prefix=agent):
+        if found.agent_id == agent and found.commit_ts <= at:
+            return {"attributes": attributes, "sort_key": found.sort_key}
+    # The index has only the present. Like the default sort key, use the time of the last write.
+    times = [row.committed_at for row in snapshot.records.values() if row.committed_at]
+    return {"attributes": attributes, "sort_key": us_of_datetime(max(times)) if times else None}
+
+
+def _commits(
+    client: Statehouse, snapshot: Snapshot, prefixes: list[str]
+) -> Iterator[dict[str, Any]]:
+    """Yield what the keys with these prefixes held at each commit that wrote a current key."""
+    agent, current = snapshot.agent_id, snapshot.records
+    earlier: dict[str, int] = {}
+    for at in sorted({snapshot.commit_ts, *(row.commit_ts for row in current.values())}):
+        reached = {key for key in earlier if key in current and current[key].commit_ts <= at}
+        previous, earlier = earlier, {}
+        for key, commit_ts in _written_at(client, agent, prefixes, at).items():
+            if key not in current or current[key].commit_ts > at:
+                earlier[key] = commit_ts
+        changed = [key for key in earlier if earlier[key] != previous.get(key)]
+        yield {
+            "commit_ts": at,
+            "metadata": _metadata(client, agent, at),
+            "deleted": sorted(previous.keys() - earlier.keys() - reached),
+            "written": {row.key: _record(row) for row in _read(client, agent, changed, at)},
+        }
+
+
+def _written_at(client: Statehouse, agent: str, prefixes: list[str], at: int) -> dict[str, int]:
+    """Return the commit_ts of each value as of a commit. Erased and trimmed ones stay lost."""
+    commits: dict[str, int] = {}
+    for prefix in prefixes:
+        with suppress(TrimmedError):
+            rows = client.scan_prefix(agent, prefix, at=at, preview_bytes=0)
+            commits |= {row.key: row.commit_ts for row in rows}
+    return commits
+
+
+def _read(client: Statehouse, agent: str, keys: list[str], at: int) -> Iterator[StateResult]:
+    for start in range(0, len(keys), GET_MANY_KEYS_MAX):
+        for row in client.get_many(agent, keys[start : start + GET_MANY_KEYS_MAX], at=at).values():
+            if not row.exists:
+                raise click.ClickException(f"{row.key!r} was erased during the dump; run it again")
+            yield row
+
+
+def _metadata(client: Statehouse, agent: str, commit_ts: int) -> dict[str, str]:
+    with suppress(TrimmedError):
+        for event in list(client.replay(agent, commit_ts, commit_ts, preview_bytes=0)):
+            fields = event.metadata.to_dict()
+            return {name: fields[name] for name in _METADATA_FIELDS if name in fields}
+    return {}
+
+
+# -- Reading
+
+
+def parse(file: IO[str]) -> Dump:
+    """Read a dump. Raises ClickException if it is malformed."""
+    try:
+        document = json.load(file)
+    except (ValueError, RecursionError) as error:
+        raise click.ClickException(
+            f"FILE is not a JSON dump: {error}; create one with `statehousectl dump`, without "
+            "--history"
+        ) from None
+    if not isinstance(document, dict):
+        raise click.ClickException("FILE is not a dump: expected a JSON object")
+    header = document.pop(_HEADER, {})
+    entries = [_entry(key, record) for key, record in document.items()]
+    try:
+        ownerships = [Ownership(**fields) for fields in header.get("ownerships", ())]
+        commits = _parse_commits(header.get("commits", ()), document, entries, ownerships)
+        attributes = dict(header.get("attributes", {}))
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise click.ClickException(f'FILE is not a dump: "" is malformed: {error!r}') from None
+    return Dump(entries, ownerships, attributes, header.get("sort_key"), commits)
+
+
+def _entry(key: str, record: Any) -> Entry:
+    if not isinstance(record, dict) or "value" not in record:
+        raise click.ClickException(f"FILE is not a dump: {key!r} has no value")
+    encoded = record.get("value_base64")
+    try:
+        value = record["value"] if encoded is None else base64.b64decode(encoded, validate=True)
+        attachment = base64.b64decode(record.get("attachment", ""), validate=True)
+    except (TypeError, ValueError) as error:
+        raise click.ClickException(f"FILE is not a dump: {key!r} is not base64: {error}") from None
+    size = len(value) if isinstance(value, bytes) else len(json.dumps(value))
+    return Entry(key, value, attachment, size + len(key.encode(errors="replace")) + len(attachment))
+
+
+def _parse_commits(
+    items: Any, document: dict[str, Any], entries: list[Entry], ownerships: list[Ownership]
+) -> list[Commit]:
+    commits = {
+        item["commit_ts"]: Commit(
+            [Entry(key, is_delete=True) for key in item["deleted"]]
+            + [_entry(key, record) for key, record in item["written"].items()],
+            {name: text for name, text in item["metadata"].items() if name in _METADATA_FIELDS},
+        )
+        for item in items
+    }
+    # A commit may be split into several transactions, so the keys that others refer to go first.
+    prefixes = tuple(prefix for ownership in ownerships for prefix in ownership.history)
+    ordered = sorted(entries, key=lambda entry: not entry.key.startswith(prefixes))
+    for entry in ordered if commits else ():
+        commits[document[entry.key]["commit_ts"]].entries.append(entry)
+    return list(commits.values())
