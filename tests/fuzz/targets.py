@@ -21,6 +21,7 @@ from statehouse_proto.v1 import statehouse_pb2 as v1
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.config import ConfigError, load
 from statehouse_server.core import codec, large_values, model, validation
+from statehouse_server.core.apply import idempotency
 from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.codec import CodecError
 from statehouse_server.core.errors import RequestError
@@ -101,6 +102,8 @@ def client_commit(data: bytes) -> None:
         return
     with contextlib.suppress(RequestError):
         validation.check_transaction(*commits.transaction_from_wire(request))
+        validators.check_idempotency_key(request)
+        idempotency.key_digest(request.idempotency_key.namespace, request.idempotency_key.key)
 
 
 def agent_search(data: bytes) -> None:
@@ -237,12 +240,14 @@ def seeds() -> dict[str, list[bytes]]:
         "x_round": 9,
     }
     commit = state_pb2.CommitRequest(op_id={"client_id": b"c" * 16, "sequence": 1})
+    commit.idempotency_key.namespace, commit.idempotency_key.key = "default", "order-7"
     write = commit.operations.add(namespace="default", agent_id="agent", key="key")
     write.value.json = b'{"nested": [1, 2.5, "text", null, true]}'
     large = commit.operations.add(namespace="default", agent_id="agent", key="large")
     large.value.large.manifest = _MANIFEST
     transaction = codec.encode_transaction(commits.transaction_from_wire(commit)[0])
-    submission = codec.encode_submission(model.Submission(0, 0, transaction))
+    key = model.IdempotencyKey(bytes(16))
+    submission = codec.encode_submission(model.Submission(0, 0, transaction, idempotency_key=key))
     v1_request = v1.WriteRequest(txn_id="t", namespace="n", agent_id="a", key="k")
     v1_request.value.update({"number": 1, "list": [1, {"deep": None}], "text": "x"})
     search = state_pb2.FindAgentsRequest(
@@ -294,6 +299,7 @@ def _system_record_commits() -> list[bytes]:
     op_id = {"client_id": b"c" * 16, "sequence": 1}
     records = (
         {"label": {"name": "x", "commit_ts": 1}, "if_version": 1, "if_version_given": True},
+        {"ownership": {"name": "x", "keys": ["k/*"], "allows": ["load"], "history": ["k/"]}},
         {"fork": {"parent_id": "a", "commit_ts": 1}},
         {"cursor": {"name": "x", "position": 1, "agent_id": "a", "prefix": "k"}},
         {"update_attributes": {"set": [_ATTRIBUTE], "add": [_ATTRIBUTE], "remove": ["x"]}},

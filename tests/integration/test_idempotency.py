@@ -10,6 +10,7 @@ import pytest
 from statehouse import (
     AlreadyCommittedError,
     AsyncStatehouse,
+    Attached,
     ConflictError,
     IdempotencyKeyError,
     InvalidRequestError,
@@ -189,3 +190,20 @@ def test_keys_after_a_restore_and_after_trimming(tmp_path):
             with pytest.raises(AlreadyCommittedError, match="results"):
                 client.increment("a", "count", idempotency_key="kept")
             assert client.get("a", "count") == 13
+
+
+def test_large_value_is_compared_too(client):
+    value = bytes(2_000_000)
+    commit_ts = client.put("a", "k", value, idempotency_key="k")
+    assert client.put("a", "k", value, idempotency_key="k") == commit_ts
+    with pytest.raises(IdempotencyKeyError):
+        client.put("a", "k", value[:-1] + b"x", idempotency_key="k")
+
+
+def test_repeat_may_have_other_vectors(client):
+    def put(text, attachment):
+        return client.put("a", "pet", Attached(text, attachment), idempotency_key="k")
+
+    assert put("dog", b"0.500") == put("dog", b"0.501")
+    with pytest.raises(IdempotencyKeyError):
+        put("cat", b"0.500")

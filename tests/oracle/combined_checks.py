@@ -3,6 +3,7 @@
 import json
 import re
 from contextlib import contextmanager
+from dataclasses import astuple
 
 import statehouse.models
 from msgspec import structs
@@ -266,6 +267,11 @@ def check_system_records(client, model, agent, visible):
         f"labels of {agent!r}",
         {label.name: label.commit_ts for label in client.labels.list(agent)},
         {label.name: label.commit_ts for label in model.labels(NAMESPACE, agent, last)},
+    )
+    check(
+        f"ownerships of {agent!r}",
+        [astuple(ownership) for ownership in client.ownerships.list(agent)],
+        [structs.astuple(ownership) for ownership in model.ownerships(agent)],
     )
     held = {lease.name: lease.commit_ts for lease in client.leases.list(agent)}
     check(f"leases of {agent!r}", held, model.leases(agent))

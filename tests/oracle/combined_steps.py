@@ -19,9 +19,9 @@ from statehouse_server.core.model import Action, Committed, Expectation
 
 import statehouse as sdk
 from tests.oracle import combined_checks as checks
-from tests.oracle import model_history, writing
+from tests.oracle import combined_idempotency, model_history, writing
 from tests.oracle.combined_checks import check, require, texts_of
-from tests.oracle.sdk_model import NAMESPACE, SdkModel, identity, value_of
+from tests.oracle.sdk_model import NAMESPACE, OWNERS, SdkModel, identity, value_of
 
 AGENTS = ("a", "a/1", "ab", "b", "b/1", "b2", "c")
 PERMITTED_AGENTS = ("b", "b/1", "b2")
@@ -43,6 +43,8 @@ STEP_WEIGHTS = {
     "restore": 4,
     "revert": 4,
     "label": 3,
+    "own": 3,
+    "write_once": 6,
     "lease": 6,
     "claim": 1,
     "effect": 7,
@@ -304,6 +306,9 @@ class Steps:
         check("touched keys", self.client(agent).touch(agent, *KEYS), expected)
         self.counts["touch"] += bool(expected)
 
+    def write_once(self):
+        combined_idempotency.write_once(self, self.agent())
+
     def race(self):
         """A transaction reads, another step runs, and the transaction tries to commit."""
         model, agent, target = self.model, self.agent(), self.agent()
@@ -372,6 +377,37 @@ class Steps:
             *(agent, system_records.Label(name, at), self.trimmed(agent, at) if at else ()),
         )
 
+    def own(self):
+        agent, name = self.agent(), self.random.choice(list(OWNERS))
+        allows = self.random.choice([(), ("rollback",), ("merge", "partial rollback", "revert")])
+        fields = name, (OWNERS[name] + "*",), allows, "advice"
+        self.log("own", agent, fields)
+
+        def declare():
+            with self.client(agent).begin_transaction() as tx:
+                tx.own(agent, sdk.Ownership(*fields))
+
+        self.commit_system_record(declare, agent, system_records.Ownership(*fields))
+
+    def owner_errors(self, operation, keys, target, source, at):
+        """Returns the error that a copy of these keys from an agent's point must raise, if any."""
+        return [
+            sdk.ManagedKeyError
+            for ownership in self.model.ownerships(target) + self.model.ownerships(source, at)
+            if operation not in ownership.allows
+            and any(key.startswith(OWNERS[ownership.name]) for key in keys)
+        ]
+
+    def check_owned(self, keys, target, source, at):
+        """Copied keys are still owned."""
+        expected = {
+            ownership.name
+            for ownership in self.model.ownerships(source, at)
+            if any(key.startswith(OWNERS[ownership.name]) for key in keys)
+        }
+        owners = {ownership.name for ownership in self.model.ownerships(target)}
+        check("owners that were not copied", expected - owners, set())
+
     def set_rule(self):
         agents, keys = self.random.choice(["", "", "a", "b"]), self.random.choice(["", "", "k"])
         versions, max_age = self.random.choice([(1, 0), (1, 0), (2, 0), (0, 3600), (0, 0)])
@@ -397,11 +433,14 @@ class Steps:
             key: earlier.get(key) for key in earlier | now if earlier.get(key) != now.get(key)
         }
         required = [sdk.InvalidRequestError for key in expected if model.is_erased(agent, key, at)]
+        operation = "partial rollback" if prefix else "rollback"
+        required += self.owner_errors(operation, expected, agent, agent, at)
         self.log("restore", agent, "at", at, repr(prefix))
         client, allowed = self.client(agent), self.trimmed(agent, at)
         result = self.attempt(lambda: client.rollback(agent, at, prefix=prefix), required, allowed)
         if result is not REJECTED:
             self._check_copies("restore", self.adopt_copies(agent, agent, at), expected)
+            self.check_owned(expected, agent, agent, at)
 
     def revert(self):
         model = self.model
@@ -420,6 +459,7 @@ class Steps:
         required += [
             sdk.InvalidRequestError for k in keys if model.is_erased(agent, k, commit_ts - 1)
         ]
+        required += self.owner_errors("revert", keys, agent, agent, commit_ts - 1)
         allowed = self.trimmed(agent, commit_ts - 1) + self.trimmed(agent, commit_ts)
         self.log("revert", agent, commit_ts)
         client, before = self.client(agent), model.state(agent, at=commit_ts - 1)
@@ -453,16 +493,21 @@ class Steps:
             for generation in merge_ancestors
         )
         allowed = [sdk.TrimmedError] if model.trimmable and is_reused else []
+        # Only the plan says which keys the source changed.
+        allowed += self.owner_errors("merge", OWNERS.values(), target, source, None)
         required = [] if (source, target) in related else [sdk.UnrelatedAgentsError]
         plan = self.attempt(lambda: merge(dry_run=True), required, allowed)
         if plan is REJECTED:
             return
+        planned = [change.key for change in (*plan.written, *plan.conflicts)]
+        check("owned keys", self.owner_errors("merge", planned, target, source, None), [])
         is_first = not any(generation in merge_ancestors for _, generation in model.merges)
         self._check_merge_plan(plan, source, target, prefix, is_first=is_first)
         applied = [*plan.written, *(plan.conflicts if choice == "source" else ())]
         expected = {change.key: model.state(source).get(change.key) for change in applied}
         is_committed = merge(strategy=choice).commit_ts is not None
         self._check_copies("merge", self.adopt_copies(target, source, model.commit_ts), expected)
+        self.check_owned(expected, target, source, None)
         if is_committed:
             model.note_merge(source, target, prefix)
         repeated = merge(dry_run=True)

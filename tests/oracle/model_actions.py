@@ -30,7 +30,8 @@ def outcomes(model, txn, time_us):
         ):
             outcome = structs.replace(operation, value=b"%d" % (model.commit_ts + 1)), None
         kind, value = _current_record(model, name, earlier)
-        if operation.action == Action.CREATE and kind != Kind.TOMBSTONE:
+        is_redeclared = name[2].startswith(system_records.OWNER) and value != operation.value
+        if operation.action == Action.CREATE and kind != Kind.TOMBSTONE and not is_redeclared:
             outcome = None, OperationResult(position, skipped=True)
         if operation.action == Action.ATTACH and (kind, value) != (operation.kind, operation.value):
             return Reason.CONFLICT

@@ -12,6 +12,8 @@ from tests.oracle.model_rejections import rejection
 from tests.oracle.writing import transaction
 
 NAMESPACE = "default"
+OWNERS = {"log": "log/", "pair": "k/1"}
+"""The names of the declarations, and the key prefixes that they own."""
 
 
 def value_of(record):
@@ -37,6 +39,7 @@ class SdkModel(Model):
         # Change number -> the state of the changed key after that change.
         self.changes = [merge_model.KeyState()]
         self.key_states = {}  # generation -> [(commit_ts, merge_model.Agent)]
+        self.idempotency_keys = {}  # (user, key) -> the write that used it
         self.merges = []  # (source generation, target generation)
 
     def highest_version(self):
@@ -169,6 +172,15 @@ class SdkModel(Model):
             and version.commit_ts >= generation.first_commit_ts
         }
         return {name: version.commit_ts for name, version in latest.items() if version.kind}
+
+    def ownerships(self, agent, at=None):
+        """The declarations of owned keys, in order of their names."""
+        records = [self.record(agent, system_records.OWNER + name, at) for name in OWNERS]
+        return [
+            system_records.ownership_of(record.key, record.kind, record.value)
+            for record in records
+            if record and record.kind
+        ]
 
     def has_ttl(self, agent, key, at=None):
         """Whether the agent itself wrote this value with a ttl. Forks inherit none."""

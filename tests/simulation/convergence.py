@@ -25,6 +25,7 @@ from tests.simulation.node import LATEST_LEVEL, SimulatedNode
 from tests.simulation.stores import MemoryStore
 from tests.simulation.taggers import check_searches
 from tests.simulation.users import User, Users
+from tests.simulation.webhooks import Webhooks
 from tests.simulation.world import World
 
 _SETTLE_S = 60.0
@@ -50,12 +51,19 @@ class Convergence:
     """The second phase of a run."""
 
     def __init__(
-        self, world: World, clients: Clients, users: Users, bookings: Bookings, erasers: Erasers
+        self,
+        world: World,
+        clients: Clients,
+        users: Users,
+        bookings: Bookings,
+        webhooks: Webhooks,
+        erasers: Erasers,
     ) -> None:
         self._world = world
         self._clients = clients
         self._users = users
         self._bookings = bookings
+        self._webhooks = webhooks
         self._erasers = erasers
         self._is_writing = False
 
@@ -262,6 +270,7 @@ class Convergence:
             self._bookings.check(view)
             if self._world.options.has("attributes") and not leader.machine.head.erasures:
                 check_searches(view)
+            self._webhooks.check(view)
         self._erasers.check(leader)
         restores.check(self._world, leader)
         self._world.count("event: committed")
@@ -270,7 +279,7 @@ class Convergence:
         if self._world.options.has("holders"):
             LeaseChecker(self._world).check()
         others = "attributes", "holders", "bookings", "erasers", "retention", "uploads"
-        if self._world.options.has(*others):
+        if self._world.options.has(*others, "idempotency-keys"):
             history = [*commits_of_others(events), *history]
         validate(history)
         for problem in order.check(history, events):

@@ -80,6 +80,8 @@ WORKLOADS = {
     "follower-reads": 0.6,
     # Clients hold leases and pause beyond their expiry, and values expire.
     "holders": 0.25,
+    # Clients repeat payments under idempotency keys.
+    "idempotency-keys": 0.25,
     # Members move to other addresses, and slow leaders step down.
     "maintenance": 0.2,
     # The disks of removed members come back.

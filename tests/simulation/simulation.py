@@ -23,6 +23,7 @@ from tests.simulation.options import Options
 from tests.simulation.taggers import Taggers
 from tests.simulation.uploaders import Uploaders
 from tests.simulation.users import Users, virtual_sdk
+from tests.simulation.webhooks import Webhooks
 from tests.simulation.world import Report, World
 
 
@@ -36,6 +37,7 @@ class Simulation:
             self.users = Users(world)
         self._lease_holders = LeaseHolders(world)
         self._bookings = Bookings(world)
+        self._webhooks = Webhooks(world)
         self._erasers = Erasers(world)
         self._uploaders = Uploaders(world)
         self._faults = Faults(world, self._clients)
@@ -67,7 +69,9 @@ class Simulation:
 
     def settle(self) -> None:
         """Heal the cluster, and raise Violation unless it recovers completely."""
-        Convergence(self.world, self._clients, self.users, self._bookings, self._erasers).settle()
+        Convergence(
+            self.world, self._clients, self.users, self._bookings, self._webhooks, self._erasers
+        ).settle()
         self._uploaders.check()
 
     def _run_phases(self) -> None:
@@ -79,6 +83,7 @@ class Simulation:
         self.users.begin()
         self._lease_holders.begin()
         self._bookings.begin()
+        self._webhooks.begin()
         self._erasers.begin()
         Taggers(world).begin()
         self._uploaders.begin()
