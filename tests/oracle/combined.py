@@ -195,7 +195,11 @@ class Scenario:
         steps.log("start; values that expire:", expiring_keys)
         eventually(lambda: not any(steps.admin.get_state(*name).exists for name in expiring_keys))
         eventually(lambda: not (is_restored and steps.admin.leases.list()))
-        model.horizon = model.commit_ts
+        # The commits of a restore are a day old too. They precede the expiry of values.
+        new_events = steps.admin.replay(start_ts=model.commit_ts + 1, everything=True)
+        first_writes = [event.operations[0] for event in new_events]
+        by_restore = sum(write.system_change is not None for write in first_writes)
+        model.horizon = model.commit_ts + by_restore * is_restored
         for operation in steps.adopt():
             name = operation.agent_id, operation.key
             is_expiry = not operation.kind and name in expiring_keys
