@@ -102,8 +102,9 @@ def client_commit(data: bytes) -> None:
         return
     with contextlib.suppress(RequestError):
         validation.check_transaction(*commits.transaction_from_wire(request))
-        validators.check_idempotency_key(request)
-        idempotency.key_digest(request.idempotency_key.namespace, request.idempotency_key.key)
+        key = request.idempotency_key
+        validation.check_idempotency_key(key.namespace, key.key)
+        idempotency.key_digest(key.namespace, key.key)
 
 
 def agent_search(data: bytes) -> None:

@@ -25,6 +25,7 @@ from statehouse import (
     InvalidRequestError,
     NotAuthenticatedError,
     OverloadedError,
+    Ownership,
     PermissionDeniedError,
     Quota,
     Scan,
@@ -659,6 +660,16 @@ def test_idempotency_keys_belong_to_their_user(secure):
         assert pay() == pay() == admin.get_state("bob", "order/7").commit_ts
         bob.transact(lambda tx: tx.put("bob", "order/8", "paid"), idempotency_key="order-8")
         assert admin.get("bob", "order/8") == "paid"
+
+
+@pytest.mark.parametrize("verb", ["read", "write", "erase"])
+def test_any_permission_on_an_agent_shows_who_owns_its_keys(secure, verb):
+    chat, user = Ownership("chat", ["turn/*"]), f"may-{verb}"
+    secure.create_user(user, Grant.on("owned/a", verb))
+    with secure.client(namespace="owned") as admin, secure.client(user, namespace="owned") as other:
+        admin.transact(lambda tx: tx.own("a", chat))
+        assert other.ownerships.list("a") == [chat]
+        assert denied(other.ownerships.list, "b").endswith("owned/b")
 
 
 def test_provenance_neither_discloses_nor_probes_hidden_agents(secure):

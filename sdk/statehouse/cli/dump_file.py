@@ -42,7 +42,7 @@ class Commit(NamedTuple):
     """Changes to make in this order."""
 
     entries: list[Entry]
-    metadata: dict[str, str]
+    metadata: dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)

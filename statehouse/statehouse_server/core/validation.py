@@ -62,6 +62,12 @@ def check_scope(namespace: str, agent_id: str, prefix: str) -> None:
         check_name(prefix, "prefix")
 
 
+def check_idempotency_key(namespace: str, key: str) -> None:
+    """Checks the names of an idempotency key."""
+    check_name(namespace, "idempotency_key.namespace")
+    check_name(key, "idempotency_key.key")
+
+
 def check_page(prefix: str, after: str) -> None:
     """Checks a pagination cursor: empty, or a name with the list's prefix."""
     if not after:

@@ -48,11 +48,8 @@ def check_key_prefix(request: Any) -> None:
 # -- StateService
 
 
-def check_idempotency_key(
-    request: state_pb2.CommitRequest | state_pb2.GetIdempotencyKeyRequest,
-) -> None:
-    validation.check_name(request.idempotency_key.namespace, "idempotency_key.namespace")
-    validation.check_name(request.idempotency_key.key, "idempotency_key.key")
+def check_idempotency_key(request: state_pb2.GetIdempotencyKeyRequest) -> None:
+    validation.check_idempotency_key(request.idempotency_key.namespace, request.idempotency_key.key)
 
 
 def check_get(request: state_pb2.GetRequest | history_pb2.ExplainRequest) -> None:
