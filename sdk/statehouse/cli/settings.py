@@ -5,11 +5,10 @@ The root command creates the settings. Its options may also follow a subcommand.
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from statehouse import config
-from statehouse._values.formatting import AGE
+from statehouse._values.times import SECONDS_PER_UNIT, time_in
 from statehouse.cli import output
 from statehouse.config import DEFAULT_NAMESPACE, DEFAULT_TIMEOUT_S
 from statehouse.errors import InvalidRequestError, NotFoundError
@@ -189,47 +188,16 @@ def connection_options(function: Function) -> Function:
 def point(text: str) -> Point:
     """Parse a commit_ts, an ISO 8601 date or time, an age such as "1h ago", or a label.
 
-    It is a click type. As in journalctl, the default time zone is the local one, and a date means
-    its first instant.
+    It is a click type.
     """
     if not text:
         raise click.BadParameter("expected a commit_ts, a timestamp or a label")
     if text.isascii() and text.isdigit():
         return int(text)
     try:
-        if age := AGE.fullmatch(text):
-            return datetime.now(UTC) - timedelta(seconds=_seconds(age[1]))
-        try:
-            timestamp = datetime.fromisoformat(text)
-        except ValueError:
-            return text
-        return timestamp if timestamp.tzinfo else timestamp.astimezone()
-    except (OverflowError, OSError, ValueError):
-        raise click.BadParameter(f"{text!r} is out of range") from None
-
-
-_SECONDS_PER_UNIT = {
-    name: seconds
-    for names, seconds in {
-        "s sec secs second seconds": 1,
-        "m min mins minute minutes": 60,
-        "h hr hrs hour hours": 3600,
-        "d day days": 24 * 3600,
-        "w week weeks": 7 * 24 * 3600,
-    }.items()
-    for name in names.split()
-}
-_DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?) *([a-z]+) *")
-
-
-def _seconds(text: str) -> float:
-    """Parse a duration such as "90s", "1h30m" or "2 days"."""
-    parts = _DURATION_PART.findall(text.lower())
-    if _DURATION_PART.sub("", text.lower()) or not all(
-        unit in _SECONDS_PER_UNIT for _, unit in parts
-    ):
-        raise click.BadParameter(f"{text!r} is not a valid duration; examples: 90s, 1h30m, 2 days")
-    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
+        return time_in(text, datetime.now(UTC)) or text
+    except InvalidRequestError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def duration(text: str) -> int:
@@ -238,7 +206,7 @@ def duration(text: str) -> int:
     It rejects shorter units: in a retention rule, "6m" could be meant as months.
     """
     if text[:-1].isdigit() and text[-1:] in ("h", "d", "w"):
-        return int(text[:-1]) * _SECONDS_PER_UNIT[text[-1]]
+        return int(text[:-1]) * SECONDS_PER_UNIT[text[-1]]
     raise click.BadParameter(f"{text!r} is not a valid duration; examples: 12h, 30d, 8w")
 
 

@@ -16,6 +16,7 @@ from statehouse.console import costs, formatting, markdown, memory, timeline, tr
 from statehouse.console.live import ChangeFeed
 from statehouse.console.nodes import Nodes
 from statehouse.console.queries import NamespaceView, before, open_view
+from statehouse.conversations.filters import ThreadFilter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +103,10 @@ class RequestContext:
     def number(self, name: str) -> int | None:
         """Return an integer query parameter, or None if it is missing or invalid."""
         return formatting.number_in(self.text(name))
+
+    def thread_filter(self) -> ThreadFilter:
+        """Return the filter of threads in the query parameters."""
+        return ThreadFilter.from_query(self.texts)
 
     @property
     def client(self) -> AsyncStatehouse:

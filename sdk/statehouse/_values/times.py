@@ -1,0 +1,53 @@
+"""Parses the times that people type."""
+
+import re
+from datetime import datetime, timedelta
+from typing import Final
+
+from statehouse._values.formatting import AGE
+from statehouse.errors import InvalidRequestError
+
+SECONDS_PER_UNIT: Final = {
+    name: seconds
+    for names, seconds in {
+        "s sec secs second seconds": 1,
+        "m min mins minute minutes": 60,
+        "h hr hrs hour hours": 3600,
+        "d day days": 24 * 3600,
+        "w week weeks": 7 * 24 * 3600,
+    }.items()
+    for name in names.split()
+}
+_DURATION_PART: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?) *([a-z]+) *")
+
+
+def time_in(text: str, now: datetime) -> datetime | None:
+    """Parse an ISO 8601 date or time, or an age such as "1h ago". Return None for other text.
+
+    As in journalctl, the default time zone is the local one, and a date means its first instant.
+
+    Raises:
+        InvalidRequestError: The age is malformed, or the time is out of range.
+    """
+    age = AGE.fullmatch(text)
+    age_s = _seconds(age[1]) if age else None
+    try:
+        if age_s is not None:
+            return now - timedelta(seconds=age_s)
+        try:
+            timestamp = datetime.fromisoformat(text)
+        except ValueError:
+            return None
+        return timestamp if timestamp.tzinfo else timestamp.astimezone()
+    except (OverflowError, OSError, ValueError):
+        raise InvalidRequestError(f"{text!r} is out of range") from None
+
+
+def _seconds(text: str) -> float:
+    """Parse a duration such as "90s", "1h30m" or "2 days"."""
+    parts = _DURATION_PART.findall(text.lower())
+    if _DURATION_PART.sub("", text.lower()) or not all(
+        unit in SECONDS_PER_UNIT for _, unit in parts
+    ):
+        raise InvalidRequestError(f"{text!r} is not a valid duration; examples: 90s, 1h30m, 2 days")
+    return sum(float(number) * SECONDS_PER_UNIT[unit] for number, unit in parts)
