@@ -15,7 +15,7 @@ from statehouse.conversations import is_framework_key
 from statehouse.conversations.model import Conversation, DecodedCommit, Step
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.models.diff import Diff
-from statehouse.models.events import ReplayEvent, format_metadata
+from statehouse.models.events import Operation, ReplayEvent, format_metadata
 from statehouse.models.explanation import ExplainedCommit, Explanation
 
 raw_option = click.option(
@@ -56,12 +56,13 @@ class EventFormatter:
     ) -> Iterator[ReplayEvent | str]:
         if decoded is not None:
             header = f"{format_ts(event.committed_at)}  ts={event.commit_ts}"
-            if not decoded.steps and all(operation.deleted for operation in event.operations):
-                deleted = f"deleted {len(event.operations)} keys"
+            operations = [op for op in event.operations if not _is_bookkeeping(op)]
+            if not decoded.steps and operations and all(op.deleted for op in operations):
+                deleted = f"deleted {len(operations)} keys"
                 yield "  ".join([header, deleted, *format_metadata(event.metadata)])
             for step in decoded.steps:
                 yield from (f"{header}  {line}" for line in self._new_lines(step))
-            others = [op for op in event.operations if op.key not in decoded.keys]
+            others = [op for op in operations if op.key not in decoded.keys]
             event = replace(event, operations=others)
         yield from self._settings.entries([event], self._verbose)
 
@@ -104,6 +105,12 @@ def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[st
     return [
         f"[{name}]  {line}" if name else line for line in step.lines(width_max) or [step.status]
     ]
+
+
+def _is_bookkeeping(operation: Operation) -> bool:
+    """Return whether this is a system record that integrations write along with their keys."""
+    change = operation.system_change
+    return change is not None and change.kind in ("attributes", "ownership")
 
 
 def _has_framework_keys(agent: str, commit: ReplayEvent | ExplainedCommit) -> bool:
