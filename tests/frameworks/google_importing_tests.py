@@ -132,10 +132,10 @@ async def test_each_event_is_a_commit_with_its_state(statehouse, file):
 async def test_an_interrupted_import_resumes(ours, file, monkeypatch):
     write_event = google_adk_records.write_event
 
-    async def fail_at_the_photo(writer, agent_id, item, revision):
+    async def fail_at_the_photo(client, tx, agent_id, item, revision):
         if item["id"] == "photo":
             raise UnavailableError("no leader")
-        await write_event(writer, agent_id, item, revision)
+        await write_event(client, tx, agent_id, item, revision)
 
     with monkeypatch.context() as patch:
         patch.setattr(google_adk_records, "write_event", fail_at_the_photo)

@@ -69,7 +69,7 @@ def test_fast_path_agrees_with_full_validation(value):
 
 @given(st.binary())
 def test_bytes_round_trip_and_differ_from_text(data):
-    assert codec.encode(data) == (data, False)
+    assert codec.encode(data) == codec.Encoded(data, False)
     assert round_trip(data) == data
 
 
