@@ -181,10 +181,52 @@ def test_no_actor_or_reason_hides_a_writer_or_a_reader(client):
     client.put("policy", "limit", 100, reason="review")
     with client.begin_transaction(actor="langgraph", reason="read") as tx:
         tx.put("policy", "limit", tx.get("policy", "limit") * 10)
+        tx.put("policy", "reviewed", True)
 
     assert conversations.written_by(client, "policy", "limit").commit_ts == tx.commit_ts
     (reader,) = conversations.impact(client, "policy", "limit", 1).readers
     assert reader.commit_ts == tx.commit_ts
+
+
+def test_a_commit_that_only_replaces_the_version_is_a_correction(client):
+    client.put("policy", "limit", 1000)
+    for agent in ("bob", "ann", "policy"):
+        with client.begin_transaction() as tx:
+            tx.put(agent, "limit", tx.get("policy", "limit") // 10)
+
+    impact = conversations.impact(client, "policy", "limit", 1)
+    assert [reader.agent_id for reader in impact.readers] == ["bob", "ann"]
+    assert [commit.commit_ts for commit in impact.corrections] == [tx.commit_ts]
+
+
+@pytest.mark.parametrize("undo", ["revert", "rollback"])
+def test_undoing_several_keys_is_not_a_read(client, undo):
+    commits = []
+    for value in (100, 1000):
+        with client.begin_transaction() as tx:
+            tx.put("policy", "limit", value)
+            tx.put("policy", "other", value)
+        commits.append(tx.commit_ts)
+    getattr(client, undo)("policy", commits[undo == "revert"])
+
+    assert client.get_state("policy", "limit").value == 100
+    assert conversations.impact(client, "policy", "limit", 2).readers == ()
+
+
+def test_a_search_records_the_rank_of_each_hit(client):
+    client.put("notes", "a", "pear")
+    client.put("notes", "b", "pear and plum")
+    with client.begin_transaction() as tx:
+        tx.search("notes", "pear plum")
+        with pytest.raises(InvalidRequestError, match="rank"):
+            tx.observe("notes", client.get_state("notes", "a"), rank=-1)
+        tx.put("bob", "answer", 1)
+
+    assert {read.key: read.rank for read in client.explain("bob", "answer").root.reads} == {
+        "b": 1,
+        "a": 2,
+    }
+    assert conversations.impact(client, "notes", "a").readers[0].read.rank == 2
 
 
 def test_missing_versions(client):

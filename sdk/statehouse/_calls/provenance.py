@@ -22,9 +22,9 @@ class Provenance:
         self._fields: dict[tuple[bytes, int | None], bytes] = {}
         self._size_bytes = 0
 
-    def observe(self, address: bytes, version: int, read_at: int) -> None:
+    def observe(self, address: bytes, version: int, read_at: int, rank: int) -> None:
         """Record that the transaction read this version of a key at commit_ts `read_at`."""
-        self._add(address, version, commits.observation(address, version, read_at))
+        self._add(address, version, commits.observation(address, version, read_at, rank))
 
     def link(self, address: bytes) -> None:
         """Record as causes the commits that write keys with the prefix in `address`."""

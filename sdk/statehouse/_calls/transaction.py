@@ -378,7 +378,9 @@ class BaseTransaction:
         if not self._add_conditions(address, version, absent, unchanged_since):
             raise errors.InvalidRequestError("require() needs version, absent or unchanged_since")
 
-    def observe(self, agent_id: str, record: StateResult, *, namespace: str | None = None) -> None:
+    def observe(
+        self, agent_id: str, record: StateResult, *, namespace: str | None = None, rank: int = 0
+    ) -> None:
         """Record a version that was read outside this transaction as one of its inputs.
 
         `explain` and `impact` follow it like a read, but it is not a precondition: the transaction
@@ -390,9 +392,11 @@ class BaseTransaction:
             agent_id: The agent that was read.
             record: The result of the read. It must come from the same cluster.
             namespace: The agent's namespace, if it is not the transaction's.
+            rank: Its position in the results of a search, from 1. If a version is observed twice,
+                the first call counts.
 
         Raises:
-            InvalidRequestError: A name is invalid. The transaction stays usable.
+            InvalidRequestError: A name or the rank is invalid. The transaction stays usable.
             TransactionError: The transaction has ended, or its outcome is unknown.
 
         Example:
@@ -404,7 +408,9 @@ class BaseTransaction:
             ```
         """
         address = self._address(agent_id, record.key, namespace)
-        self._inputs().observe(address, record.version, record.served_at)
+        if type(rank) is not int or not 0 <= rank < 2**32:
+            raise errors.InvalidRequestError(f"rank must be from 0 to 2**32 - 1, got {rank!r}")
+        self._inputs().observe(address, record.version, record.served_at, rank)
 
     def link(self, agent_id: str, prefix: str, *, namespace: str | None = None) -> None:
         """Record every commit that writes under a key prefix, even a later one, as a cause.
@@ -945,8 +951,8 @@ class BaseTransaction:
         elif served_at != self._read_at:
             # A concurrent first read chose the snapshot while this one was in flight.
             hits, _ = await search.search(session, query, self._read_at)
-        for hit in hits:
-            self.observe(query.agent_id, hit.record, namespace=query.namespace)
+        for rank, hit in enumerate(hits, 1):
+            self.observe(query.agent_id, hit.record, namespace=query.namespace, rank=rank)
         return hits
 
     async def _read_all(self, session: Session, queries: tuple[Get | Scan, ...]) -> list[Any]:

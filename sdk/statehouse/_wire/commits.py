@@ -76,9 +76,10 @@ def expects_unchanged_since(address: bytes, commit_ts: int) -> bytes:
     return field(_PRECONDITION, address + b"\x30" + varint(commit_ts))
 
 
-def observation(address: bytes, version: int, read_at: int) -> bytes:
+def observation(address: bytes, version: int, read_at: int, rank: int) -> bytes:
     """Encode that the key had this version at commit_ts `read_at`."""
-    return field(b"\x42", address + b"\x20" + varint(version) + b"\x28" + varint(read_at))
+    numbers = b"\x20" + varint(version) + b"\x28" + varint(read_at) + b"\x30" + varint(rank)
+    return field(b"\x42", address + numbers)
 
 
 def link(address: bytes) -> bytes:

@@ -7,6 +7,7 @@ import click
 from statehouse._values.formatting import format_ts, format_value_summary
 from statehouse.cli import output
 from statehouse.cli.conversation import diff_lines, explanation_lines, raw_option
+from statehouse.cli.explanation import TREE_LINES_MAX, short_lines
 from statehouse.cli.settings import (
     Point,
     Settings,
@@ -85,19 +86,27 @@ def _row(name: str, setter: KeyVersion | FieldBlame) -> tuple[object, ...]:
     show_default=True,
     help="Maximum number of commits.",
 )
+@click.option("--full", is_flag=True, help="Print the whole tree, however long it is.")
 @raw_option
-def explain(settings: Settings, agent: str, key: str, raw: bool, **options: Any) -> None:
+def explain(
+    settings: Settings, agent: str, key: str, full: bool, raw: bool, **options: Any
+) -> None:
     """Show the provenance of the value of KEY of AGENT.
 
     Prints a tree: the commit that wrote the value, then recursively the commits that it read from
     or was caused by. Each commit is expanded once. The commits of a framework integration are
     shown as messages and tool calls.
+
+    A long tree is summarized as the value and its inputs: those that had changed first, then by
+    search rank.
     """
     check_one_point(options)
     explanation = settings.client.explain(agent, key, **options)
     if explanation.root is not None or settings.json:
         is_raw = raw or settings.json
         lines = explanation.tree() if is_raw else explanation_lines(settings, explanation)
+        if explanation.root and len(lines) > TREE_LINES_MAX and not (full or is_raw):
+            lines = list(short_lines(settings.client, explanation, explanation.root, lines[0]))
         settings.show(explanation, "\n".join(lines))
     if explanation.root is None:
         output.fail(f"Key not found: agent {agent!r} has no {key!r} at that point")

@@ -9,7 +9,7 @@ from statehouse._values.formatting import format_ts, one_line
 from statehouse.cli import output
 from statehouse.cli.conversation import step_lines
 from statehouse.cli.settings import Settings, command
-from statehouse.conversations import AgentCommit
+from statehouse.conversations import AgentCommit, Step
 from statehouse.models.events import format_metadata
 from statehouse.models.impact import Impact
 
@@ -34,7 +34,8 @@ def impact(
     """List the steps and transactions that read a version of KEY of AGENT.
 
     This is the reverse of explain. It scans the commits since the version was written, and lists
-    those that you may read.
+    those that you may read, each step with the answer that followed. A commit that only replaced
+    the version is listed separately.
     """
     with output.live_line() as show:
         page = conversations.impact(
@@ -62,6 +63,9 @@ def _lines(page: Impact[AgentCommit]) -> Iterator[str]:
     )
     for reader in page.readers:
         yield from _reader_lines(reader, page.namespace)
+    for commit in page.corrections:
+        parts = [f"replaced by ts={commit.commit_ts}", format_ts(commit.committed_at)]
+        yield "  ".join([*parts, *format_metadata(commit.metadata)])
 
 
 def _reader_lines(reader: AgentCommit, namespace: str) -> Iterator[str]:
@@ -71,6 +75,9 @@ def _reader_lines(reader: AgentCommit, namespace: str) -> Iterator[str]:
     header = one_line("  ".join(parts))
     for step in reader.steps:
         yield from (f"{header}  {line}" for line in step_lines(step))
+    if reader.answer and not any(reader.answer in step.messages for step in reader.steps):
+        answer = Step("", 0, messages=(reader.answer,))
+        yield from (f"{header}  then {line}" for line in answer.lines())
     if not reader.steps:
         keys, omitted_count = (
             ", ".join(reader.keys[:_KEYS_SHOWN_MAX]),

@@ -91,6 +91,9 @@ def application(console: Console, token: str, port: int, public_url: str = "") -
         context = RequestContext(console, request)
         return context.page("error.html", status=status, error=str(error), retry=status == 503)
 
+    async def unknown_url(request: Request, _: Exception) -> Response:
+        return await client_error(request, NotFoundError(f"There is no page {request.url.path}."))
+
     async def internal_error(request: Request, _: Exception) -> Response:
         message = "Internal error in the console. Check its terminal output for details."
         return RequestContext(console, request).page(
@@ -110,7 +113,11 @@ def application(console: Console, token: str, port: int, public_url: str = "") -
     routes += [Route(path, endpoint(show), methods=["GET", "POST"]) for path, show in FORMS.items()]
     pages = Starlette(
         lifespan=lifespan,
-        exception_handlers={StatehouseError: client_error, Exception: internal_error},
+        exception_handlers={
+            404: unknown_url,
+            StatehouseError: client_error,
+            Exception: internal_error,
+        },
         routes=[
             *routes,
             Route("/events", endpoint(events)),

@@ -15,14 +15,13 @@ from statehouse import (
     TrimmedError,
 )
 from statehouse.console import formatting
+from statehouse.console.markdown import excerpt
 from statehouse.console.queries import NamespaceView
-from statehouse.console.transcript import applied_at, last_text
 from statehouse.conversations import AgentCommit, Step
+from statehouse.conversations.causes import question_before, replaced_value
 from statehouse.integrations.langgraph import store_layout as store
 from statehouse.integrations.langgraph.layout import STORE_WRITES
 
-PROMPT_LOOKBACK_STEPS: Final = 16
-"""How far to look back from a write for the user's message that led to it."""
 WRITES_MAX: Final = 8
 """Maximum number of commits to the store that are looked up for one step."""
 
@@ -54,14 +53,6 @@ class Memory:
     before: Any
     value: Any
     origin: Origin | None
-
-
-def memory_name(agent_id: str, key: str) -> str:
-    """Name a key as the application does: a store item by its namespace and key."""
-    if not _is_store_item(agent_id, key):
-        return f"{agent_id}/{key}"
-    labels, name = store.item_names(agent_id, key, {})
-    return "/".join([*labels, name])
 
 
 def _is_store_item(agent_id: str, key: str) -> bool:
@@ -132,7 +123,10 @@ async def read_memory(view: NamespaceView, target: Read, *, with_origin: bool = 
             view.of(target.namespace), target.agent_id, target.key, target.version
         )
     is_erased = item.operation is not None and item.operation.erased
-    return Memory(target, item.is_retained, is_erased, item.before, item.value, origin)
+    before = item.before
+    if item.operation and not is_erased and before == item.value:
+        before = await replaced_value(view.client, target)
+    return Memory(target, item.is_retained, is_erased, before, item.value, origin)
 
 
 async def read_origin(view: NamespaceView, agent_id: str, key: str, version: int) -> Origin | None:
@@ -140,10 +134,5 @@ async def read_origin(view: NamespaceView, agent_id: str, key: str, version: int
     commit, prompt = None, ""
     with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
         commit = await view.written_by(agent_id, key, version)
-        if commit and commit.steps:
-            step = commit.steps[-1]
-            conversation = await view.of(commit.namespace).conversation(
-                commit.agent_id, applied_at(step), step.path, PROMPT_LOOKBACK_STEPS
-            )
-            prompt = last_text(conversation.steps, "user")
+        prompt = excerpt(await question_before(view.client, commit)) if commit else ""
     return Origin(commit, prompt) if commit else None

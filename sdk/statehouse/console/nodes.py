@@ -22,8 +22,10 @@ class Node:
 class Nodes:
     """The most recently polled state of the cluster."""
 
-    def __init__(self, client: AsyncStatehouse) -> None:
+    def __init__(self, client: AsyncStatehouse, *, is_embedded: bool = False) -> None:
         self._client = client
+        # A call to a data directory may have to start its node, and holds up no other node's poll.
+        self._timeout_s = None if is_embedded else POLL_TIMEOUT_S
         self.members: tuple[Node, ...] = ()
 
     async def watch(self) -> None:
@@ -41,7 +43,7 @@ class Nodes:
 
     async def _poll_node(self, address: str) -> Node:
         try:
-            async with asyncio.timeout(POLL_TIMEOUT_S):
+            async with asyncio.timeout(self._timeout_s):
                 status = await self._client.cluster.status(address or None)
                 return Node(address or status.address, status)
         except TimeoutError:

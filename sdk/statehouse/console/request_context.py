@@ -12,11 +12,13 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse
 
 from statehouse import ABSENT, AsyncStatehouse
-from statehouse.console import costs, formatting, markdown, memory, timeline, transcript
+from statehouse.console import costs, formatting, markdown, timeline, transcript
 from statehouse.console.live import ChangeFeed
 from statehouse.console.nodes import Nodes
 from statehouse.console.queries import NamespaceView, before, open_view
 from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations.prices import has_list_prices
+from statehouse.integrations.langgraph.store_layout import memory_name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +56,7 @@ def _templates() -> Environment:
         before,
         costs.cost_of,
         costs.tokens_of,
+        has_list_prices,
         formatting.dollars,
         formatting.fields,
         formatting.headline,
@@ -68,7 +71,7 @@ def _templates() -> Environment:
         markdown.image,
         markdown.markdown,
         markdown.without_image_markers,
-        memory.memory_name,
+        memory_name,
         timeline.bars_path,
         transcript.has_content,
         transcript.last_text,
@@ -139,6 +142,7 @@ class RequestContext:
             ago=partial(formatting.ago, now=self.now),
             clock=partial(formatting.clock, now=self.now),
             console=self.console,
+            is_running=partial(transcript.is_running, now=self.now),
             read_at=self.head,
             link=self.link,
             namespace=self.namespace,

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import os
 import secrets
 import socket
 import time
@@ -15,6 +16,7 @@ from urllib.parse import urlsplit
 import uvicorn
 
 from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse.config import resolve
 from statehouse.console.app import application
 from statehouse.console.auth import LOOPBACK
 from statehouse.console.nodes import Nodes
@@ -89,10 +91,11 @@ async def _serve(
     host = f"[{settings.host}]" if ":" in settings.host else settings.host
     token = secrets.token_urlsafe(24)
     options = settings.url, settings.namespace, settings.timeout_s
+    is_embedded = bool(resolve(*options, os.environ, settings.credentials).directory)
     async with AsyncStatehouse(*options, credentials=settings.credentials, tracing=False) as client:
         console = Console(
             client=client,
-            nodes=Nodes(client),
+            nodes=Nodes(client, is_embedded=is_embedded),
             feeds={},
             now=lambda: datetime.fromtimestamp(time.time_ns() / 1e9, UTC),
             actor=settings.actor,
@@ -101,7 +104,9 @@ async def _serve(
         )
         await console.nodes.poll()
         await console.nodes.poll()  # The first call only discovered the members.
-        if not console.nodes.up:
+        if not console.nodes.up and is_embedded:
+            warn(f"{console.nodes.members[0].problem}. The console keeps trying to open it.")
+        elif not console.nodes.up:
             location = f"{settings.url} " if settings.url else ""
             warn(
                 f"The cluster {location}is unreachable: {console.nodes.members[0].problem}. Check"

@@ -3,17 +3,21 @@
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
 from typing import Final
 
 from statehouse import NotFoundError
 from statehouse.console.markdown import excerpt
 from statehouse.console.queries import NamespaceView
 from statehouse.conversations import Conversation, Interrupt, Message, ResumePoint, Step
+from statehouse.conversations.causes import applied_at
 
 STEPS_PER_PAGE: Final = 40
 """The size of a page. It does not depend on the length of the conversation."""
 LATER_COMMITS: Final = 24
 """A page continues for this many commits after the selected one."""
+RUNNING_MAX: Final = timedelta(minutes=10)
+"""A process that dies leaves no record, so an older step without a result is only "unfinished"."""
 _MIDDLEWARE_NODE_SUFFIXES: Final = (
     ".before_agent",
     ".before_model",
@@ -167,9 +171,10 @@ async def read_transcript(view: NamespaceView, agent_id: str, position: Position
     return Transcript(page, next(iter(page.steps), None), later)
 
 
-def applied_at(step: Step) -> int:
-    """Return the first commit whose state includes the result of a step."""
-    return max(step.commit_ts, step.resume.commit_ts if step.resume else 0)
+def is_running(step: Step, now: datetime) -> bool:
+    """Return whether a step of the latest state has no result yet, and began only recently."""
+    is_recent = step.started_at is not None and now - step.started_at < RUNNING_MAX
+    return step.status == "pending" and is_recent
 
 
 async def _next_commit(view: NamespaceView, agent_id: str, at: int) -> int | None:

@@ -1,6 +1,6 @@
 """Attributes a version of a key to the step that wrote it and the steps that read it."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.decoders import installed, is_framework_key
-from statehouse.conversations.model import AgentCommit, DecodedCommit
+from statehouse.conversations.model import INPUT, AgentCommit, DecodedCommit, Message, Step
 from statehouse.conversations.reading import check_positive, decode_keys
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.models.events import ReplayEvent
@@ -20,6 +20,11 @@ Progress = Callable[[int, int], object]
 
 _LINKED_COMMITS_MAX: Final = 64
 """The maximum number of linked commits to fetch. Each attempt of a step may make several."""
+
+_FOLLOWING_COMMITS_PER_PAGE: Final = 16
+_FOLLOWING_COMMITS_MAX: Final = 1024
+"""How far to follow a run for its answer."""
+_TURN_STARTS: Final = (INPUT, "fork")
 
 
 class Key(NamedTuple):
@@ -45,6 +50,7 @@ async def impact(
 
     This is `Statehouse.impact`, with each commit attributed to an agent and decoded into steps.
     Versions that only replaced the attachment, as in a backfill, count as the same value.
+    A commit that only replaced or undid the version is a correction, not a reader.
 
     Args:
         client: The client.
@@ -73,25 +79,34 @@ async def impact(
     options: dict[str, Any] = {"last_version": last_version, "progress": progress}
     trimmed, end = origin.is_trimmed, 0
     readers: list[AgentCommit] = []
+    corrections: list[AgentCommit] = []
     while True:
         remaining = limit and limit - len(readers)
         page = await resolved(
             client.impact(agent_id, key, origin.first, limit=remaining, after=after, **options)
         )
-        readers += _readers(page.readers, address)
+        for event in page.readers:
+            if not _only_attaches(event, address):
+                commit = replace(
+                    _agent_commit(event, address), read=next(iter(event.reads or ()), None)
+                )
+                is_correction = await _is_correction(client, event, origin.commit_ts)
+                (corrections if is_correction else readers).append(commit)
         trimmed, end = trimmed or page.trimmed, end or page.served_at
-        # Attaches are not readers, so a page of the client may not fill ours.
+        # Attaches and corrections are not readers, so a page of the client may not fill ours.
         if page.next is None or page.next >= end or len(readers) == limit:
             break
         after = page.next
+    decoded = _with_steps(readers, await _decode(client, readers))
     return Impact(
         *address,
         version=origin.requested,
         commit_ts=origin.commit_ts,
-        readers=_with_steps(readers, await _decode(client, readers)),
+        readers=tuple([replace(row, answer=await _answer(client, row)) for row in decoded]),
         next=page.next,
         trimmed=trimmed,
         served_at=page.served_at,
+        corrections=tuple(corrections),
     )
 
 
@@ -227,12 +242,34 @@ async def _attaches(
 # -- Commits as steps
 
 
-def _readers(events: Sequence[ReplayEvent], key: Key) -> list[AgentCommit]:
-    return [
-        replace(_agent_commit(event, key), read=next(iter(event.reads or ()), None))
-        for event in events
-        if not _only_attaches(event, key)
+async def _is_correction(client: Client, event: ReplayEvent, written_at: int) -> bool:
+    """Whether a reader left nothing behind that can depend on the version of commit `written_at`.
+
+    It either changed only that key, or also put others of its agent back to how they were before.
+    """
+    written = {Key(row.namespace, row.agent_id, row.key) for row in event.operations}
+    for read in event.reads or ():
+        key = Key(read.namespace, read.agent_id, read.key)
+        if written == {key}:
+            return True
+        is_one_agent = all(other[:2] == key[:2] and other.key for other in written)
+        if key not in written or not is_one_agent or written_at < 2:
+            return False
+        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+            for other in (key, *(written - {key})):
+                if not await _is_same(client, other, written_at - 1, event.commit_ts):
+                    return False
+            return True
+    return False
+
+
+async def _is_same(client: Client, key: Key, *points: int) -> bool:
+    first, second = [
+        await resolved(client.get_state(key.agent_id, key.key, key.namespace, at=at))
+        for at in points
     ]
+    is_known = not (first.erased or second.erased)
+    return is_known and (first.exists, first.value) == (second.exists, second.value)
 
 
 def _only_attaches(event: ReplayEvent, key: Key) -> bool:
@@ -278,3 +315,55 @@ def _with_steps(
         else commit
         for commit in commits
     )
+
+
+# -- The answer that followed a read
+
+
+async def _answer(client: Client, reader: AgentCommit) -> Message | None:
+    """Return the assistant's last text from a reader's step until the next input."""
+    if not reader.steps:
+        return None
+    answer = None
+    with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+        async with aclosing(_steps_from(client, reader)) as steps:
+            async for step in steps:
+                if _starts_turn(step) and _is_later(step, reader):
+                    break
+                texts = [item for item in step.messages if item.role == "assistant" and item.text]
+                answer = texts[-1] if texts else answer
+    return answer
+
+
+def _starts_turn(step: Step) -> bool:
+    """A run that only resumes, after an approval or a failure, still uses what was read before."""
+    has_question = any(message.role == "user" for message in step.messages)
+    return step.starts_run and (has_question or step.name in _TURN_STARTS)
+
+
+def _is_later(step: Step, reader: AgentCommit) -> bool:
+    """LangGraph may commit a run's input after the steps that follow it."""
+    started_at = reader.steps[-1].started_at
+    if step.started_at and started_at and step.started_at < started_at:
+        return False
+    return all(step.id != own.id for own in reader.steps)
+
+
+async def _steps_from(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
+    """Yield a reader's steps, then the later ones of its conversation and of those around it."""
+    for step in reader.steps:
+        yield step
+    client, path = client.with_options(namespace=reader.namespace), reader.steps[-1].path
+    after, options = reader.commit_ts, {"limit": _FOLLOWING_COMMITS_PER_PAGE, "preview_bytes": 0}
+    for _ in range(_FOLLOWING_COMMITS_MAX // _FOLLOWING_COMMITS_PER_PAGE):
+        events = client.replay(reader.agent_id, after + 1, **cast("dict[str, Any]", options))
+        keys = {
+            event.commit_ts: [row.key for row in event.operations] async for event in each(events)
+        }
+        for commit in (await decode_keys(client, reader.agent_id, keys)).values():
+            for step in commit.steps:
+                if step.path in ("", path) or path.startswith(f"{step.path}|"):
+                    yield step
+        if len(keys) < _FOLLOWING_COMMITS_PER_PAGE:
+            return
+        after = max(keys)

@@ -458,6 +458,7 @@ class AgentCommit(Model):
         keys: The keys that it wrote in that agent.
         steps: The steps that it recorded, if a framework integration made it.
         read: In an `Impact`, what it read. The agent may be a fork that inherited the version.
+        answer: In an `Impact`, the assistant's last text before the next input, if any.
     """
 
     namespace: str
@@ -468,6 +469,7 @@ class AgentCommit(Model):
     keys: tuple[str, ...]
     steps: tuple[Step, ...] = ()
     read: Read | None = None
+    answer: Message | None = None
 
 
 def _run_of(steps: list[Step], *, has_earlier: bool) -> ConversationRun:

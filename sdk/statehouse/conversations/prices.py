@@ -75,6 +75,11 @@ def cost_of_messages(messages: Iterable[Message], at: datetime | None = None) ->
     return total
 
 
+def has_list_prices() -> bool:
+    """Return whether the `prices` extra is installed."""
+    return _library() is not None
+
+
 @cache
 def _library() -> Any:
     try:

@@ -337,6 +337,7 @@ class Read(Model):
         commit_ts: The commit that wrote that version, or 0 if there is none or it was trimmed.
         observed: Whether it was recorded by `observe`, as integrations do, and so was not a
             precondition.
+        rank: Its position in the results of the search that returned it, from 1. Otherwise 0.
     """
 
     namespace: str
@@ -345,6 +346,7 @@ class Read(Model):
     version: int
     commit_ts: int
     observed: bool = False
+    rank: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,8 @@ class Impact(Model, Generic[Reader]):
         trimmed: Whether retention removed history in this page's range, so that readers may be
             missing.
         served_at: The latest commit when the page was read.
+        corrections: The commits that read it only to replace or undo it. Only
+            `statehouse.conversations` separates them from `readers`.
     """
 
     namespace: str
@@ -35,3 +37,4 @@ class Impact(Model, Generic[Reader]):
     next: int | None
     trimmed: bool
     served_at: int
+    corrections: tuple[Reader, ...] = ()

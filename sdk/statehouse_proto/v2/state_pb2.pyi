@@ -910,6 +910,7 @@ class Read(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     COMMIT_TS_FIELD_NUMBER: _builtins.int
     OBSERVED_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     key: _builtins.str
@@ -919,6 +920,8 @@ class Read(_message.Message):
     """The commit that wrote that version. 0: none."""
     observed: _builtins.bool
     """It was recorded as an Observation, not as a precondition."""
+    rank: _builtins.int
+    """The rank of that Observation."""
     def __init__(
         self,
         *,
@@ -928,10 +931,11 @@ class Read(_message.Message):
         version: _builtins.int = ...,
         commit_ts: _builtins.int = ...,
         observed: _builtins.bool = ...,
+        rank: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "commit_ts", b"commit_ts", "key", b"key", "namespace", b"namespace", "observed", b"observed", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "commit_ts", b"commit_ts", "key", b"key", "namespace", b"namespace", "observed", b"observed", "rank", b"rank", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -948,6 +952,7 @@ class Observation(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     READ_AT_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     agent_id: _builtins.str
     key: _builtins.str
@@ -955,6 +960,8 @@ class Observation(_message.Message):
     """0: the key had never been written."""
     read_at: _builtins.int
     """A commit_ts at which it was the key's latest version."""
+    rank: _builtins.int
+    """Its position in the results of a search, from 1. 0: no search returned it."""
     def __init__(
         self,
         *,
@@ -963,10 +970,11 @@ class Observation(_message.Message):
         key: _builtins.str = ...,
         version: _builtins.int = ...,
         read_at: _builtins.int = ...,
+        rank: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "key", b"key", "namespace", b"namespace", "read_at", b"read_at", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "key", b"key", "namespace", b"namespace", "rank", b"rank", "read_at", b"read_at", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -101,7 +101,7 @@ class KeyRange(Struct, frozen=True, array_like=True, gc=False):
     """The commit_ts at which it was read."""
 
 
-class Observation(Struct, frozen=True, array_like=True, gc=False):
+class Observation(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """A version that influenced a transaction. It is recorded, but never checked."""
 
     namespace: str
@@ -110,6 +110,8 @@ class Observation(Struct, frozen=True, array_like=True, gc=False):
     version: int
     read_at: int
     """A commit_ts at which it was the key's latest version."""
+    rank: int = 0
+    """Its position in the results of a search, from 1. 0 if no search returned it."""
 
 
 class Link(Struct, frozen=True, array_like=True, gc=False):
@@ -392,6 +394,7 @@ class ReadRow(Struct, frozen=True, gc=False):
     commit_ts: int
     """0 if the key did not exist."""
     observed: bool = False
+    rank: int = 0
 
 
 class Context(Struct, frozen=True, gc=False):

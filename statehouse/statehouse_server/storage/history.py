@@ -301,7 +301,9 @@ class History:
             commit_ts = 0
             if observation.version:
                 commit_ts = self._read_at(names, observation.version, observation.read_at)
-            yield ReadRow(*names, observation.version, commit_ts, observed=True)
+            yield ReadRow(
+                *names, observation.version, commit_ts, observed=True, rank=observation.rank
+            )
         for precondition in event.body.preconditions:
             names = _names(precondition)
             if precondition.expectation != _VERSION or system_records.is_system_record(*names[1:]):

@@ -65,6 +65,7 @@ class _Lookup(NamedTuple):
     """The version that the transaction named. None for a range read, which skips tombstones."""
     observed: bool = False
     """Whether it is an observation: a read that was only recorded, not checked for conflicts."""
+    rank: int = 0
 
 
 class ImpactSearch:
@@ -115,7 +116,13 @@ class ImpactSearch:
         for observation in observations_of(body):
             if observation.key == key:
                 agent = observation.namespace, observation.agent_id
-                yield _Lookup(*agent, observation.read_at, observation.version, observed=True)
+                yield _Lookup(
+                    *agent,
+                    observation.read_at,
+                    observation.version,
+                    observed=True,
+                    rank=observation.rank,
+                )
         for read in body.preconditions:
             if read.key == key and read.expectation == Expectation.VERSION:
                 yield _Lookup(read.namespace, read.agent_id, body.commit_ts - 1, read.number)
@@ -144,7 +151,7 @@ class ImpactSearch:
         is_read = not _is_delete(ref) if lookup.version is None else version == lookup.version
         if not is_read or not target.includes(ref, version):
             return None
-        return ReadRow(*agent, target.key, version, commit_ts, lookup.observed)
+        return ReadRow(*agent, target.key, version, commit_ts, lookup.observed, lookup.rank)
 
     def _visible_rows(self, body: EventBody) -> list[EventOperationRow]:
         return [

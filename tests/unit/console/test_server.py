@@ -29,14 +29,31 @@ def test_non_loopback_address_requires_a_public_url():
         run(Settings(**SETTINGS | {"host": "0.0.0.0"}, public_url=""), print, print)
 
 
-def test_unreachable_cluster_is_only_a_warning():
+def warnings_at_start(**settings):
     warnings = []
 
     def ready(address):
         raise InterruptedError(address)
 
     with pytest.raises(InterruptedError, match="http://127"):
-        run(Settings(**SETTINGS | {"url": "127.0.0.1:1"}, public_url=""), ready, warnings.append)
-    (warning,) = warnings
+        run(Settings(**SETTINGS | settings, public_url=""), ready, warnings.append)
+    return warnings
+
+
+@pytest.mark.slow
+def test_a_directory_gets_time_to_open(tmp_path, monkeypatch):
+    monkeypatch.setattr("statehouse.console.nodes.POLL_TIMEOUT_S", 0)
+    assert warnings_at_start(url=str(tmp_path / "data"), timeout_s=120.0) == []
+
+
+def test_a_directory_that_cannot_be_opened_is_not_called_unreachable(tmp_path):
+    (tmp_path / "file").touch()
+    (warning,) = warnings_at_start(url=str(tmp_path / "file" / "data"))
+    assert str(tmp_path / "file" / "data") in warning
+    assert "statehoused is running" not in warning
+
+
+def test_unreachable_cluster_is_only_a_warning():
+    (warning,) = warnings_at_start(url="127.0.0.1:1")
     assert "127.0.0.1:1 is unreachable" in warning
     assert "statehoused is running" in warning

@@ -1,24 +1,27 @@
 """The page of one recorded call, with its whole request and response."""
 
 import json
+from contextlib import suppress
 from typing import Any, Final
 
 from starlette.responses import Response
 
-from statehouse import NotFoundError
-from statehouse.console.pages.runs import parse_call
+from statehouse import NotFoundError, TrimmedError
+from statehouse.console.pages.runs import Call, calls_of_event, parse_call
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations.content import MALFORMED_ERRORS, as_dict
-from statehouse.conversations.model import Message
+from statehouse.conversations.model import Message, Step
 from statehouse.conversations.prompts import Prompt, prompt_of, response_messages
-from statehouse.recorder.calls import MODEL
+from statehouse.recorder.calls import DONE, MODEL
 from statehouse.recorder.providers import items_of
 from statehouse.recorder.requests import restore
 from statehouse.recorder.runs import key_of_run, row_names
 
 RAW_CHARACTERS_MAX: Final = 500_000
 """Limits the JSON on the page, which may contain images. Messages are never shortened."""
+STEP_COMMITS_MAX: Final = 64
+"""The number of the recorder's commits that are searched for the calls of a step."""
 
 
 class _RunReader:
@@ -77,6 +80,49 @@ async def show(context: RequestContext) -> Response:
         response=response,
         run_id=run_id,
     )
+
+
+async def prompts_of(
+    view: NamespaceView, agent_id: str, step: Step | None
+) -> list[tuple[str, Call, Prompt]]:
+    """Return the run id, call and prompt of each recorded model call that wrote a step's message.
+
+    Parallel steps overlap in time, so a call is identified by its response.
+    """
+    messages = step.messages if step else ()
+    wanted = [_content(item) for item in messages if item.role == "assistant"]
+    if step is None or not wanted:
+        return []
+    events = []
+    with suppress(TrimmedError):
+        options = {"prefix": "runs/", "end_ts": step.commit_ts, "last": STEP_COMMITS_MAX}
+        events = await view.events(agent_id, **options)
+    calls = {
+        call.key: (event.metadata.run_id, call)
+        for event in events
+        for call in calls_of_event(agent_id, event)
+        if call.info["kind"] == MODEL and call.info["state"] == DONE and call.number.isdecimal()
+        if step.started_at is None or call.finished_at >= step.started_at
+    }
+    prompts = []
+    for run_id, call in reversed(calls.values()):
+        reader, number = _RunReader(view, agent_id, run_id), int(call.number)
+        answers = _parse_response(await _or_none(reader.row(row_names(number)[2])) or {})
+        parts = [item for item in answers if item.role == "assistant"]
+        # A framework may store the items of one response as one message, or as several.
+        contents = [_content(*parts), *map(_content, parts)]
+        if any(content in wanted for content in contents):
+            wanted.remove(next(content for content in contents if content in wanted))
+            if prompt := _prompt(await _or_none(reader.request(number)) or {}):
+                prompts.append((run_id, call, prompt))
+        if not wanted:
+            break
+    return prompts[::-1]
+
+
+def _content(*messages: Message) -> tuple[str, list[tuple[str, Any]]]:
+    calls = [(call.name, call.arguments) for item in messages for call in item.tool_calls]
+    return "".join("".join(item.text.split()) for item in messages), calls
 
 
 async def _or_none(read: Any) -> dict[str, Any] | None:

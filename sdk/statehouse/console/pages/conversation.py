@@ -1,27 +1,34 @@
 """The conversation view of an agent that a framework wrote: a transcript, and the selected step."""
 
 import asyncio
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from statehouse import NotFoundError, ReplayEvent, StateResult, TrimmedError
+from statehouse import ABSENT, NotFoundError, ReplayEvent, StateResult, TrimmedError
 from statehouse.console.memory import Access, Memory, accesses, read_memory
+from statehouse.console.pages.call import prompts_of
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.console.transcript import (
     Position,
     Transcript,
-    applied_at,
     flatten,
     nested_steps,
     read_transcript,
 )
-from statehouse.conversations import Step, is_framework_key
+from statehouse.conversations import Step, causes, is_framework_key
+from statehouse.conversations.causes import applied_at
 
-MEMORIES_SHOWN: Final = 8
+MEMORIES_SHOWN: Final = 12
 """Maximum number of reads, and of writes, that are shown with their values."""
+MEMORIES_UNFOLDED: Final = 2
+"""The number of reads that are not folded away, unless more have changed."""
 APPLICATION_KEYS_SHOWN: Final = 12
+_RECORDED_CALL_KEY: Final = re.compile(
+    r"runs/[^/]+/((calls|requests|responses|parts)/\d{6}|recorder$)"
+)
 
 
 async def locate(
@@ -65,8 +72,12 @@ async def variables(
     step = transcript.selected
     reads = _reads_up_to(transcript, entries)
     writes = [access for access in entries if access.is_write and access.step is step]
-    read_memories, written_memories, state = await asyncio.gather(
-        _memories(view, reads), _memories(view, writes), _state(view, transcript)
+    ordered, changed_count = await _by_priority(view, transcript, reads)
+    read_memories, written_memories, state, prompts = await asyncio.gather(
+        _memories(view, ordered),
+        _memories(view, writes),
+        _state(view, transcript),
+        prompts_of(view, agent_id, step),
     )
     by_step: dict[str, list[Access]] = {}
     for access in entries:
@@ -84,7 +95,10 @@ async def variables(
             "upto": context.number("upto"),
         },
         "paths": [] if "" in paths else paths,
+        "prompts": prompts,
         "reads": read_memories,
+        "reads_changed": changed_count,
+        "reads_unfolded": max(changed_count, MEMORIES_UNFOLDED),
         "reads_omitted": len(reads) - len(read_memories),
         "selection": selection,
         "state": state,
@@ -95,7 +109,7 @@ async def variables(
 
 
 def _reads_up_to(transcript: Transcript, entries: list[Access]) -> list[Access]:
-    """Return the versions that the page's steps read up to the selected one, latest read first.
+    """Return the versions that the page's steps read up to the selected one, latest step first.
 
     Earlier steps are included because a model's reply usually relies on an earlier tool's reads.
     """
@@ -108,11 +122,36 @@ def _reads_up_to(transcript: Transcript, entries: list[Access]) -> list[Access]:
     earlier_ids = set(order[: order.index(last.id) + 1])
     if transcript.conversation.framework == "langgraph":
         earlier_ids -= _parallel_steps(transcript.conversation.steps, transcript.selected)
-    for access in reversed(entries):
+    position = {step_id: index for index, step_id in enumerate(order)}
+    for access in sorted(entries, key=lambda access: -position[access.step.id]):
         read = access.target
         if access.step.id in earlier_ids and not access.is_write:
             latest.setdefault((read.namespace, read.agent_id, read.key, read.version), access)
     return list(latest.values())
+
+
+async def _by_priority(
+    view: NamespaceView, transcript: Transcript, reads: list[Access]
+) -> tuple[list[Access], int]:
+    """Return the reads with the likeliest causes first, and how many of those had changed."""
+    reads = reads[: causes.MEMORIES_COMPARED_MAX]
+    replaced = await asyncio.gather(
+        *(causes.replaced_value(view.client, access.target) for access in reads)
+    )
+    changed = {
+        access.target for access, old in zip(reads, replaced, strict=True) if old is not ABSENT
+    }
+    runs_ago = {
+        step.id: age
+        for age, run in enumerate(reversed(transcript.conversation.runs))
+        for step in flatten(run.steps)
+    }
+
+    def priority(access: Access) -> tuple[bool, int, int]:
+        read = access.target
+        return causes.priority(read, is_changed=read in changed, runs_ago=runs_ago[access.step.id])
+
+    return sorted(reads, key=priority), len(changed)
 
 
 def _parallel_steps(steps: Sequence[Step], selected: Step) -> set[str]:
@@ -151,7 +190,11 @@ async def _application_keys(view: NamespaceView, agent_id: str, at: int) -> list
     """Return keys that the application wrote to the same agent."""
     groups = await view.key_groups(agent_id, at, limit=APPLICATION_KEYS_SHOWN)
     records = (record for group in groups for record in group.records)
-    return [record for record in records if not is_framework_key(agent_id, record.key)]
+    return [
+        record
+        for record in records
+        if not is_framework_key(agent_id, record.key) and not _RECORDED_CALL_KEY.match(record.key)
+    ]
 
 
 def _is_application_commit(agent_id: str, event: ReplayEvent) -> bool:

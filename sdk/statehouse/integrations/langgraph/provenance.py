@@ -28,13 +28,20 @@ class CallingStep:
     namespace: str = ""
     recorder: tuple[StepInputs, Task] | None = None
 
-    def read(self, rows: Iterable[tuple[str, StateResult]]) -> None:
-        """Note the records that the step read, each with its agent."""
+    def read(self, rows: Iterable[tuple[str, StateResult]], first_rank: int = 0) -> None:
+        """Note the records that the step read, each with its agent.
+
+        With `first_rank`, they are the results of a search, in order.
+        """
         if self.recorder is not None:
             inputs, task = self.recorder
             # Skip keys that never existed: the looked-up key may contain personal data, and keys
             # in a commit's stored read set cannot be erased.
-            reads = [(agent_id, row) for agent_id, row in rows if row.committed_at is not None]
+            reads = [
+                (agent_id, row, first_rank and rank)
+                for rank, (agent_id, row) in enumerate(rows, first_rank)
+                if row.committed_at is not None
+            ]
             inputs.add(task, self.namespace, reads)
 
     def wrote(self, commit_ts: int | None) -> None:

@@ -27,8 +27,8 @@ TRACKED_CHECKPOINTS_MAX: Final = 10_000
 WRITES_MAX: Final = 100
 """The maximum number of store writes that one commit lists."""
 
-Reads = dict[tuple[str, str, str, int], int]
-"""When each version was read, by namespace, agent, key and version."""
+Reads = dict[tuple[str, str, str, int], tuple[int, int]]
+"""When each version was read and its search rank, by namespace, agent, key and version."""
 
 _logger = logging.getLogger("statehouse")
 
@@ -84,9 +84,9 @@ class Inputs:
         """Record the links and reads in the transaction."""
         for prefix in self.links:
             tx.link(thread, prefix)
-        for (namespace, agent_id, key, version), read_at in self.reads.items():
+        for (namespace, agent_id, key, version), (read_at, rank) in self.reads.items():
             record = StateResult(None, version, 0, False, key, served_at=read_at)
-            tx.observe(agent_id, record, namespace=namespace)
+            tx.observe(agent_id, record, namespace=namespace, rank=rank)
 
 
 NO_INPUTS: Final = Inputs()
@@ -115,8 +115,8 @@ class StepInputs:
         self._checkpoints_with_inputs: dict[tuple[str, str], None] = {}
         """The checkpoints, by thread and id, whose tasks may have inputs."""
 
-    def add(self, task: Task, namespace: str, rows: Iterable[tuple[str, StateResult]]) -> None:
-        """Record that a task used the store, and the records that it read, each with its agent."""
+    def add(self, task: Task, namespace: str, rows: Iterable[tuple[str, StateResult, int]]) -> None:
+        """Record that a task used the store, and what it read: agents, records and search ranks."""
         thread = task.graph.thread
         with self._lock:
             # Reinsert the thread, so that the least recently used one comes first.
@@ -129,10 +129,12 @@ class StepInputs:
             for checkpoint_id in task.checkpoints.values():
                 self._mark_has_inputs(thread, checkpoint_id)
             reads, before = pending.reads, len(pending.reads)
-            for agent_id, row in rows:
+            for agent_id, row, rank in rows:
                 # Keep one read more than a commit can hold, so that it is marked as truncated.
                 if len(reads) <= PROVENANCE_ENTRIES_MAX:
-                    reads.setdefault((namespace, agent_id, row.key, row.version), row.served_at)
+                    version = namespace, agent_id, row.key, row.version
+                    read_at, earlier_rank = reads.get(version, (row.served_at, 0))
+                    reads[version] = read_at, min(filter(None, (rank, earlier_rank)), default=0)
             self._size += len(reads) - before
             while self._size > SIZE_MAX:
                 self._evict()

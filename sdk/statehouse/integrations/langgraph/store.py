@@ -214,9 +214,11 @@ class StatehouseStore(SqlReplacement, BaseStore):
                 changes.append(store_writer.change_of(op, old))
                 continue
             # Record misses too: the step may depend on an item's absence.
-            step.read(
+            rows = (
                 (item.agent_id, item.row) for item in (items if isinstance(op, GetOp) else hits)
             )
+            is_ranked = isinstance(op, SearchOp) and store_reader.has_query(op)
+            step.read(rows, first_rank=max(op.offset, 0) + 1 if is_ranked else 0)
             if hits and op.refresh_ttl:
                 to_refresh += hits
         if self._index is not None:

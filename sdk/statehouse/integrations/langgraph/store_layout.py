@@ -55,6 +55,14 @@ def item_names(agent_id: str, key: str, details: Mapping[str, Any]) -> tuple[Nam
     return (agent_id.removeprefix(AGENTS), *map(unquote, path.split("/")[:-1])), unquote(name)
 
 
+def memory_name(agent_id: str, key: str) -> str:
+    """Name a key as the application does: a store item by its namespace and key."""
+    if not (agent_id.startswith(AGENTS) and is_item(key)):
+        return f"{agent_id}/{key}"
+    labels, name = item_names(agent_id, key, {})
+    return "/".join([*labels, name])
+
+
 def _path(namespace: Namespace) -> str:
     return "".join(f"{_quoted(label)}/" for label in namespace[1:])
 

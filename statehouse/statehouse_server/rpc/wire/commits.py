@@ -84,7 +84,9 @@ def provenance_from_wire(request: state_pb2.CommitRequest) -> Provenance:
             f"{maximum}; send fewer",
         )
     observations = [
-        Observation(entry.namespace, entry.agent_id, entry.key, entry.version, entry.read_at)
+        Observation(
+            entry.namespace, entry.agent_id, entry.key, entry.version, entry.read_at, entry.rank
+        )
         for entry in request.observations
     ]
     links = [Link(entry.namespace, entry.agent_id, entry.prefix) for entry in request.links]
