@@ -27,7 +27,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, 
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.openai_agents.migration import _copy_sessions
 
-from statehouse import AsyncStatehouse, UnavailableError
+from statehouse import AsyncStatehouse, Statehouse, UnavailableError, conversations
 from tests.frameworks.langgraph_tests import with_deltas
 from tests.helpers.waiting import eventually
 
@@ -78,6 +78,12 @@ def check_that_threads_resume(source, official):
         expected = list(official_graph.get_state_history(thread(name)))
         assert len(expected) >= 3
         assert list(our_graph.get_state_history(thread(name))) == expected
+    with Statehouse() as client:
+        waiting = conversations.find_threads(client, status="waiting")
+    assert sorted(found.thread_id for found in waiting) == [
+        name for name in ("a", "b/ü") if official_graph.get_state(thread(name)).interrupts
+    ]
+    assert list(StatehouseSaver().list(None, limit=3)) == list(official.list(None, limit=3))
     contents = [
         [message.content for message in app.invoke(Command(resume="go"), thread("b/ü"))["messages"]]
         for app in (official_graph, our_graph)
@@ -256,11 +262,11 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
         total = len(list(official.list(None)))
     put, calls = writer.put, []
 
-    def failing_put(*arguments):
+    def failing_put(*arguments, **options):
         calls.append(arguments)
         if len(calls) > 5:
             raise UnavailableError("no node responds")
-        return put(*arguments)
+        return put(*arguments, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(writer, "put", failing_put)

@@ -1,16 +1,21 @@
 """`find_threads` finds what each integration wrote, and agrees with the framework on its status."""
 
+import asyncio
 import operator
+import subprocess
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
+from agents import Agent, ModelResponse, RunConfig, Runner, Usage, function_tool
 from google.adk.events.event import Event
 from google.genai import types
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
+from openai.types.responses import ResponseFunctionToolCall
 from pydantic_ai import DeferredToolRequests
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ToolCallPart
@@ -20,8 +25,16 @@ from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, tagging
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.models.events import AttributesChange
+from statehouse_server.node import retention
 
-from statehouse import AsyncStatehouse, Statehouse
+from statehouse import AsyncStatehouse, Grant, Statehouse
+from tests.frameworks.quickstarts import OpenAIModel
+from tests.helpers.daemon import DAEMON
+from tests.helpers.embedded import SharedDirectory
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.served_node import serving
+from tests.helpers.shell import Shell
 
 
 @pytest.fixture
@@ -187,7 +200,7 @@ def test_quick_steps_do_not_rewrite_the_attributes(client, monkeypatch):
     for _ in range(3):
         run(saver, "t", user_id="ada")
     operations = [item for event in client.replay("t") for item in event.operations]
-    assert sum(item.system_change is not None for item in operations) == 3
+    assert sum(isinstance(item.system_change, AttributesChange) for item in operations) == 3
 
 
 def test_copies_are_listed_and_deleted_threads_are_not(client):
@@ -231,6 +244,77 @@ def test_erasing_deletes_leave_no_metadata_in_history(client, deletion):
     assert "secret" not in str([event.to_dict() for event in client.replay()])
     assert ids(client, metadata={"user_id": "ada"}) == (["t"] if deletion == "prune" else [])
     assert client.get("t", "own key") == 1
+
+
+def test_a_limited_user_writes_and_finds_only_their_own_threads(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        cluster.create_user("ada", Grant.on("default/ada-*", "read", "write"))
+        with cluster.client() as admin, cluster.client("ada") as ada:
+            run(StatehouseSaver(ada), "ada-1", ask, plan="gold")
+            run(StatehouseSaver(admin), "bob-1", ask, plan="gold")
+            assert ids(ada, metadata={"plan": "gold"}, status="waiting", limit=1) == ["ada-1"]
+            (row,) = StatehouseSaver(ada).list(None, filter={"plan": "gold"}, limit=1)
+            assert row.config["configurable"]["thread_id"] == "ada-1"
+            graph_of(StatehouseSaver(ada), ask).invoke(Command(resume=1), config_of("ada-1"))
+            assert ids(admin, status="waiting") == ["bob-1"]
+
+
+async def test_retention_keeps_the_metadata_and_status(tmp_path, monkeypatch):
+    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
+        monkeypatch.setattr(retention, name, value)
+    ahead_us = 0
+    async with (
+        serving(tmp_path, now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
+        AsyncStatehouse(node.address) as client,
+        asyncio.timeout(100),
+    ):
+        await client.retention.set(versions=1)
+        for user in ("ada", "bob"):
+            graph = graph_of(StatehouseSaver(client), ask)
+            await graph.ainvoke({"log": []}, config_of("t", user_id=user))
+        ahead_us = 2 * 24 * 3600 * 10**6
+        await client.put("other", "key", 1)
+        while (await client.retention.preview(versions=1)).versions:
+            await asyncio.sleep(0.02)
+        assert len(await find_threads(client, metadata={"user_id": "ada"}, status="waiting")) == 1
+
+
+def test_a_restored_backup_has_the_status_of_its_point(tmp_path):
+    directory, backup, restored = (tmp_path / name for name in ("data", "backup", "restored"))
+    with Statehouse(directory) as client:
+        saver = StatehouseSaver(client)
+        run(saver, "t", ask, user_id="ada")
+        at = client.head().commit_ts
+        graph_of(saver, ask).invoke(Command(resume=1), config_of("t"))
+        run(saver, "later", user_id="ada")
+        Shell(SharedDirectory(directory)).output("backup", str(backup))
+    restore = [*DAEMON, "restore", backup, "--no-erasures", "--data", restored, "--at", str(at)]
+    subprocess.run(restore, check=True, capture_output=True)
+    with Statehouse(restored) as client:
+        assert (ids(client, metadata={"user_id": "ada"}), status_of(client)) == (["t"], "waiting")
+
+
+async def test_an_openai_agents_run_waits_for_the_approval_of_a_tool(client, async_client):
+    class CallsOnce(OpenAIModel):
+        async def get_response(self, system_instructions, input, *_, **options):
+            call = ResponseFunctionToolCall(
+                type="function_call", call_id="1", name="pay", arguments="{}"
+            )
+            return ModelResponse(output=[call], usage=Usage(), response_id="r")
+
+    @function_tool(needs_approval=True)
+    def pay() -> str:
+        return "paid"
+
+    agent = Agent("clerk", model=CallsOnce(), tools=[pay], tool_use_behavior="stop_on_first_tool")
+    session = StatehouseSession("t", async_client)
+    options = {"session": session, "run_config": RunConfig(tracing_disabled=True)}
+    result = await Runner.run(agent, "pay", **options)
+    assert status_of(client) == "waiting"
+    state = result.to_state()
+    state.approve(result.interruptions[0])
+    assert (await Runner.run(agent, state, **options)).final_output == "paid"
+    assert status_of(client) is None
 
 
 async def test_adk_sessions(client, async_client):

@@ -33,7 +33,7 @@ from statehouse.integrations.langgraph.store_filters import field_at
 from statehouse.integrations.langgraph.tagging import NAME, SORT_KEY_LAG_US_MAX
 
 _ROOT_CHECKPOINTS: Final = GraphKeys("", "").checkpoints
-_THREADS_PER_BATCH_MIN: Final = 4
+_FIRST_BATCH_THREADS_MAX: Final = 16
 _THREADS_PER_BATCH_MAX: Final = 256
 
 Position = tuple[str, str]
@@ -70,20 +70,27 @@ class _Listing:
         scalars = {name: value for name, value in self._filter.items() if "." not in name}
         pairs = Labels.of([scalars]).indexed_pairs()[:CONDITIONS_MAX]
         seen: set[str] = set()
-        await self._search_selected(client, pairs, seen)
+        is_exhaustive = await self._search_selected(client, pairs, seen)
         if pairs:
-            await self._search_selected(client, [(OVERFLOW, "true")], seen)
-        await self._search_selected(client, [(UNORDERED, "true")], seen, is_ordered=False)
+            is_exhaustive &= await self._search_selected(client, [(OVERFLOW, "true")], seen)
+        if not is_exhaustive:
+            await self._search_selected(client, [(UNORDERED, "true")], seen, is_ordered=False)
 
     async def _search_selected(
         self, client: AsyncStatehouse, pairs: list[Pair], seen: set[str], is_ordered: bool = True
-    ) -> None:
-        """Search threads by their last activity, until the others cannot change the page."""
+    ) -> bool:
+        """Search threads by their last activity, until the others cannot change the page.
+
+        Returns whether all threads with these attributes were searched.
+        """
         batch: list[str] = []
-        count = _THREADS_PER_BATCH_MAX if self._limit is None else _THREADS_PER_BATCH_MIN
-        async for agent in tagged_agents(client, [(FRAMEWORK, NAME), *pairs], self._limit):
+        count = min(self._limit or _FIRST_BATCH_THREADS_MAX, _FIRST_BATCH_THREADS_MAX)
+        is_exhaustive = True
+        # One page of the index usually has the first two batches.
+        async for agent in tagged_agents(client, [(FRAMEWORK, NAME), *pairs], 3 * count):
             newest_id = id_after(agent.sort_key + SORT_KEY_LAG_US_MAX)
             if is_ordered and not self._fits_in_page((newest_id, "")):
+                is_exhaustive = False
                 break
             if agent.agent_id not in seen:
                 seen.add(agent.agent_id)
@@ -92,6 +99,7 @@ class _Listing:
                 await self.search(client, batch)
                 batch, count = [], min(2 * count, _THREADS_PER_BATCH_MAX)
         await self.search(client, batch)
+        return is_exhaustive
 
     async def search(self, client: AsyncStatehouse, threads: list[str]) -> None:
         """Search threads. A scan continues with a doubled limit while it can change the page."""

@@ -121,12 +121,12 @@ class _Listing:
         if not self.is_full_before(bound):
             return False
         ends = [0, *(match.end() for match in re.finditer("/", plain))]
-        parents = [plain[:end] + _DELIMITER for end in ends]
+        parents = [plain[:end] + _DELIMITER for end in ends if path[end:] < _DELIMITER]
         shorter = [f"{plain[: match.start()]}/" for match in re.finditer("[ -]", plain)]
         scans = [Scan(agent_id, start, limit=1) for start in parents + shorter]
         if len(scans) > _PAGE_MAX:
             return False
-        results = await self._client.read(*scans, preview_bytes=0)
+        results = await self._client.read(*scans, preview_bytes=0) if scans else []
         for parent, rows in zip(parents, results, strict=False):
             if rows:
                 await self._add(agent_id, parent)
