@@ -132,9 +132,9 @@ def test_a_checkpoint_that_left_the_attributes_alone_is_listed_first(client):
     parent = saver.put(
         {"configurable": {"thread_id": "a"}}, empty_checkpoint() | {"id": id_at(0)}, {}, {}
     )
-    for number in range(1, 10):
+    for number in range(1, 9):
         put_checkpoint(saver, str(number), id_at(number))
-    latest = saver.put(parent, empty_checkpoint() | {"id": id_at(20)}, {}, {})
+    latest = saver.put(parent, empty_checkpoint() | {"id": id_at(10)}, {}, {})
     assert client.find_agents()[-1].agent_id == "a"
     assert [row.config for row in saver.list(None, limit=1)] == [latest]
 

@@ -35,7 +35,7 @@ from statehouse.integrations.langgraph.layout import (
 )
 
 NAME: Final = "langgraph"
-SORT_KEY_LAG_US_MAX: Final = 25_000
+SORT_KEY_LAG_US_MAX: Final = 10_000
 
 _REMEMBERED_MAX: Final = 10_000
 
