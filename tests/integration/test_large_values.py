@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+from contextlib import closing
 from datetime import timedelta
 
 import grpc
@@ -141,9 +142,9 @@ def test_a_write_whose_upload_an_erasure_closes_comes_after_it(
     assert client.get(agent_id, "k") == SECOND
 
 
-@pytest.mark.parametrize("read", ["get", "replay"])
+@pytest.mark.parametrize("read", ["get", "replay", "watch"])
 def test_a_read_that_races_an_erasure_reports_the_erasure(client, agent_id, monkeypatch, read):
-    client.put(agent_id, "k", SECOND)
+    commit_ts = client.put(agent_id, "k", SECOND)
     get_part = Session._get_part
 
     def erase_after_first_part(session, request):
@@ -154,8 +155,11 @@ def test_a_read_that_races_an_erasure_reports_the_erasure(client, agent_id, monk
     monkeypatch.setattr(Session, "_get_part", erase_after_first_part)
     if read == "get":
         assert not client.get_state(agent_id, "k").exists
-    else:
-        assert next(iter(client.replay(agent_id))).operations[0].erased
+        return
+    with closing(
+        client.watch(agent_id, after=commit_ts - 1) if read == "watch" else client.replay(agent_id)
+    ) as events:
+        assert next(events).operations[0].erased
 
 
 def test_a_watch_downloads_one_event_at_a_time(cluster, client, agent_id, monkeypatch):
