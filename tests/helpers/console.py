@@ -96,3 +96,9 @@ def link_in(page, label):
 def submit(browser, path, **fields):
     form = urlencode({"reason": "to see", **fields}).encode()
     return browser.get(path, form, origin=browser.base)
+
+
+def fields_in(page):
+    """Return the hidden fields of a page's forms."""
+    fields = re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', page)
+    return {name: html.unescape(value) for name, value in fields}

@@ -1534,18 +1534,20 @@ class AsyncStatehouse:
                 f"restored; {advice}"
             )
         live_keys = [key for key, record in before.items() if record.exists]
-        ttls: dict[str, timedelta] = {}
-        if live_keys:
-            fields = {"agent_id": agent_id, "keys": live_keys, "at": at, "preview_bytes": 0}
-            request = self._scope.request(
-                state.GetManyRequest, {"stale": False}, with_ttl=True, **fields
-            )
-            ttls = await self._session.run(reads.get_ttls, request)
+        ttls = await self._ttls(agent_id, live_keys, at) if live_keys else {}
         for key, record in before.items():
             if record.exists:
                 tx.put(agent_id, key, Attached(record.value, record.attachment), ttl=ttls.get(key))
             else:
                 tx.delete(agent_id, key)
+
+    async def _ttls(self, agent_id: str, keys: list[str], at: int) -> dict[str, timedelta]:
+        """Return the TTLs that the values at a commit were written with, for those that had one."""
+        fields = {"agent_id": agent_id, "keys": keys, "at": at, "preview_bytes": 0}
+        request = self._scope.request(
+            state.GetManyRequest, {"stale": False}, with_ttl=True, **fields
+        )
+        return await self._session.run(reads.get_ttls, request)
 
     # -- History ----------------------------------------------------------------------------------
 

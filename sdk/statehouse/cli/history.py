@@ -14,6 +14,7 @@ from statehouse.cli.settings import (
     at_option,
     check_one_point,
     command,
+    key_or_memory,
     point,
     prefix_option,
     reason_option,
@@ -24,7 +25,8 @@ from statehouse.models.events import format_metadata
 from statehouse.models.history import FieldBlame, KeyVersion
 
 
-@command("agent", "key")
+@command()
+@key_or_memory
 @click.option("--reverse", is_flag=True, help="List the newest version first.")
 @click.option(
     "--limit", type=click.IntRange(min=0), default=0, help="Maximum number of versions; 0 for all."
@@ -76,7 +78,8 @@ def _row(name: str, setter: KeyVersion | FieldBlame) -> tuple[object, ...]:
     return (name, setter.version, setter.commit_ts, timestamp, *attribution)
 
 
-@command("agent", "key")
+@command()
+@key_or_memory
 @at_option("Explain the value at this point")
 @version_option
 @click.option(

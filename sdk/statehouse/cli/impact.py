@@ -8,7 +8,7 @@ from statehouse import conversations
 from statehouse._values.formatting import format_ts, one_line
 from statehouse.cli import output
 from statehouse.cli.conversation import step_lines
-from statehouse.cli.settings import Settings, command
+from statehouse.cli.settings import Settings, command, key_or_memory
 from statehouse.conversations import AgentCommit, Step
 from statehouse.models.events import format_metadata
 from statehouse.models.impact import Impact
@@ -16,7 +16,8 @@ from statehouse.models.impact import Impact
 _KEYS_SHOWN_MAX = 4
 
 
-@command("agent", "key")
+@command()
+@key_or_memory
 @click.option("--version", type=click.IntRange(min=1), help="The version; defaults to the latest.")
 @click.option(
     "--limit",

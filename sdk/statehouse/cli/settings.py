@@ -5,11 +5,12 @@ The root command creates the settings. Its options may also follow a subcommand.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import cached_property, wraps
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -152,6 +153,26 @@ def command(
         return (group.command if group else click.command)(name)(function)
 
     return decorate
+
+
+def key_or_memory(function: Callable[..., None]) -> Callable[..., None]:
+    """Add the arguments AGENT and KEY. A single argument is the name of a memory instead."""
+
+    @click.argument("agent")
+    @click.argument("key", required=False)
+    @wraps(function)
+    def with_address(settings: Settings, agent: str, key: str | None, **options: Any) -> None:
+        if key is None:
+            from statehouse.integrations.langgraph.store_layout import memory_address
+
+            if "/" not in agent:
+                raise click.UsageError("Missing argument 'KEY'.")
+            agent, key = memory_address(agent)
+        function(settings, agent, key, **options)
+
+    hint = "A memory's name, such as memories/u217/address, can replace AGENT and KEY."
+    with_address.__doc__ = f"{inspect.getdoc(function)}\n\n{hint}"
+    return with_address
 
 
 def _setting(*names: str, **attributes: Any) -> Callable[[Function], Function]:

@@ -20,6 +20,7 @@ from statehouse.cli.settings import (
     at_option,
     check_one_point,
     command,
+    key_or_memory,
     prefix_option,
     preview_option,
     reason_option,
@@ -32,7 +33,8 @@ if TYPE_CHECKING:
     from statehouse._sync.transaction import Transaction
 
 
-@command("agent", "key")
+@command()
+@key_or_memory
 @click.option("--json-output", is_flag=True, help="Same as -o json.")
 @click.option("--pretty", is_flag=True, help="Show the timestamp and value on one line.")
 @at_option("Read at this point")
@@ -151,7 +153,7 @@ def _value_options(function: Callable[..., None]) -> Callable[..., None]:
             with click.open_file(str(bytes_file), "rb") as file:
                 stored = file.read()
         else:
-            stored = _parse_value(value or "", as_string)
+            stored = parse_value(value or "", as_string)
         function(*arguments, value=stored, **options)
 
     return with_value
@@ -277,7 +279,8 @@ def _show_write(
     settings.show(document, f"{text}: version {version}, commit_ts {commit_ts}")
 
 
-def _parse_value(text: str, as_string: bool) -> Any:
+def parse_value(text: str, as_string: bool) -> Any:
+    """Parse a VALUE argument, which "-" reads from stdin."""
     try:
         if text == "-":
             with click.open_file("-", encoding="utf-8") as stdin:

@@ -30,6 +30,7 @@ from statehouse.console.pages import (
     find,
     impact,
     key,
+    memories,
     merge,
     removed,
     run_list,
@@ -49,6 +50,7 @@ PAGES = {
     "/find": find.show,
     "/impact": impact.show,
     "/key": key.show,
+    "/memories": memories.show,
     "/selection": agent.show_selection,
     "/run": runs.show,
     "/runs": run_list.show,
@@ -56,7 +58,7 @@ PAGES = {
 }
 STATUS = {InvalidRequestError: 400, PermissionDeniedError: 403, NotFoundError: 404}
 """The HTTP status for each error that a retry would not fix. Other errors are 503."""
-FORMS = {"/change": changes.show, "/merge": merge.show}
+FORMS = {"/change": changes.show, "/merge": merge.show, "/repair": memories.repair}
 
 
 async def events(context: RequestContext) -> Response:

@@ -5,6 +5,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from statehouse import InvalidRequestError, PointOutOfRangeError
+from statehouse._values import codec
 from statehouse.console.request_context import RequestContext
 
 FORM_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -27,6 +28,16 @@ async def read_form(context: RequestContext) -> dict[str, str]:
     except ValueError as error:
         raise InvalidRequestError(f"the form cannot be read: {error}") from None
     return dict(fields)
+
+
+def parsed_value(text: str) -> Any:
+    """Parse a JSON value from a form. Raises InvalidRequestError."""
+    try:
+        return codec.parse_json(text)
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequestError(
+            f'the value is not valid JSON (strings need "quotes"): {error}'
+        ) from None
 
 
 def metadata(context: RequestContext, form: dict[str, str]) -> dict[str, Any]:

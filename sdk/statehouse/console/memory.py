@@ -55,10 +55,6 @@ class Memory:
     origin: Origin | None
 
 
-def _is_store_item(agent_id: str, key: str) -> bool:
-    return agent_id.startswith(store.AGENTS) and store.is_item(key)
-
-
 async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) -> list[Access]:
     """Return what these steps read and wrote, in the order of the steps."""
     # If steps share a commit, its reads are shown with the last one.
@@ -94,7 +90,7 @@ async def _writes(view: NamespaceView, step_event: ReplayEvent) -> list[Read]:
             items = [
                 Read(view.namespace, item.agent_id, item.key, item.version, commit_ts)
                 for item in (event.operations if event else ())
-                if _is_store_item(item.agent_id, item.key)
+                if store.is_memory(item.agent_id, item.key)
             ]
             if items and await _is_written_by(view, items[0], step_event):
                 written += items

@@ -18,7 +18,7 @@ from statehouse.console.nodes import Nodes
 from statehouse.console.queries import NamespaceView, before, open_view
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.prices import has_list_prices
-from statehouse.integrations.langgraph.store_layout import memory_name
+from statehouse.integrations.langgraph.store_layout import is_memory, memory_name, namespace_name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +71,9 @@ def _templates() -> Environment:
         markdown.image,
         markdown.markdown,
         markdown.without_image_markers,
+        is_memory,
         memory_name,
+        namespace_name,
         timeline.bars_path,
         transcript.has_content,
         transcript.last_text,

@@ -21,10 +21,9 @@ from statehouse import (
     StatehouseError,
     StateResult,
 )
-from statehouse._values import codec
 from statehouse.console import formatting
 from statehouse.console.formatting import number_in
-from statehouse.console.forms import metadata, read_form, wait_until_visible
+from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
 from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
 from statehouse.models.diff import same
@@ -74,7 +73,7 @@ async def _label(context: RequestContext, form: Form, options: dict[str, Any]) -
 
 async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:
     agent_id, key = context.text("id"), context.text("key") or form.get("name", "")
-    entered = _parsed(form["value"]) if "value" in form else None
+    entered = parsed_value(form["value"]) if "value" in form else None
     await context.client.ownerships.check(agent_id, [key])
     shown = await context.client.get_state(
         agent_id, key, version=context.number("from") or None, verified=True, stale=False
@@ -87,15 +86,6 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     async with context.client.begin_transaction(**options) as tx:
         tx.write(agent_id, key, Attached(value, attachment), **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
-
-
-def _parsed(text: str) -> Any:
-    try:
-        return codec.parse_json(text)
-    except (ValueError, RecursionError) as error:
-        raise InvalidRequestError(
-            f'the value is not valid JSON (strings need "quotes"): {error}'
-        ) from None
 
 
 async def _delete(context: RequestContext, form: Form, options: dict[str, Any]) -> Outcome:

@@ -39,7 +39,9 @@ class _Edits:
     fields: _Fields
 
     def __call__(self, row: StateResult) -> list[str]:
-        return [] if row.attachment else self.fields.texts(StoredItem("", row).value, {})
+        item = StoredItem("", row)
+        is_edit = not row.attachment or item.details.get("edited")
+        return self.fields.texts(item.value, item.details) if is_edit else []
 
 
 class StoreIndex:

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from functools import cached_property
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import unquote
 
 from langgraph.store.base import Item
@@ -14,10 +14,11 @@ from langgraph.store.base import Item
 from statehouse import Attached, Embedding, StateResult
 from statehouse._search.text import text_of
 from statehouse._values import converter
-from statehouse._values.embedding import fields_of, pack
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations.langgraph.store_layout import (
     Namespace,
+    attachment_of,
+    details_in,
     has_names_in_record,
     is_item,
     item_address,
@@ -26,9 +27,6 @@ from statehouse.integrations.langgraph.store_layout import (
 from statehouse.limits import TTL_US_MAX, TTL_US_MIN
 
 AnyItem = TypeVar("AnyItem", bound=Item)
-
-
-_DETAILS: Final = "langgraph"
 
 
 @dataclass(frozen=True)
@@ -57,9 +55,7 @@ class StoredItem:
     @cached_property
     def details(self) -> dict[str, Any]:
         """What the store recorded about it. Empty if it was written without the store."""
-        text = (fields_of(self.row.attachment) or {}).get(_DETAILS)
-        details: dict[str, Any] = json.loads(text) if text else {}
-        return details
+        return details_in(self.row.attachment)
 
     @cached_property
     def names(self) -> tuple[Namespace, str]:
@@ -80,7 +76,7 @@ class StoredItem:
         """Return its attachment with new vectors, for a version that must keep its times."""
         times = {"created_at": self.created_at, "updated_at": self.updated_at}
         details = self.details | {name: time.isoformat() for name, time in times.items()}
-        return _attachment(details, embedding)
+        return attachment_of(details, embedding)
 
     def as_item(self, kind: type[AnyItem], **fields: Any) -> AnyItem:
         """Convert to LangGraph's `Item` or `SearchItem`."""
@@ -121,12 +117,7 @@ def stored_form(
     """Return what to write at an item's address."""
     if has_names_in_record(*item_address(namespace, key)):
         details = details | {"namespace": list(namespace), "key": key}
-    return Attached(encoded(value)[0], _attachment(details, embedding))
-
-
-def _attachment(details: dict[str, Any], embedding: Embedding | None) -> bytes:
-    # Unlike MessagePack, JSON can hold a name with a lone surrogate.
-    return pack({_DETAILS: json.dumps(details, separators=(",", ":"))}, embedding)
+    return Attached(encoded(value)[0], attachment_of(details, embedding))
 
 
 def server_ttl(ttl_minutes: float | None) -> timedelta | None:

@@ -1,0 +1,230 @@
+"""Browses and repairs the items of the LangGraph store, for the console and the CLI.
+
+A repair is planned first, so that it can be previewed, and is then committed on the condition that
+the item has not changed. Nothing here imports LangGraph.
+"""
+
+from contextlib import aclosing
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Unpack
+
+from statehouse._values.embedding import Attached
+from statehouse._values.names import RESERVED, fit_prefix
+from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph.store_layout import Namespace
+from statehouse.models.diff import ABSENT, same
+from statehouse.models.events import MetadataFields
+from statehouse.models.state import StateResult
+
+Address = tuple[str, str]
+"""An item's agent id and key."""
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """One page of what is directly in a namespace.
+
+    Attributes:
+        namespaces: The namespaces one level down that have items.
+        agent_id: The agent of the items.
+        items: Their records.
+        next: The value for `after` that reads the next page, or None on the last.
+    """
+
+    namespaces: list[Namespace]
+    agent_id: str
+    items: list[StateResult]
+    next: str | None
+
+
+@for_both_clients
+async def browse(
+    client: Client,
+    namespace: Namespace,
+    *,
+    limit: int,
+    prefix: str = "",
+    after: str = "",
+    preview_bytes: int | None = None,
+) -> Listing:
+    """List a namespace. With `prefix`, only the labels and keys that start with it."""
+    if not namespace:
+        start = fit_prefix(layout.AGENTS + prefix)
+        agents = await resolved(
+            client.list_agents(prefix=start, live=True, after=after, limit=limit + 1)
+        )
+        labels = [(agent.removeprefix(layout.AGENTS),) for agent in agents[:limit]]
+        return Listing(list(labels), "", [], agents[limit - 1] if agents[limit:] else None)
+    agent_id, names = layout.agent_of(namespace), set[str]()
+    for start in layout.entry_prefixes(namespace, prefix):
+        listed = client.list_keys(
+            agent_id, prefix=start, delimiter="/", after=after, limit=limit + 1
+        )
+        names.update(await resolved(listed))
+    page = sorted(names)[:limit]
+    paths = [name for name in page if name.endswith("/") and name != RESERVED]
+    keys = [name for name in page if layout.is_item(name)]
+    options: dict[str, Any] = {"preview_bytes": preview_bytes}
+    records = await resolved(client.get_many(agent_id, keys, **options)) if keys else {}
+    return Listing(
+        [layout.item_names(agent_id, f"{path}:", {})[0] for path in paths],
+        agent_id,
+        [record for record in records.values() if record.exists],
+        page[-1] if len(names) > limit else None,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """A planned change of one item.
+
+    Attributes:
+        agent_id: The item's agent.
+        current: The record that it replaces.
+        value: The new value, or `ABSENT` to delete the item.
+        source: The version whose details and TTL the new one gets. Its vectors are kept if it has
+            the same value.
+        ttl: The TTL that `source` was written with. It starts again.
+    """
+
+    agent_id: str
+    current: StateResult
+    value: Any
+    source: StateResult
+    ttl: timedelta | None = None
+
+    @property
+    def before(self) -> Any:
+        """The value that is replaced, or `ABSENT`."""
+        return self.current.value if self.current.exists else ABSENT
+
+    @property
+    def keeps_vectors(self) -> bool:
+        """False if a store with an index has to embed the new value."""
+        return self.source.embedding is not None and same(self.source.value, self.value)
+
+
+@for_both_clients
+async def plan_edit(client: Client, address: Address, value: Any) -> Repair:
+    """Plan to replace the value of an existing item."""
+    if not isinstance(value, dict):
+        raise InvalidRequestError(
+            'a memory is a JSON object, such as {"text": "..."}; nothing was written'
+        )
+    current = await _existing(client, address)
+    return Repair(address[0], current, value, current, await _ttl(client, address, current))
+
+
+@for_both_clients
+async def plan_delete(client: Client, address: Address) -> Repair:
+    """Plan to delete an item. Its history is kept."""
+    current = await _existing(client, address)
+    return Repair(address[0], current, ABSENT, current)
+
+
+@for_both_clients
+async def plan_restore(
+    client: Client, address: Address, version: int | None = None, before: int | None = None
+) -> Repair:
+    """Plan to write a version again: by default the last other value before `before`, or now."""
+    current = await _read(client, address)
+    if version is None:
+        replaced = current if before is None else await _read(client, address, before)
+        version = await _previous_version(client, address, replaced)
+    source = await _read(client, address, version)
+    if not source.exists:
+        problem = "was erased" if source.erased else "has no value"
+        raise NotFoundError(
+            f"version {version} of {layout.memory_name(*address)} {problem}; nothing was written"
+        )
+    return Repair(address[0], current, source.value, source, await _ttl(client, address, source))
+
+
+@for_both_clients
+async def commit(
+    client: Client,
+    repair: Repair,
+    previewed: tuple[int, int] | None = None,
+    **metadata: Unpack[MetadataFields],
+) -> int:
+    """Commit a repair, and return its commit_ts.
+
+    Args:
+        client: The client.
+        repair: The plan.
+        previewed: The `version` and `served_at` of the record that the user saw, if that was in an
+            earlier plan.
+        **metadata: Stored with the commit.
+
+    Raises:
+        ConflictError: The item has changed since. Nothing was written.
+    """
+    current = repair.current
+    version, served_at = previewed or (current.version, current.served_at)
+    conditions: dict[str, Any] = {"if_version": version, "if_unchanged_since": served_at}
+    tx = client.begin_transaction(**metadata)
+    if repair.value is ABSENT:
+        tx.delete(repair.agent_id, current.key, **conditions)
+    else:
+        value = Attached(repair.value, _attachment(repair))
+        tx.put(repair.agent_id, current.key, value, ttl=repair.ttl, **conditions)
+    commit_ts: int = await resolved(tx.commit())
+    return commit_ts
+
+
+def _attachment(repair: Repair) -> bytes:
+    source, oldest = repair.source, repair.current if repair.current.exists else repair.source
+    details = layout.details_in(source.attachment) | {"edited": True}
+    for name in ("updated_at", "imported"):
+        details.pop(name, None)
+    if oldest.committed_at is not None:
+        created_at = layout.details_in(oldest.attachment).get("created_at")
+        details["created_at"] = created_at or oldest.committed_at.isoformat()
+    return layout.attachment_of(details, source.embedding if repair.keeps_vectors else None)
+
+
+async def _read(client: Client, address: Address, version: int | None = None) -> StateResult:
+    if not layout.is_memory(*address):
+        raise InvalidRequestError(f"{'/'.join(address)} is not an item of the LangGraph store")
+    record: StateResult = await resolved(
+        client.get_state(*address, version=version, verified=True, stale=False)
+    )
+    if not record.version:
+        subject = "does not exist" if version is None else f"has no version {version}"
+        raise NotFoundError(f"the memory {layout.memory_name(*address)} {subject}")
+    return record
+
+
+async def _existing(client: Client, address: Address) -> StateResult:
+    record = await _read(client, address)
+    if not record.exists:
+        state = "erased" if record.erased else "deleted"
+        raise NotFoundError(f"the memory {layout.memory_name(*address)} was {state}")
+    return record
+
+
+async def _previous_version(client: Client, address: Address, record: StateResult) -> int:
+    """Skip backfills and repeated writes of the same value: restoring those would fix nothing."""
+    versions = client.history(*address, after_version=record.version, reverse=True, stale=False)
+    async with aclosing(each(versions)) as older:
+        async for row in older:
+            if row.trimmed or row.erased:
+                cause = "erased" if row.erased else "removed by retention"
+                raise NotFoundError(
+                    f"the previous value of {layout.memory_name(*address)} was {cause}; edit or"
+                    " delete it instead"
+                )
+            if row.exists and not (record.exists and same(row.value, record.value)):
+                return row.version
+    raise NotFoundError(
+        f"{layout.memory_name(*address)} had no other value before version {record.version}; edit"
+        " or delete it instead"
+    )
+
+
+async def _ttl(client: Client, address: Address, record: StateResult) -> timedelta | None:
+    ttls = await resolved(client._ttls(address[0], [record.key], record.commit_ts))
+    return ttls.get(record.key)
