@@ -225,7 +225,15 @@ def test_hostile_text_is_inert(open_console, directory):
     page.get_by_role("link", name="Who read this version?").click()
     expect(page.locator(".reader")).to_have_count(1)
     check_inert(page)
-    for path in ("/?ns=hostile", "/runs?ns=hostile", f"/compare?{query}"):
+    for path in (
+        *(
+            "/?ns=hostile",
+            "/agents?ns=hostile",
+            "/runs?ns=hostile",
+            "/threads?ns=hostile&q=onerror",
+        ),
+        *(f"/compare?{query}", f"/search?{query}&q=onerror"),
+    ):
         page.goto(path)
         check_inert(page)
 
@@ -241,7 +249,11 @@ def test_pages_fit_the_window_and_have_enough_contrast(
         )
     writer = conversations.written_by(client, "store/policies", ":refunds")
     paths = {
-        "agents": "/",
+        "threads": "/",
+        "inbox": "/inbox",
+        "text-search": "/threads?q=refund",
+        "thread-search": "/search?id=ben&q=refund",
+        "agents": "/agents",
         "answer": "/agent?id=ben",
         "cause": f"/agent?id=mallory&at={writer.commit_ts}",
         "failure": "/agent?id=dave",

@@ -249,15 +249,15 @@ def test_values_are_downloads_and_never_rendered(browser, client, agent_id):
     assert response.headers["content-type"] == "application/octet-stream"
 
 
-@pytest.mark.parametrize("query", ["", "{}", "run of {}", "{commit_ts}", "some prefix"])
+@pytest.mark.parametrize("query", ["", "{}", "run of {}", "commit {commit_ts}", "some prefix"])
 def test_search_redirects_to_the_matching_page(browser, client, agent_id, query):
     commit_ts = client.put(agent_id, "k", 1, run_id=f"run of {agent_id}")
     browser.wait_for_text("1 of 1", f"/agent?id={agent_id}")
     text = query.format(agent_id, commit_ts=commit_ts)
     location = browser.get(f"/find?q={quote(text)}").headers["location"]
     assert browser.get(location).status == 200
-    pages = {"{}": "/agent", "run of {}": "/run", "{commit_ts}": "/agent"}
-    assert location.partition("?")[0] == pages.get(query, "/")
+    pages = {"{}": "/agent", "run of {}": "/run", "commit {commit_ts}": "/agent"}
+    assert location.partition("?")[0] == pages.get(query, "/agents" if query else "/")
 
 
 @pytest.mark.parametrize("action", ["write", "delete"])

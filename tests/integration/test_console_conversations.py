@@ -72,7 +72,7 @@ def test_a_pending_approval_stands_out_in_the_thread_and_in_the_lists(browser, c
     )
     client.fork("refund-list", "waiting", at=interrupted_step.commit_ts)
     assert "Waiting for approval" in get(browser, "/agent?id=waiting")
-    assert "Interrupted parcel is lost" in text_of(get(browser, "/?prefix=waiting"))
+    assert "Interrupted parcel is lost" in text_of(get(browser, "/agents?prefix=waiting"))
     assert "Interrupted waiting parcel is lost" in text_of(get(browser, "/runs?id=waiting"))
     assert "parcel is lost" not in get(browser, "/runs?prefix=waiting"), "the run is inherited"
     assert "Waiting for approval to call ask_manager" in text_of(
@@ -158,23 +158,24 @@ def test_fork_from_an_unknown_step_writes_nothing(browser, client):
     assert client.list_agents(prefix="never") == []
 
 
-def test_each_invoke_is_a_run_and_runs_filter_by_failure(browser, client):
+def test_each_invoke_is_a_run(browser, client):
     def statuses(path):
         return re.findall(r'class="status (\w+)"', get(browser, path))
 
     expected = [run.status for run in conversations.read(client, "refund-list").runs]
     assert expected[:2] == ["interrupted", "failed"]
     assert statuses("/runs?id=refund-list") == expected[::-1]
-    assert statuses("/runs?prefix=refund-&status=failed") == ["failed"] * 3
-    page = get(browser, "/runs?id=refund-list&status=failed")
-    assert "bank is closed" in get(browser, link_in(page, "step="))
+    assert statuses("/runs?prefix=refund-").count("failed") == 3
+    page = get(browser, "/runs?id=refund-list")
+    failed_row = page[page.index('class="status failed"') :]
+    assert "bank is closed" in get(browser, link_in(failed_row, "step="))
 
 
 def test_a_recorded_run_is_listed_with_its_status_tokens_and_cost(browser, client):
     totals = {"state": "failed", "error": "no seats", "tokens": {"input": 1200, "output": 34}}
     times = {"began_at": "2026-12-23T12:00:00+00:00", "ended_at": "2026-12-23T12:00:07+00:00"}
     client.put("travel", "runs/trip", totals | times | {"cost": 0.25}, run_id="trip")
-    page = text_of(get(browser, "/runs?prefix=trip&status=failed"))
+    page = text_of(get(browser, "/runs?prefix=trip"))
     assert "Failed travel trip no seats 7 s 1,234 $0.2500" in page
 
 

@@ -25,7 +25,7 @@ EXIT_BROKEN_PIPE = 141
 # Help sections in order. Each lists "module:command"; a command's function has the same name.
 _SECTIONS = {
     "Cluster": "cluster:health cluster:version cluster:cluster doctor:doctor console:console",
-    "Read": "state:get state:keys search:search state:agents attributes:find "
+    "Read": "threads:threads state:get state:keys search:search state:agents attributes:find "
     "state:namespaces activity:recent-agents activity:recent-runs activity:activity",
     "Write": "state:put state:create state:append state:increment state:delete lease:lease",
     "Undo, erasure and retention": "state:revert state:rollback retention:erase "

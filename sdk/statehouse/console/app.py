@@ -36,11 +36,15 @@ from statehouse.console.pages import (
     run_list,
     runs,
     search,
+    threads,
 )
 from statehouse.console.request_context import TEMPLATES, Console, RequestContext
 
 PAGES = {
-    "/": agents.show,
+    "/": threads.show_start,
+    "/threads": threads.show,
+    "/inbox": threads.show_inbox,
+    "/agents": agents.show,
     "/agent": agent.show,
     "/search": search.show,
     "/removed": removed.show,

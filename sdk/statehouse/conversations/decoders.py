@@ -8,7 +8,7 @@ from typing import Final
 
 from statehouse._shared.threads import wait_for_thread
 from statehouse._values.names import NAMES
-from statehouse.conversations.model import Conversation, Step, Thread
+from statehouse.conversations.model import Conversation, Interrupt, Message, Step, Thread
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import LABELS, Labels, ThreadStatus
 from statehouse.models.events import Metadata
@@ -69,6 +69,16 @@ class Decoder(ABC):
         """Return the framework's id of the thread in an agent. Called for every listed thread."""
         return source.agent_id
 
+    async def opening(self, source: Source, path: str) -> Sequence[Message]:
+        """Return the first few messages, for the title. Called for every listed thread."""
+        return ()
+
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        """Return Python code that resumes a waiting or failed thread. Quote data with `repr`."""
+        return ""
+
     async def labels(self, source: Source) -> Labels | None:
         """Return all metadata and tags of a thread, or None if `tag_thread` has stored them."""
         return None
@@ -92,6 +102,11 @@ def installed() -> tuple[Decoder, ...]:
     registered = wait_for_thread(lambda: entry_points(group=_ENTRY_POINT_GROUP))
     names = [*_BUILT_IN, *sorted(entry.value for entry in registered)]
     return tuple(resolve_name(name)() for name in names)
+
+
+def decoder_of(framework: str | None) -> Decoder | None:
+    """Return a framework's decoder, if one is installed."""
+    return next((decoder for decoder in installed() if decoder.framework == framework), None)
 
 
 def is_framework_key(agent_id: str, key: str, framework: str | None = None) -> bool:

@@ -3,15 +3,17 @@
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from statehouse._values.names import NAMES, is_shortened
 from statehouse.conversations.content import MALFORMED_ERRORS, decoded, plain, unreadable
 from statehouse.conversations.decoders import Decoder
-from statehouse.conversations.model import Conversation, Placeholder, ResumePoint, Step
+from statehouse.conversations.model import Conversation, Message, Placeholder, ResumePoint, Step
 from statehouse.conversations.source import Rows, Source
 from statehouse.models.state import StateResult
+
+_OPENING_ITEMS: Final = 12
 
 
 class Entry(NamedTuple):
@@ -74,6 +76,12 @@ class SessionDecoder(Decoder):
             earlier=earlier_cursor,
         )
         return await self.complete(source, conversation, entries, paths)
+
+    async def opening(self, source: Source, path: str) -> Sequence[Message]:
+        """Return the messages of the first items."""
+        (rows,) = await source.read(source.prefix(self.items_prefix(path), limit=_OPENING_ITEMS))
+        steps = (self._step_of(source, path, Entry(row, read_value(row)), None) for row in rows)
+        return [message for step in steps if step for message in step.messages]
 
     async def steps(
         self, source: Source, commits: Mapping[int, Sequence[str]]

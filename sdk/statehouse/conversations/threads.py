@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.conversations.decoders import Decoder, installed
+from statehouse.conversations.decoders import Decoder, decoder_of, installed
 from statehouse.conversations.model import Thread
 from statehouse.conversations.reading import check_positive
 from statehouse.conversations.source import Source
@@ -121,11 +121,11 @@ class _Search:
         self, where: list[tuple[str, str]], found: list[Thread]
     ) -> list[Thread]:
         """Add the matches among the agents with these attributes to a page."""
-        threads = {_position(thread)[1:]: thread for thread in found}
+        threads = {position_of(thread)[1:]: thread for thread in found}
         end = None if self.before is None else self.before[0] + 1
         bounds = {"sort_key_from": self.sort_key_min, "sort_key_before": end}
         async for agent in tagged_agents(self.client, where, self.limit, **bounds):
-            if len(found) == self.limit and agent.sort_key < _position(found[-1])[0]:
+            if len(found) == self.limit and agent.sort_key < position_of(found[-1])[0]:
                 break
             if (agent.agent_id, "") not in threads and (thread := await self._examine(agent)):
                 threads[thread.agent_id, ""] = thread
@@ -143,7 +143,7 @@ class _Search:
         """Return an agent's thread if it matches. Most need no read."""
         attributes = agent.attributes
         framework = next(iter(attributes.get(FRAMEWORK, ())), None)
-        decoder = next((item for item in installed() if item.framework == framework), None)
+        decoder = decoder_of(framework)
         if framework is None or (decoder and decoder.shares_agent):
             return None
         source, labels = await self._source(agent), Labels.of_attributes(attributes)
@@ -151,7 +151,7 @@ class _Search:
         is_partial = has_overflowed or self.labels.pairs() != self.labels.indexed_pairs()
         if is_partial and not labels.includes(self.labels):
             if UNINDEXED in attributes:
-                labels = await _stored_labels(source)
+                labels = await stored_labels(source)
             elif decoder:
                 labels = await decoder.labels(source) or labels
         if not labels.includes(self.labels):
@@ -177,7 +177,7 @@ class _Search:
         return Source(self.client, agent.agent_id, self._head_ts)
 
     def _matches(self, thread: Thread) -> bool:
-        position = _position(thread)
+        position = position_of(thread)
         return (
             position[0] >= self.sort_key_min
             and (self.before is None or position < self.before)
@@ -187,10 +187,11 @@ class _Search:
         )
 
     def _page(self, threads: Iterable[Thread]) -> list[Thread]:
-        return sorted(threads, key=_position, reverse=True)[: self.limit]
+        return sorted(threads, key=position_of, reverse=True)[: self.limit]
 
 
-async def _stored_labels(source: Source) -> Labels:
+async def stored_labels(source: Source) -> Labels:
+    """Return the metadata and tags of a thread that is marked `UNINDEXED`."""
     (row,) = await source.read(source.key(LABELS))
     match row.value:
         case {"metadata": dict(metadata), "tags": list(tags)}:
@@ -216,12 +217,13 @@ def _sort_key(time: datetime, name: str) -> int:
     return sort_key_of(time)
 
 
-def _position(thread: Thread) -> _Position:
+def position_of(thread: Thread) -> _Position:
+    """Return what orders a thread among the others. The highest is listed first."""
     return sort_key_of(thread.last_activity), thread.agent_id, thread.path
 
 
 def _cursor_of(thread: Thread) -> str:
-    return urlsafe_b64encode(json.dumps(_position(thread)).encode()).decode()
+    return urlsafe_b64encode(json.dumps(position_of(thread)).encode()).decode()
 
 
 def _position_in(cursor: str) -> _Position:

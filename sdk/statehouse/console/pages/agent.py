@@ -12,6 +12,7 @@ from statehouse.console.pages.runs import Call, calls_of_event, calls_of_log, re
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.console.timeline import Timeline
+from statehouse.conversations import overview
 
 IDLE_GAP_MIN: Final = timedelta(minutes=5)
 """The shortest idle period that the log shows."""
@@ -30,6 +31,8 @@ async def show(context: RequestContext) -> Response:
         view.lineage(agent_id),
         view.labels(agent_id),
     )
+    path = context.text("path") if is_raw else variables["transcript"].conversation.path
+    thread_labels = await overview.labels_of(view.client, agent_id, path, view.head)
     first, last = start or 0, end or view.head
     calls = variables.pop("calls", [])
     return context.page(
@@ -40,6 +43,7 @@ async def show(context: RequestContext) -> Response:
         is_raw=is_raw,
         lineage=lineage,
         markers=[marker for marker in _markers(labels, lineage) if first <= marker[2] <= last],
+        thread_labels=thread_labels,
         timeline=timeline,
         zoomed_from=start or 0,
         zoomed_to=end or 0,

@@ -1,4 +1,4 @@
-"""The start page: agents ordered by their last commit, with recent activity."""
+"""The list of agents, ordered by their last commit, with recent activity."""
 
 import asyncio
 from contextlib import suppress

@@ -1,30 +1,64 @@
 """The search box: redirect to the page that matches a query."""
 
+import re
 from contextlib import suppress
+from typing import Final
 
 from starlette.responses import RedirectResponse, Response
 
-from statehouse import PermissionDeniedError
+from statehouse import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.console.formatting import number_in
+from statehouse.console.pages.threads import has_threads
+from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations import find_threads
+from statehouse.conversations.tagging import Labels
+
+_QUERY_LENGTH_MAX: Final = 2000
+_COMMIT: Final = re.compile(r"commit +([0-9]{1,18})", re.IGNORECASE)
 
 
 async def show(context: RequestContext) -> Response:
-    """Redirect to a commit, a run or an agent, or else to the agents with that prefix."""
+    """Redirect to a user's threads, an agent, a run or a commit, or else to a text search."""
     return RedirectResponse(await _address(context, context.text("q").strip()), 303)
 
 
 async def _address(context: RequestContext, query: str) -> str:
     if not query:
         return context.link("")
+    if len(query) > _QUERY_LENGTH_MAX:
+        raise InvalidRequestError(f"a search can have at most {_QUERY_LENGTH_MAX:,} characters")
     view = await context.view()
-
-    at = number_in(query) or 0
-    if 0 < at <= view.head and (event := await view.first(start_ts=at, end_ts=at)):
-        return context.link("agent", id=event.operations[0].agent_id, at=at)
-    if await view.first(run_id=query):
-        return context.link("run", run=query)
-    with suppress(PermissionDeniedError):
+    if commit := _COMMIT.fullmatch(query):
+        return await _commit_address(context, view, int(commit[1]))
+    if condition := await _condition(view, query):
+        return context.link("threads", where=condition)
+    # A number is more often an order than a name. The search page links to what else it may be.
+    if number_in(query) is not None:
+        return context.link("threads", q=query)
+    with suppress(InvalidRequestError, PermissionDeniedError):  # Not every text is a valid name.
+        if await view.first(run_id=query):
+            return context.link("run", run=query)
         if await view.events(query, limit=1, preview_bytes=0):
             return context.link("agent", id=query)
-    return context.link("", prefix=query)
+    if await has_threads(view):
+        return context.link("threads", q=query)
+    return context.link("agents", prefix=query)
+
+
+async def _commit_address(context: RequestContext, view: NamespaceView, at: int) -> str:
+    if 0 < at <= view.head and (event := await view.first(start_ts=at, end_ts=at)):
+        return context.link("agent", id=event.operations[0].agent_id, at=at)
+    raise NotFoundError(f"namespace {view.namespace!r} has no commit {at} that you may read")
+
+
+async def _condition(view: NamespaceView, query: str) -> str:
+    """Return the filter of the threads that have the query as their user, or as NAME=VALUE."""
+    name, _, value = query.partition("=")
+    for metadata in ({"user_id": query}, {name: value}):
+        # A filter on a pair that is not indexed would scan all threads.
+        if Labels.of([metadata]).indexed_pairs():
+            with suppress(PermissionDeniedError):
+                if await find_threads(view.client, metadata=metadata, limit=1):
+                    return "=".join(*metadata.items())
+    return ""

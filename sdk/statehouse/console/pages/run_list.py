@@ -23,7 +23,6 @@ CONVERSATIONS_MAX: Final = 10
 STEPS_PER_CONVERSATION: Final = 40
 STEPS_PER_THREAD_PAGE: Final = 400
 """The steps that are read for one page of a single conversation's runs."""
-STATUS_FILTERS: Final = ("failed", "interrupted")
 _STATUS_BY_RECORDER_STATE: Final = {"done": "completed", "failed": "failed", "running": "pending"}
 
 
@@ -58,15 +57,12 @@ class Listing:
 
 async def show(context: RequestContext) -> Response:
     """Render a page of the runs of all agents or of one conversation, newest first."""
-    view, status = await context.view(), context.text("status")
+    view = await context.view()
     listing = await (_thread_runs if context.text("id") else _namespace_runs)(context, view)
-    rows = [row for row in listing.rows if row.status == status or not status]
-    rows.sort(key=lambda row: row.commit_ts)
+    rows = sorted(listing.rows, key=lambda row: row.commit_ts)
     rows.reverse()
     scope = {name: context.text(name) for name in ("id", "path", "prefix")}
-    return context.page(
-        "runs.html", listing=listing, rows=rows, scope=scope, choice=status, statuses=STATUS_FILTERS
-    )
+    return context.page("runs.html", listing=listing, rows=rows, scope=scope)
 
 
 async def _thread_runs(context: RequestContext, view: NamespaceView) -> Listing:

@@ -5,15 +5,21 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from statehouse.console.formatting import number_in
+from statehouse.console.pages import text_search
 from statehouse.console.request_context import RequestContext
 
 HITS_SHOWN: Final = 50
 
 
 async def show(context: RequestContext) -> Response:
-    """Search the agent `id` for `q`. `at` is a commit or a label, and defaults to now."""
+    """Search the agent `id` for `q`. `at` is a commit or a label, and defaults to now.
+
+    A conversation is searched as text, unless `raw` is set.
+    """
     agent_id, query, at = context.text("id"), context.text("q"), context.text("at")
     view = await context.view()
+    if not context.text("raw") and await view.list_conversations(agent_id):
+        return await text_search.show_conversation(context, view)
     client, hits, has_records = context.client, [], True
     scope: dict[str, Any] = {
         "prefix": context.text("prefix"),

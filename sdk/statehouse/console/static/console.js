@@ -301,12 +301,14 @@ async function reload() {
   const requestedUrl = location.href, page = await fetchPage(requestedUrl);
   if (location.href !== requestedUrl) return;  // the user has navigated in the meantime
   document.body.dataset.head = page.body.dataset.head;
+  if (page.querySelector("main").dataset.page !== main.dataset.page) location.reload();  // the first thread has appeared
   if (agent && !selection && part("selection", page)) location.reload();
   for (const name of ["rows", "timeline", "log", "selection", "value", "versions", "cards", "lanes", "calls"]) replace(name, page);
   if (selection) highlightSelection();
 }
 
-// At most once a second, and only while visible. A list is not refreshed under the pointer.
+// At most once a second, and only while visible. A list is not refreshed under the pointer, nor
+// while text in it is selected.
 async function refresh() {
   if (document.hidden) { document.title = `(${unseen}) ${title}`; return; }
   if (selection && document.querySelector(".follow").ariaCurrent !== "true") {
@@ -315,7 +317,9 @@ async function refresh() {
   }
   if (!canRefresh) return;
   canRefresh = false;
-  if (!part("rows")?.matches(":hover")) {
+  const rows = part("rows"), selected = getSelection();
+  const isInUse = rows && (rows.querySelector("tr:hover, article:hover") || (!selected.isCollapsed && rows.contains(selected.anchorNode)));
+  if (!isInUse) {
     const updatedNames = names;
     [unseen, names, document.title] = [0, new Set(), title];
     await reload().catch(() => { unseen += 1; });

@@ -1,5 +1,6 @@
 """The decoder for sessions of the Claude Agent SDK, whose entries are Claude Code's transcript."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -17,7 +18,14 @@ from statehouse.conversations.content import (
     usage_of,
 )
 from statehouse.conversations.images import images_of
-from statehouse.conversations.model import Conversation, Message, ResumePoint, Step
+from statehouse.conversations.model import (
+    Conversation,
+    Interrupt,
+    Message,
+    ResumePoint,
+    Step,
+    Thread,
+)
 from statehouse.conversations.sessions import Entry, SessionDecoder, last_name
 from statehouse.conversations.source import Source
 from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
@@ -62,6 +70,12 @@ class ClaudeDecoder(SessionDecoder):
         return ResumePoint(
             entry.row.commit_ts, agent_prefix=prefix, code_parts=code, requires_uuid=True
         )
+
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        options = f"ClaudeAgentOptions(session_store=store, resume={thread.thread_id!r})"
+        return f"query(prompt=new_input, options={options})"
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
         match item:

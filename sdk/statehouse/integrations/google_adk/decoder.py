@@ -1,5 +1,6 @@
 """The decoder for sessions of Google's Agent Development Kit."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -21,6 +22,7 @@ from statehouse.conversations.model import (
     Message,
     ResumePoint,
     Step,
+    Thread,
 )
 from statehouse.conversations.sessions import Entry, SessionDecoder, last_name, read_value
 from statehouse.conversations.source import Source
@@ -57,6 +59,22 @@ class GoogleAdkDecoder(SessionDecoder):
         code = f"runner.run_async(user_id={user!r}, session_id=", ", new_message=new_input)"
         return ResumePoint(
             entry.row.commit_ts, agent_prefix=f"{prefix}/", code_parts=code, escapes_name=True
+        )
+
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        user = next(iter(thread.metadata.get("user_id", ())), "")
+        parts = [
+            f"types.Part(function_response=types.FunctionResponse(id={call.id!r},"
+            f" name={call.name!r}, response=answer))"
+            for question in questions
+            for call in question.tool_calls
+        ]
+        return (
+            f"parts = [{', '.join(parts) or 'types.Part(text=new_input)'}]\n"
+            f"runner.run_async(user_id={user!r}, session_id={thread.thread_id!r},"
+            " new_message=types.Content(role='user', parts=parts))"
         )
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step:

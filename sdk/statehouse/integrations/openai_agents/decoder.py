@@ -1,5 +1,6 @@
 """The decoder for sessions of the OpenAI Agents SDK, whose items are those of the Responses API."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from statehouse.conversations.model import (
     Interrupt,
     ResumePoint,
     Step,
+    Thread,
 )
 from statehouse.conversations.responses import message_of
 from statehouse.conversations.sessions import Entry, SessionDecoder
@@ -47,6 +49,17 @@ class OpenAIAgentsDecoder(SessionDecoder):
     def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
         code = "await Runner.run(agent, new_input, session=StatehouseSession(", ", client))"
         return ResumePoint(entry.row.commit_ts, agent_prefix=_AGENT_PREFIX, code_parts=code)
+
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        return (
+            "# A session does not hold the RunState. Use the one that result.to_state() returned.\n"
+            "for item in state.get_interruptions():\n"
+            "    state.approve(item)  # or state.reject(item)\n"
+            f"session = StatehouseSession({thread.thread_id!r}, client)\n"
+            "await Runner.run(agent, state, session=session)"
+        )
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step:
         message = replace(message_of(item), id=as_text(item.get("id")))

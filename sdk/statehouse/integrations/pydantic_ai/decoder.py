@@ -111,6 +111,24 @@ class PydanticAIDecoder(SessionDecoder):
         code = "store = StatehouseConversationStore(client, ", load + (branch if entry_id else "")
         return ResumePoint(entry.row.commit_ts, code_parts=code)
 
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        deferred = as_dict((await _record(source, thread.path)).get("deferred_tool_requests"))
+        approvals, calls = (
+            [_tool_call(as_dict(part)).id for part in as_list(deferred.get(kind))]
+            for kind in ("approvals", "calls")
+        )
+        answers = ", ".join(f"{call_id!r}: answer" for call_id in calls)
+        return (
+            f"store = StatehouseConversationStore(client, {source.agent_id!r})\n"
+            f"conversation = await store.load({thread.path!r})\n"
+            f"results = DeferredToolResults(approvals={dict.fromkeys(approvals, True)!r},"
+            f" calls={{{answers}}})\n"
+            "result = await agent.run(conversation=conversation, deferred_tool_results=results)\n"
+            "await store.save(result)"
+        )
+
     def step(self, item: dict[str, Any], base_step: Step) -> Step:
         body = as_dict(item.get("message"))
         parts = [as_dict(part) for part in as_list(body.get("parts"))]

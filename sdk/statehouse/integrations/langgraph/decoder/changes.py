@@ -27,6 +27,7 @@ from statehouse.integrations.langgraph.layout import WHOLE_CHECKPOINT, unpack_re
 _REMOVE_ALL: Final = "__remove_all__"
 _ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
 """How the header of a msgpack array begins, in hex."""
+_OPENING_CHUNKS: Final = 4
 
 Edge = tuple[Checkpoint | None, Checkpoint]
 """A checkpoint's parent, and the checkpoint."""
@@ -83,6 +84,14 @@ class MessageChannel:
         by_id = {message.id or object(): message for message in old}
         _apply_writes(by_id, [task], self.name)
         return Change(old, list(by_id.values()))
+
+    async def opening(self, checkpoint: Checkpoint) -> list[Message]:
+        """Return the first messages of a checkpoint. Of a long list, only the start is read."""
+        if not self._is_array(checkpoint):
+            return await self._all_messages(checkpoint)
+        keys = self._reader.chunk_keys(checkpoint, self.name)[:_OPENING_CHUNKS]
+        chunks = await self._reader.chunks([(key, checkpoint.commit_ts) for key in keys])
+        return self._items(chunks, checkpoint)
 
     def _has_changed(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
         version = child.versions.get(self.name)

@@ -171,6 +171,12 @@ class GraphReader:
             return Checkpoint("", newest.commit_ts, loss=Placeholder.of("erased"))
         return latest
 
+    async def earliest(self, count: int) -> list[Checkpoint]:
+        """Return the first checkpoints that are still stored."""
+        (rows,) = await self.source.read(self.source.prefix(self.keys.checkpoints, limit=count))
+        self._cache_checkpoints(rows)
+        return await self.checkpoints([(self._id_of(row.key), 0) for row in rows])
+
     async def checkpoints(self, references: Sequence[tuple[str, int]]) -> list[Checkpoint]:
         """Return checkpoints, given the id of each and a commit at which it existed."""
         missing = [

@@ -9,7 +9,14 @@ from typing import Any, Final
 from statehouse import Metadata
 from statehouse._values.names import is_shortened, name_or_segment
 from statehouse.conversations import Decoder
-from statehouse.conversations.model import Conversation, Message, Placeholder, Step
+from statehouse.conversations.model import (
+    Conversation,
+    Interrupt,
+    Message,
+    Placeholder,
+    Step,
+    Thread,
+)
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import Labels, ThreadStatus
 from statehouse.integrations.langgraph.decoder import summary
@@ -32,6 +39,7 @@ from statehouse.integrations.langgraph.layout import (
 )
 
 _MESSAGES_CHANNEL: Final = "messages"
+_OPENING_CHECKPOINTS: Final = 3
 _PREFETCH_CHECKPOINTS: Final = 200
 _PREFETCH_SUBGRAPH_CHECKPOINTS: Final = 10
 _SUBGRAPH_DEPTH_MAX: Final = 16
@@ -58,6 +66,36 @@ class LangGraphDecoder(Decoder):
     async def thread_id(self, source: Source) -> str:
         """Return the `thread_id`, which differs from the agent's id if that is shortened."""
         return await summary.thread_id(source)
+
+    async def opening(self, source: Source, path: str) -> Sequence[Message]:
+        """Read the first checkpoint with a user's message, or else the start of the latest."""
+        reader = GraphReader(source, path)
+        for checkpoint in await reader.earliest(_OPENING_CHECKPOINTS):
+            messages = await _opening(reader, checkpoint)
+            if any(message.role == "user" for message in messages):
+                return messages
+        # Retention may have trimmed the values of the first checkpoints.
+        latest = await reader.latest(1)
+        is_cheap = latest and _MESSAGES_CHANNEL not in latest.deltas
+        return await _opening(reader, latest) if latest and is_cheap else ()
+
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        """Return the call that resumes a thread. LangGraph does not restore a run's metadata."""
+        latest = await GraphReader(source, "").latest(1)
+        config: dict[str, Any] = {"configurable": {"thread_id": thread.thread_id}}
+        if metadata := {
+            name: value
+            for name, value in (latest.metadata if latest else {}).items()
+            if name in thread.metadata and isinstance(value, str | int)
+        }:
+            config["metadata"] = metadata
+        # With several interrupts, LangGraph requires their ids.
+        answers = ", ".join(f"{question.id!r}: answer" for question in questions)
+        answer = f"{{{answers}}}" if len(questions) > 1 else "answer"
+        argument = f"Command(resume={answer})" if questions else "None"
+        return f"config = {config!r}\ngraph.invoke({argument}, config)"
 
     async def labels(self, source: Source) -> Labels:
         """Return the metadata and tags of all checkpoints."""
@@ -247,6 +285,16 @@ async def _state(reader: GraphReader, checkpoint: Checkpoint) -> tuple[str, dict
     )
     state.pop(name, None)
     return name, state
+
+
+async def _opening(reader: GraphReader, checkpoint: Checkpoint) -> list[Message]:
+    channels = {*checkpoint.versions, *checkpoint.stored_channels}
+    if checkpoint.loss or not any(map(checkpoint.is_state, channels)):
+        return []
+    name = _MESSAGES_CHANNEL
+    if name not in channels:
+        name, _ = await _state(reader, checkpoint)
+    return await MessageChannel(reader, name).opening(checkpoint)
 
 
 def _with_pending(messages: tuple[Message, ...], steps: list[Step]) -> tuple[Message, ...]:

@@ -1,0 +1,98 @@
+"""The start page: threads, most recently active first, and the inbox of those that stopped."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from statehouse import PermissionDeniedError
+from statehouse.console.pages import agents, text_search
+from statehouse.console.queries import NamespaceView
+from statehouse.console.request_context import RequestContext
+from statehouse.conversations import Thread, find_threads, overview
+from statehouse.conversations.decoders import installed
+from statehouse.conversations.filters import ThreadFilter
+
+THREADS_PER_PAGE: Final = 25
+STOPS_PER_PAGE: Final = 10
+
+
+async def show_start(context: RequestContext) -> Response:
+    """Render the threads if there are any, and otherwise the agents."""
+    if context.thread_filter() or await has_threads(await context.view()):
+        return await show(context)
+    return await agents.show(context)
+
+
+async def has_threads(view: NamespaceView) -> bool:
+    """Return whether the user can see any thread."""
+    with suppress(PermissionDeniedError):
+        return bool(await find_threads(view.client, limit=1))
+    return False
+
+
+async def show(context: RequestContext) -> Response:
+    """Render one page of the threads that match the filter, or search them for `q`."""
+    view, thread_filter = await context.view(), context.thread_filter()
+    variables = await _filter_variables(context, thread_filter)
+    if context.text("q").strip():
+        return await text_search.show_threads(context, view, variables)
+    found = await find_threads(view.client, **_page_arguments(context, THREADS_PER_PAGE))
+    threads = found[:THREADS_PER_PAGE]
+    return context.page(
+        "threads.html",
+        next=threads[-1].cursor if found != threads else "",
+        rows=list(zip(threads, await _titles(view, threads), strict=True)),
+        **variables,
+    )
+
+
+async def show_inbox(context: RequestContext) -> Response:
+    """Render one page of the threads that now wait for a human or have failed."""
+    view = await context.view()
+    found = await overview.find_stopped(view.client, **_page_arguments(context, STOPS_PER_PAGE))
+    threads = found[:STOPS_PER_PAGE]
+    titles, stops, variables = await asyncio.gather(
+        _titles(view, threads),
+        asyncio.gather(*(overview.stop_of(view.client, item, view.head) for item in threads)),
+        _filter_variables(context, context.thread_filter()),
+    )
+    return context.page(
+        "inbox.html",
+        next=threads[-1].cursor if found != threads else "",
+        rows=list(zip(threads, titles, stops, strict=True)),
+        **variables,
+    )
+
+
+def _page_arguments(context: RequestContext, size: int) -> dict[str, Any]:
+    """Ask for one thread more, which tells whether there is another page."""
+    page = {"limit": size + 1, "cursor": context.text("cursor") or None}
+    return context.thread_filter().arguments(context.now) | page
+
+
+async def _titles(view: NamespaceView, threads: list[Thread]) -> list[str]:
+    return await asyncio.gather(
+        *(overview.title_of(view.client, thread, view.head) for thread in threads)
+    )
+
+
+async def _filter_variables(context: RequestContext, current: ThreadFilter) -> dict[str, Any]:
+    """Return the template variables of the filter's form."""
+
+    def narrowed(name: str, value: str) -> dict[str, list[str]]:
+        """Return the query of the current filter with a value of one metadata name."""
+        others = [item for item in current.where if item.partition("=")[0] != name]
+        return replace(current, where=(*others, f"{name}={value}")).query()
+
+    frameworks = [decoder.framework for decoder in installed()]
+    return {
+        "cursor": context.text("cursor"),
+        "filter": current,
+        "frameworks": list(dict.fromkeys(filter(None, [*frameworks, current.framework]))),
+        "namespaces": await context.client.list_namespaces(stale=True),
+        "narrowed": narrowed,
+        "query": context.text("q").strip(),
+    }

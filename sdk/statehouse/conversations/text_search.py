@@ -1,0 +1,215 @@
+"""Finds text in conversations by decoding them, newest first. There is no index."""
+
+import json
+import re
+import unicodedata
+from collections.abc import AsyncGenerator, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.model import Message, Placeholder, Step, Thread
+from statehouse.conversations.overview import UNREADABLE
+from statehouse.conversations.reading import read
+from statehouse.conversations.threads import find_threads, position_of
+from statehouse.errors import InvalidRequestError
+
+_TERMS_MAX: Final = 32
+_STEPS_PER_READ: Final = 200
+_THREADS_PER_READ: Final = 100
+_EXCERPT_LENGTH: Final = 240
+_EXCERPT_LEAD: Final = 60
+"""An excerpt starts this many characters before the first match."""
+_TERM: Final = re.compile(r'"([^"]*)"|([^\s"]+)')
+_MARKUP: Final = re.compile(r"\*\*|`|\|(?: ?:?-{3,}:? ?\|)+")
+"""Markdown's bold and code marks, and the rule below a table's header. A reader sees none."""
+
+Excerpt = tuple[tuple[str, bool], ...]
+"""Pieces of a text, each with whether it matches."""
+
+
+class TextQuery:
+    """Words and "quoted phrases" that must all occur in one text, in any case.
+
+    Raises:
+        InvalidRequestError: There are no words, or too many.
+    """
+
+    def __init__(self, text: str) -> None:
+        terms = {(phrase or word).strip() for phrase, word in _TERM.findall(_plain(text))} - {""}
+        if not 0 < len(terms) <= _TERMS_MAX:
+            raise InvalidRequestError(f"a search needs 1 to {_TERMS_MAX} words or phrases")
+        patterns = [re.escape(term) for term in sorted(terms, key=lambda term: (-len(term), term))]
+        self._terms = [re.compile(pattern, re.IGNORECASE) for pattern in patterns]
+        self._any_term = re.compile("|".join(patterns), re.IGNORECASE)
+
+    def excerpt(self, text: str) -> Excerpt:
+        """Return the text around the first match, or nothing unless every term occurs."""
+        text = _plain(text)
+        matches = [match for term in self._terms if (match := term.search(text))]
+        if len(matches) < len(self._terms):
+            return ()
+        first = min(matches, key=lambda match: match.start())
+        start = max(first.start() - _EXCERPT_LEAD, 0)
+        end = max(start + _EXCERPT_LENGTH, first.end())
+        pieces, position = [("…" if start else "", False)], start
+        for match in self._any_term.finditer(text, start, end):
+            pieces += [(text[position : match.start()], False), (match[0], True)]
+            position = match.end()
+        pieces.append((text[position:end] + ("…" if end < len(text) else ""), False))
+        return tuple(piece for piece in pieces if piece[0])
+
+
+@dataclass(frozen=True, slots=True)
+class Hit:
+    """A text that matches.
+
+    Attributes:
+        source: What has the text: a message's role, `error`, `question` or `thread`.
+        excerpt: The text around the match.
+        step: The step that shows it. None for a thread's id, metadata and tags.
+    """
+
+    source: str
+    excerpt: Excerpt
+    step: Step | None = None
+
+    @property
+    def text(self) -> str:
+        """The excerpt without its highlights."""
+        return "".join(text for text, _ in self.excerpt)
+
+
+@dataclass(slots=True)
+class Matches:
+    """The hits in one conversation.
+
+    Attributes:
+        hits: The hits, newest first.
+        has_more: Whether the limit left some out.
+        is_partial: Whether something could not be read, for example because it is encrypted.
+    """
+
+    hits: list[Hit] = field(default_factory=list)
+    has_more: bool = False
+    is_partial: bool = False
+
+
+@for_both_clients
+async def search_conversation(
+    client: Client, agent_id: str, path: str | None, query: TextQuery, limit: int
+) -> Matches:
+    """Search the messages, tool calls and results, errors and questions of one conversation."""
+    matches, seen = Matches(), set()
+    at, before = None, None
+    while True:
+        page = await resolved(
+            read(client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before)
+        )
+        for step in _newest_first(page.steps):
+            for identity, source, text in _texts_of(step):
+                if isinstance(text, Placeholder):
+                    matches.is_partial = True
+                # A step repeats the messages, errors and questions of its subgraphs.
+                elif (excerpt := query.excerpt(text)) and (identity, text) not in seen:
+                    if len(matches.hits) == limit:
+                        matches.has_more = True
+                        return matches
+                    seen.add((identity, text))
+                    matches.hits.append(Hit(source, excerpt, step))
+        if not page.earlier:
+            return matches
+        at, before = page.commit_ts, page.earlier
+
+
+@for_both_clients
+async def search_thread(client: Client, thread: Thread, query: TextQuery, limit: int) -> Matches:
+    """Search a thread that `find_threads` found, including its id, metadata and tags."""
+    try:
+        matches = await resolved(
+            search_conversation(client, thread.agent_id, thread.path, query, limit)
+        )
+    except UNREADABLE:
+        matches = Matches(is_partial=True)
+    values = (value for values in thread.metadata.values() for value in values)
+    excerpts = map(query.excerpt, [thread.thread_id, *values, *thread.tags])
+    if not matches.hits and (excerpt := next(filter(None, excerpts), None)):
+        matches.hits.append(Hit("thread", excerpt))
+    return matches
+
+
+async def threads_to_search(
+    client: Client, cursor: str | None = None, **filters: Any
+) -> AsyncGenerator[Thread, None]:
+    """Yield the threads that match the filters of `find_threads`, each once, newest first.
+
+    A thread that becomes active moves ahead of the scan, so those come last.
+    """
+    newest = await resolved(find_threads(client, limit=1, **filters))
+    if not newest:
+        return
+    seen = set()
+    async for thread in _all_threads(client, cursor, filters):
+        seen.add((thread.agent_id, thread.path))
+        yield thread
+    async for thread in _all_threads(client, None, filters):
+        if position_of(thread) <= position_of(newest[0]):
+            return
+        if (thread.agent_id, thread.path) not in seen:
+            yield thread
+
+
+async def _all_threads(
+    client: Client, cursor: str | None, filters: dict[str, Any]
+) -> AsyncGenerator[Thread, None]:
+    while True:
+        page = await resolved(
+            find_threads(client, limit=_THREADS_PER_READ, cursor=cursor, **filters)
+        )
+        for thread in page:
+            yield thread
+        if len(page) < _THREADS_PER_READ:
+            return
+        cursor = page[-1].cursor
+
+
+def _newest_first(steps: Iterable[Step]) -> Iterator[Step]:
+    for step in reversed(list(steps)):
+        for subgraph in reversed(step.subgraphs):
+            yield from _newest_first(subgraph.steps)
+        yield step
+
+
+def _texts_of(step: Step) -> Iterator[tuple[str, str, str]]:
+    """Yield the identity, the source and the content of each text in a step, last first."""
+    if step.error:
+        yield "error", "error", step.error
+    for interrupt in step.interrupts:
+        yield interrupt.id or step.id, "question", _text_of(interrupt.value)
+    for message in reversed(step.messages):
+        yield message.id or step.id, message.role, _content_of(message)
+
+
+def _content_of(message: Message) -> str:
+    if isinstance(message.text, Placeholder):
+        return message.text
+    tool = f"{message.name} returned" if message.role == "tool" and message.name else ""
+    calls = [f"calls {call.name} {_text_of(call.arguments)}" for call in message.tool_calls]
+    return " ".join([tool, message.reasoning, message.text, *calls])
+
+
+def _text_of(value: Any) -> str:
+    """Like JSON, but strings are not escaped, so that a phrase can span a line break."""
+    match value:
+        case str():
+            return value
+        case dict():
+            fields = (f"{name}: {_text_of(item)}" for name, item in value.items())
+            return f"{{{', '.join(fields)}}}"
+        case list():
+            return f"[{', '.join(map(_text_of, value))}]"
+    return json.dumps(value)
+
+
+def _plain(text: str) -> str:
+    return " ".join(_MARKUP.sub("", unicodedata.normalize("NFC", text)).split())
