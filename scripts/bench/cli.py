@@ -37,6 +37,7 @@ SECTIONS: Final = {
     "watches": "the CPU time of 5,000 idle watches",
     "history": "current reads, historical reads and replay",
     "chat": "storage size and console load time of a long chat",
+    "threads": "the console's thread list, inbox and text search among 10,000 threads",
     "provenance": "the overhead of recording store reads in a LangGraph step",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
