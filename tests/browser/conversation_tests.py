@@ -108,9 +108,10 @@ def test_clicks_lead_from_the_wrong_answer_to_its_cause_and_to_all_affected_thre
 
 
 def test_failures_and_pending_approvals_stand_out(open_console):
-    page = open_console("/runs")
+    page = open_console("/inbox")
+    expect(page.locator(".stop .thread-id")).to_have_text(["erin", "dave"])
     page.get_by_role("link", name="Failed").click()
-    expect(page.locator(".runs .name")).to_have_text(["dave"])
+    expect(page.locator(".stop .thread-id")).to_have_text(["dave"])
     page.get_by_role("link", name="Please refund order 9999.").click()
     expect(page.locator(".step.selected .failure")).to_contain_text("KeyError('9999')")
     page.goto("/agent?id=erin")
