@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from tests.chaos.cluster import Cluster, Node
-from tests.chaos.network import CLIENTS
+from tests.chaos.network import CLIENTS, FAST_PATH_PORT
 
 LEADER_SHARE = 0.6
 """The probability of targeting the leader, where faults are most disruptive."""
@@ -248,6 +248,30 @@ class SlowLinks(NetworkFault):
         for node in cluster.members:
             cluster.network.slow(node.number, self._rate)
         return f"{self._rate} from every node"
+
+
+class BlockFastPath(NetworkFault):
+    """Only the leader's fast path fails, so the calls in flight are retried over gRPC.
+
+    If only replies are lost, their commits were applied. Dropped requests arrive after healing.
+    """
+
+    kind = "block fast path"
+
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        # Outlast the timeout of one attempt.
+        self.lasts_s = rng.uniform(3.0, 4.5)
+        self._replies_only = rng.random() < 0.5
+        self._reset = rng.random() < 0.3
+
+    def inject(self, cluster: Cluster) -> str:
+        node = cluster.wait_leader()
+        cluster.network.block_port(
+            node.number, FAST_PATH_PORT, replies_only=self._replies_only, reset=self._reset
+        )
+        direction = "from" if self._replies_only else "to"
+        return f"{'resets' if self._reset else 'drops'} {direction} {node.name}"
 
 
 class CutAndKill(NetworkFault):

@@ -30,6 +30,7 @@ KINDS: tuple[type[Fault], ...] = (
     faults.Loss,
     faults.Flapping,
     faults.SlowLinks,
+    faults.BlockFastPath,
     faults.CutAndKill,
     system_faults.FullDisk,
     system_faults.LowDisk,

@@ -30,6 +30,7 @@ class Network:
     def __init__(self) -> None:
         self._nodes: set[int] = set()
         self._loss_percent: dict[tuple[int, int], int] = {}
+        self._port_rules: dict[int, str] = {}
         command("ip", "link", "set", "lo", "up")
         command("ip", "link", "add", _BRIDGE, "type", "bridge")
         command("ip", "address", "add", f"{address(CLIENTS)}/24", "dev", _BRIDGE)
@@ -72,15 +73,26 @@ class Network:
         self._loss_percent[source, target] = percent
         self._filter(target)
 
+    def block_port(self, number: int, port: int, *, replies_only: bool, reset: bool) -> None:
+        """Drop the packets to a port of a node, or those from it. `reset` rejects them instead."""
+        verdict = "reject with tcp reset" if reset else "drop"
+        if replies_only:
+            target, match = CLIENTS, f"ip saddr {address(number)} tcp sport {port}"
+        else:
+            target, match = number, f"tcp dport {port}"
+        self._port_rules[target] = f"{match} {verdict}"
+        self._filter(target)
+
     def slow(self, number: int, rate: str) -> None:
         """Limit a node's outbound rate (in tc syntax), queueing for up to 400 ms."""
         shape = ("tbf", "rate", rate, "burst", "16kb", "latency", "400ms")
         command("tc", "-n", namespace(number), "qdisc", "replace", "dev", "eth0", "root", *shape)
 
     def heal(self) -> None:
-        """Remove all partitions, packet loss and rate limits."""
-        targets = {target for _, target in self._loss_percent}
+        """Remove all partitions, blocked ports, packet loss and rate limits."""
+        targets = {target for _, target in self._loss_percent} | self._port_rules.keys()
         self._loss_percent.clear()
+        self._port_rules.clear()
         for target in targets:
             self._filter(target)
         for number in self._nodes:
@@ -101,6 +113,7 @@ class Network:
             "chain arriving {",
             "type filter hook input priority 0",
             *rules,
+            self._port_rules.get(target, ""),
             "}",
             "}",
         ]
