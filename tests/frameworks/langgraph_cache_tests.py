@@ -1,8 +1,10 @@
 """A saver with a cache stores and returns the same as one without, and does less work."""
 
 import asyncio
+import gc
 import random
 import shutil
+import sys
 import time
 from contextlib import AsyncExitStack
 from datetime import date
@@ -270,6 +272,23 @@ def chat(saver):
 
 def ask(saver):
     return chat(saver).invoke({"messages": [HumanMessage(uuid4().hex * 48)]}, THREAD)["messages"]
+
+
+@pytest.mark.parametrize("suffix", ["", "\N{SMILING FACE WITH SUNGLASSES}"], ids=["ascii", "emoji"])
+def test_the_cache_stays_within_its_size(statehouse, suffix):
+    cache_bytes = 2_000_000
+    saver = StatehouseSaver(statehouse, cache_bytes=cache_bytes)
+    for thread in range(12):
+        messages = [AIMessage(uuid4().hex * 100 + suffix) for _ in range(30)]
+        checkpoint = empty_checkpoint() | {"channel_values": {"messages": messages}}
+        saver.put({"configurable": {"thread_id": thread, "checkpoint_ns": ""}}, checkpoint, {}, {})
+    held, pending = {}, [saver._cache._complete._entries]
+    while pending:
+        item = pending.pop()
+        if id(item) not in held and not isinstance(item, type):
+            held[id(item)] = sys.getsizeof(item)
+            pending += gc.get_referents(item)
+    assert 0.6 * cache_bytes < sum(held.values()) < 1.1 * cache_bytes
 
 
 def test_a_turn_handles_only_its_new_messages(statehouse, monkeypatch):

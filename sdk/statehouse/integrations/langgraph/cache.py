@@ -26,7 +26,6 @@ LAYOUTS_MAX: Final = 10_000
 
 _GRAPH_OVERHEAD_BYTES: Final = 2048
 _ROW_OVERHEAD_BYTES: Final = 512
-_MESSAGE_OVERHEAD_BYTES: Final = 300
 _PREVIEW_BYTES: Final = 64
 """Enough for a checkpoint id, so the value of `GraphKeys.newest` is not cached."""
 _FETCHED_KEYS_MAX: Final = 1024
@@ -167,8 +166,6 @@ def decode_latest(
 def _size_bytes(state: GraphState) -> int:
     rows = sum(len(row.value.data) + _ROW_OVERHEAD_BYTES for row in state.rows.values())
     size_bytes = _GRAPH_OVERHEAD_BYTES + rows
-    for name, known in state.messages.items():
-        if known:  # Each message is held twice more: serialized, and as its fields.
-            size_bytes += 2 * sum(chunk.size_bytes for chunk in state.channels[name][1].chunks)
-            size_bytes += len(known) * _MESSAGE_OVERHEAD_BYTES
+    for known in state.messages.values():
+        size_bytes += sum([message.size_bytes for message in known.values()])
     return size_bytes

@@ -6,6 +6,7 @@ Pydantic's serialization and, unlike `==`, distinguishes 1, 1.0 and True, and th
 The results are those of the serializer itself, whatever is stored or has been erased meanwhile.
 """
 
+import sys
 from collections.abc import Mapping
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -39,6 +40,8 @@ _PLAIN_ONLY: Final = (
 )
 """Rejects every type that would be packed like another."""
 
+_MESSAGE_OVERHEAD_BYTES: Final = 300
+
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
@@ -55,6 +58,8 @@ class KnownMessage(NamedTuple):
     fingerprint: Fingerprint
     data: bytes
     """Its serialized form, as an item of a list."""
+    size_bytes: int
+    """The memory that this entry holds."""
     restored_by: Any = None
     """A serializer that has turned `data` back into exactly this message."""
 
@@ -90,7 +95,7 @@ def dumps(codec: Codec, value: Any, known: Known) -> tuple[str, bytes, Known]:
         items[index] = item = bytes(raw)
         # LangGraph saves in the background, while the next node may be changing the message.
         if fingerprint and fingerprint == _fingerprint(message):
-            current[fingerprint] = KnownMessage(fingerprint, item)
+            current[fingerprint] = KnownMessage(fingerprint, item, _size_bytes(fingerprint, item))
     return kind, _join_array(items), current
 
 
@@ -133,6 +138,12 @@ def _fingerprint(message: Any) -> Fingerprint | None:
         return type(message), text, ormsgpack.packb(fields, option=_PLAIN_ONLY)
     except TypeError:
         return None
+
+
+def _size_bytes(fingerprint: Fingerprint, data: bytes) -> int:
+    # One emoji makes every character of a string take four bytes.
+    _, text, packed = fingerprint
+    return sys.getsizeof(text) + len(packed) + len(data) + _MESSAGE_OVERHEAD_BYTES
 
 
 def _equals_rebuilt(message: Any, fingerprint: Fingerprint) -> bool:
