@@ -143,7 +143,8 @@ class NodeConfig:
         click.IntRange(0, 65_535),
         "PORT",
         "Port of the fast path for commits and short reads, on the host of `listen` and with the "
-        "same TLS and authentication. 0 picks a free port. Clients that cannot reach it use gRPC.",
+        "same TLS and authentication. 0 picks a free port, or none if the node is `insecure` and "
+        "reachable from other hosts. Clients that cannot reach it use gRPC.",
     )
     no_fast_path: bool = _setting(
         False,
@@ -335,6 +336,16 @@ class NodeConfig:
         if has_peers or self.certs_dir or self.insecure or self.use_memory:
             return False
         return not all(map(addresses.is_local, filter(None, (self.listen, self.peer_address))))
+
+    @property
+    def has_fast_path(self) -> bool:
+        """Whether to open the fast path.
+
+        Without authentication, a firewall is all that protects a node, and its rules cannot name a
+        port that changes at each start.
+        """
+        is_exposed = self.insecure and not addresses.is_local(self.listen)
+        return not self.no_fast_path and (self.fast_path_port != 0 or not is_exposed)
 
     @property
     def peer_address(self) -> str:

@@ -145,7 +145,7 @@ async def _serve(settings: NodeConfig, parent: int | None) -> None:
     port = await _bind(server.bind, address, stop)
     if port is None:
         return
-    if not settings.no_fast_path:
+    if settings.has_fast_path:
         fast_address = address._replace(port=settings.fast_path_port)
         if await _bind(server.bind_fast_path, fast_address, stop) is None:
             return

@@ -141,6 +141,21 @@ def test_single_node_on_a_non_loopback_address_generates_certificates(
     assert load_config(flags).generates_certificates is generates_certificates
 
 
+@pytest.mark.parametrize(
+    ("flags", "has_fast_path"),
+    [
+        ({}, True),
+        ({"insecure": True}, True),
+        ({"listen": "0.0.0.0:50051"}, True),
+        ({"listen": "0.0.0.0:50051", "insecure": True}, False),
+        ({"listen": "0.0.0.0:50051", "insecure": True, "fast_path_port": 52051}, True),
+        ({"no_fast_path": True, "fast_path_port": 52051}, False),
+    ],
+)
+def test_no_port_is_exposed_without_authentication_unless_it_is_configured(flags, has_fast_path):
+    assert load_config(flags).has_fast_path is has_fast_path
+
+
 def test_insecure_allows_a_non_loopback_address():
     settings = load_config({"listen": "0.0.0.0:50051", "insecure": True})
     assert settings.listen == "0.0.0.0:50051"
