@@ -275,19 +275,20 @@ class ExpiryWorker:
         while True:
             if self._is_loading or self._loop.time() > stall_deadline_s + _STALL_S:
                 await self._load_leases()
+            # Scanning, and waking up late, lower the rate as much as a slow commit does.
+            started_s = min(self._loop.time(), stall_deadline_s)
             has_clients = self._node.has_clients()
             count = pace.batch_size(has_clients=has_clients)
             with self._store.view() as view:
                 self._apply_renewals()
                 leases = self._leases.take_expired(view, self._loop.time(), count)
                 values = await self._backlog.next_batch(view.timers, self._store.now_us(), count)
-            proposed_s = self._loop.time()
             # Leases first, because clients may be waiting for them.
             has_progress = bool(leases) and await self._propose(leases)
             if values and not self._clock_problem():
                 has_progress |= await self._propose(values)
             now_s = self._loop.time()
-            pace.record_round(now_s - proposed_s, self._store.ttl_writes, now_s)
+            pace.record_round(now_s - started_s, self._store.ttl_writes, now_s)
             delay_s = self._leases.delay_s(now_s)
             if has_progress:
                 delay_s = min(delay_s, pace.pause_s(len(values), has_clients=has_clients))

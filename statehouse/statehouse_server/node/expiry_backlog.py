@@ -37,11 +37,11 @@ class ExpiryPace:
     def __init__(self, ttl_writes: int, now_s: float) -> None:
         self._window = ttl_writes, now_s
         self._values_per_s: float = _VALUES_PER_S_MIN
-        self._commit_s = 0.0
+        self._round_s = 0.0
 
-    def record_round(self, commit_s: float, ttl_writes: int, now_s: float) -> None:
-        """Record how long a batch took to commit, and the store's total of writes with a TTL."""
-        self._commit_s = commit_s
+    def record_round(self, round_s: float, ttl_writes: int, now_s: float) -> None:
+        """Record the time from when a batch was due to its commit, and the total of TTL writes."""
+        self._round_s = round_s
         earlier_writes, started_s = self._window
         if now_s >= started_s + _WRITE_RATE_WINDOW_S:
             writes_per_s = (ttl_writes - earlier_writes) / (now_s - started_s)
@@ -49,12 +49,12 @@ class ExpiryPace:
             self._window = ttl_writes, now_s
 
     def batch_size(self, *, has_clients: bool) -> int:
-        needed = int(self._commit_s * self._values_per_s)
+        needed = int(self._round_s * self._values_per_s)
         return min(max(needed, _BATCH_MIN if has_clients else _IDLE_BATCH), limits.EXPIRATIONS_MAX)
 
     def pause_s(self, count: int, *, has_clients: bool) -> float:
         """Return how long to wait after the last batch, which had `count` values."""
-        return max(count / self._values_per_s - self._commit_s, 0.0) if has_clients else 0.0
+        return max(count / self._values_per_s - self._round_s, 0.0) if has_clients else 0.0
 
 
 class ExpiryBacklog:

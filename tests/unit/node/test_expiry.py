@@ -8,6 +8,7 @@ from statehouse_server.core.keys import latest_key
 from statehouse_server.core.model import Expiration, Submission
 from statehouse_server.core.system_records import LEASE
 from statehouse_server.node.expiry import LeaseClock, clock_lead_us, clock_problem
+from statehouse_server.node.expiry_backlog import ExpiryBacklog
 
 from tests.helpers.served_node import operation, run, serving
 
@@ -128,6 +129,25 @@ def test_leader_expires_values_and_leases_on_time(tmp_path):
                 assert seconds > 0.9
 
     run(scenario)
+
+
+def test_batches_grow_to_make_up_for_slow_scans(tmp_path, monkeypatch):
+    counts = []
+
+    async def scan_slowly(_backlog, _timers, _now_us, count):
+        counts.append(count)
+        await asyncio.sleep(0.2)
+        return []
+
+    monkeypatch.setattr(ExpiryBacklog, "next_batch", scan_slowly)
+
+    async def scenario():
+        async with serving(tmp_path):
+            while len(counts) < 2:
+                await asyncio.sleep(0.01)
+
+    run(scenario)
+    assert counts[1] > 0.19 * 2000
 
 
 def test_clock_skew_stops_expiry_and_is_reported_in_the_status(tmp_path):
