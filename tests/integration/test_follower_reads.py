@@ -73,6 +73,21 @@ def test_follower_sees_every_acknowledged_write(nodes, admin, agent_id):
     assert is_error(nodes.call_follower("Get", agent_id=agent_id, key="k", allow_follower=False))
 
 
+def test_follower_verifies_every_acknowledged_write_and_also_without_a_leader(
+    nodes, admin, agent_id
+):
+    def verified_through(after):
+        *_, last = admin.integrity.verify(address=nodes.follower.client_address, after=after)
+        assert last.ok
+        return last.through
+
+    for number in range(10):
+        commit_ts = admin.put(agent_id, "k", number)
+        assert verified_through(commit_ts) >= commit_ts
+    with nodes.relay.cut():
+        assert verified_through(0) >= commit_ts
+
+
 def test_only_the_leader_serves_a_time_after_the_last_commit(nodes, admin, agent_id):
     admin.put(agent_id, "k", 1)
     now = datetime.now(UTC)

@@ -332,8 +332,16 @@ class HistoryService:
 
     # -- Verification
 
+    async def _view_to_verify(self) -> StateView:
+        """Include every acknowledged commit if possible. A node without a leader can verify too."""
+        backend = self._reads.backend
+        if not backend.is_leader():
+            with suppress(RequestError):
+                return await backend.view(stale=False, allow_follower=True)
+        return await backend.view(stale=True)
+
     async def verify(self, request: history_pb2.VerifyRequest) -> AsyncGenerator[bytes, None]:
-        view = await self._reads.backend.view(stale=True)
+        view = await self._view_to_verify()
         turns = self._reads.pacer.start()
         progress = history_pb2.VerifyResponse(through=request.after)
         try:
