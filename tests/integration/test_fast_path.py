@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from statehouse._transport import channel as channel_module
 from statehouse._transport import framing
 from statehouse._transport.fast_path import dialer
 from statehouse._transport.fast_path.dialer import CALLS_BEFORE_DIAL, Dialer
@@ -99,6 +100,23 @@ def test_a_busy_client_moves_to_the_fast_path(node, connect, agent_id):
         assert client.get(agent_id, "k") == "v" * 100_000
         assert next(exchange._ids) > first_id + 1
     assert exchange.ended
+
+
+def test_a_client_on_the_fast_path_gives_up_its_grpc_stream(node, connect, monkeypatch):
+    monkeypatch.setattr(framing, "IDLE_S", 1000.0)
+    with connect(node.client_address) as client:
+        use_until(client, Dialer.usable)
+        (channel,) = client._session._transport._channels.values()
+        use_until(client, lambda _: channel._exchange.ended and channel._exchange._call.done())
+
+
+def test_a_client_on_the_fast_path_keeps_its_grpc_connection_in_use(node, connect, monkeypatch):
+    with connect(node.client_address) as client:
+        use_until(client, Dialer.usable)
+        checks = []
+        monkeypatch.setattr(Dialer, "consider", lambda *_: checks.append(True))
+        monkeypatch.setattr(channel_module, "KEEP_CONNECTED_S", 0.0)
+        use_until(client, lambda _: checks)
 
 
 def test_an_idle_connection_is_closed_and_opened_again(node, connect, monkeypatch):

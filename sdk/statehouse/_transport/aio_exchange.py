@@ -83,6 +83,11 @@ class AsyncExchange:
             self._set_timer(now_s + timeout_s)
         return future
 
+    def end_if_idle(self) -> None:
+        """End the stream unless calls are in flight."""
+        if not self._pending:
+            self._reject_calls()
+
     async def close(self) -> None:
         """End the stream. Calls in flight fail."""
         if self._loop.is_closed():

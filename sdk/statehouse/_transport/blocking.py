@@ -37,7 +37,7 @@ class _NodeChannel(NodeChannel):
         self, field: str, request: Any, timeout_s: float, limit_s: float
     ) -> Any:
         # Each thread has one call in flight, so no long queue forms that would need `limit_s`.
-        exchange = self.fast_path.for_call() or self._exchange
+        exchange = self.preferred_exchange()
         if exchange is None or exchange.ended:
             exchange = self.exchange()
         return exchange.call(field, request, timeout_s)

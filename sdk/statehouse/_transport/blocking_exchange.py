@@ -77,6 +77,13 @@ class Exchange:
         self.is_stalled = True
         raise TimeoutError
 
+    def end_if_idle(self) -> None:
+        """End the stream unless calls are in flight."""
+        with self._lock:
+            if not self._pending:
+                self.ended = True
+                self._outgoing.put(None)
+
     def close(self) -> None:
         """End the stream. Calls in flight fail."""
         self._call.cancel()
