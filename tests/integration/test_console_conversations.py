@@ -2,6 +2,7 @@
 
 import html
 import re
+from importlib.util import find_spec
 from urllib.parse import quote
 
 import pytest
@@ -177,6 +178,10 @@ def test_a_recorded_run_is_listed_with_its_status_tokens_and_cost(browser, clien
     client.put("travel", "runs/trip", totals | times | {"cost": 0.25}, run_id="trip")
     page = text_of(get(browser, "/runs?prefix=trip"))
     assert "Failed travel trip no seats 7 s 1,234 $0.2500" in page
+    assert "prices extra" not in page
+    client.put("travel", "runs/trip", totals | times, run_id="trip")
+    page = text_of(get(browser, "/runs?prefix=trip&status=failed"))
+    assert ("install the prices extra" in page) == (find_spec("genai_prices") is None)
 
 
 @pytest.mark.slow
