@@ -45,7 +45,7 @@ class AsyncNodeChannel(NodeChannel):
     def call_on_exchange(
         self, field: str, request: Any, timeout_s: float, limit_s: float
     ) -> asyncio.Future[Any]:
-        exchange = self.preferred_exchange()
+        exchange: AsyncExchange | None = self.preferred_exchange()
         if exchange is None or exchange.ended:
             exchange = self._exchange = AsyncExchange(self.grpc_channel, self.metadata)
         return exchange.call(field, request, timeout_s, limit_s)
