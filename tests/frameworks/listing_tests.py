@@ -111,6 +111,27 @@ def test_random_checkpoint_listings_match_sqlite(client, other_ids):
             assert results[0] == results[1], (config, query)
 
 
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        (1, [1, 1.0]),
+        (True, [True]),
+        ("1", ["1"]),
+        ([2], [[1, 2]]),
+        ({"id": 1}, [{"id": 1, "name": "ada"}]),
+        ({"id": True}, []),
+    ],
+)
+def test_a_filter_matches_as_in_postgresql_with_and_without_the_index(client, wanted, expected):
+    saver, values = StatehouseSaver(client), [1, 1.0, True, "1", [1, 2], {"id": 1, "name": "ada"}]
+    for number, value in enumerate(values):
+        put_checkpoint(saver, str(number), id_at(10 - number), user=value)
+    threads = [{"configurable": {"thread_id": str(number)}} for number in range(len(values))]
+    for configs in ([None], threads):
+        rows = [row for config in configs for row in saver.list(config, filter={"user": wanted})]
+        assert repr([row.metadata["user"] for row in rows]) == repr(expected)
+
+
 def test_copies_and_threads_with_large_metadata_are_found(client):
     saver = StatehouseSaver(client)
 

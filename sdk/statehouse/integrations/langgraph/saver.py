@@ -406,7 +406,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         Args:
             config: The thread, and optionally the graph and checkpoint. None means all threads.
-            filter: Metadata fields that must have these values.
+            filter: Metadata fields that must have these values. As in PostgreSQL, a list or an
+                object matches any that contains it, and True does not match 1.
             before: Only checkpoints older than this one.
             limit: The maximum number of checkpoints.
 
