@@ -294,13 +294,12 @@ def test_a_restored_backup_has_the_status_of_its_point(tmp_path):
         assert (ids(client, metadata={"user_id": "ada"}), status_of(client)) == (["t"], "waiting")
 
 
-async def test_an_openai_agents_run_waits_for_the_approval_of_a_tool(client, async_client):
+async def test_an_openai_agents_run_waits_for_the_approval_of_each_tool(client, async_client):
     class CallsOnce(OpenAIModel):
         async def get_response(self, system_instructions, input, *_, **options):
-            call = ResponseFunctionToolCall(
-                type="function_call", call_id="1", name="pay", arguments="{}"
-            )
-            return ModelResponse(output=[call], usage=Usage(), response_id="r")
+            fields = {"type": "function_call", "name": "pay", "arguments": "{}"}
+            calls = [ResponseFunctionToolCall(call_id=name, **fields) for name in "123"]
+            return ModelResponse(output=calls, usage=Usage(), response_id="r")
 
     @function_tool(needs_approval=True)
     def pay() -> str:
@@ -310,11 +309,12 @@ async def test_an_openai_agents_run_waits_for_the_approval_of_a_tool(client, asy
     session = StatehouseSession("t", async_client)
     options = {"session": session, "run_config": RunConfig(tracing_disabled=True)}
     result = await Runner.run(agent, "pay", **options)
-    assert status_of(client) == "waiting"
-    state = result.to_state()
-    state.approve(result.interruptions[0])
-    assert (await Runner.run(agent, state, **options)).final_output == "paid"
-    assert status_of(client) is None
+    for _ in range(3):
+        assert status_of(client) == "waiting"
+        state = result.to_state()
+        state.approve(result.interruptions[0])
+        result = await Runner.run(agent, state, **options)
+    assert (result.final_output, status_of(client)) == ("paid", None)
 
 
 async def test_adk_sessions(client, async_client):

@@ -41,6 +41,12 @@ _OWNERSHIP: Final = Ownership(
 )
 _REPLACED_ITEMS_MAX: Final = 500
 """Each item needs a delete and a write, and a transaction allows 1,024 operations."""
+_CALL_ID_FIELDS: Final = {"function_call": "call_id", "mcp_approval_request": "id"}
+_ANSWER_ID_FIELDS: Final = {
+    "function_call_output": "call_id",
+    "mcp_approval_response": "approval_request_id",
+}
+_RUN_ITEMS_FIRST_READ: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,9 +203,21 @@ class StatehouseSession(ClientOwner):
     async def _add(self, tx: AsyncTransaction, items: list[TResponseInputItem]) -> None:
         await append_items(self._client, tx, self._agent_id, _ITEM_PREFIX, items)
         tx.own(self._agent_id, _OWNERSHIP)
-        self._tag(tx, items)
+        self._tag(tx, is_waiting=await self._waits_after(items))
 
-    def _tag(self, tx: AsyncTransaction, last_items: Sequence[Any]) -> None:
+    async def _waits_after(self, items: list[TResponseInputItem]) -> bool:
+        """Return whether a call will lack its answer. Calls can be approved one at a time."""
+        calls, answers = _calls_in(items)
+        if calls or not answers:
+            return bool(calls)
+        limit = _RUN_ITEMS_FIRST_READ
+        while True:
+            earlier = await StatehouseSession.get_items(self, limit)
+            if len(earlier) < limit or any(as_dict(item).get("role") == "user" for item in earlier):
+                return bool(_calls_in([*earlier, *items])[0])
+            limit *= 2
+
+    def _tag(self, tx: AsyncTransaction, is_waiting: bool) -> None:
         if is_shortened(self._agent_id):
             tx.create(self._agent_id, NAMES, {self._agent_id: self.session_id})
         tag_thread(
@@ -208,7 +226,7 @@ class StatehouseSession(ClientOwner):
             _ACTOR,
             metadata=self._metadata,
             tags=self._tags,
-            status="waiting" if _has_open_call(last_items) else None,
+            status="waiting" if is_waiting else None,
         )
 
     async def _delete(
@@ -242,7 +260,7 @@ class StatehouseSession(ClientOwner):
             return None
         (item,) = items_of(last)
         await self._delete_last(tx, last)
-        self._tag(tx, [])
+        self._tag(tx, is_waiting=False)
         return item
 
     async def _delete_last(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
@@ -253,20 +271,24 @@ class StatehouseSession(ClientOwner):
             schedule_erasure(tx, self._agent_id, keys=[row.key for row in rows])
 
 
-def _has_open_call(items: Sequence[Any]) -> bool:
-    """The runner stores a tool call together with its output, unless it waits for approval."""
-    calls = set()
+def _calls_in(items: Sequence[Any]) -> tuple[set[str], set[str]]:
+    """Return the unanswered calls since the last user message, and the answers to earlier calls.
+
+    The runner stores a tool call together with its output, unless it waits for approval.
+    """
+    calls, answers = set[str](), set[str]()
     for item in map(as_dict, items):
-        match item.get("type"):
-            case "function_call":
-                calls.add(as_text(item.get("call_id")))
-            case "function_call_output":
-                calls.discard(as_text(item.get("call_id")))
-            case "mcp_approval_request":
-                calls.add(as_text(item.get("id")))
-            case "mcp_approval_response":
-                calls.discard(as_text(item.get("approval_request_id")))
-    return bool(calls)
+        kind = as_text(item.get("type"))
+        if item.get("role") == "user":
+            calls, answers = set(), set()
+        elif kind in _CALL_ID_FIELDS:
+            calls.add(as_text(item.get(_CALL_ID_FIELDS[kind])))
+        elif kind in _ANSWER_ID_FIELDS:
+            call_id = as_text(item.get(_ANSWER_ID_FIELDS[kind]))
+            if call_id not in calls:
+                answers.add(call_id)
+            calls.discard(call_id)
+    return calls, answers
 
 
 def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:
