@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import IO
 
@@ -158,7 +159,8 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
             "load into another agent, or use --merge"
         )
     entries = contents.entries
-    changed = [entry for entry in entries if _differs(entry, before)]
+    ttls = dump_file.ttls_of(settings.client, before)
+    changed = [entry for entry in entries if _differs(entry, before, ttls.get(entry.key))]
     unchanged = len(entries) - len(changed)
     # An interrupted load leaves only keys from the file, but not the point to resume commits at.
     is_resumable = len(before.records) == unchanged and not contents.commits
@@ -171,12 +173,13 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
     settings.show(summary | {"commits": commits}, text)
 
 
-def _differs(entry: Entry, before: Snapshot) -> bool:
+def _differs(entry: Entry, before: Snapshot, ttl: timedelta | None) -> bool:
     existing = before.records.get(entry.key)
     return (
         existing is None
         or not same(existing.value, entry.value)
         or existing.attachment != entry.attachment
+        or ttl != entry.ttl
     )
 
 
@@ -221,7 +224,14 @@ def _buffer(tx: Transaction, agent: str, entry: Entry, known_at: int | None) -> 
         tx.delete(agent, entry.key, if_unchanged_since=known_at)
     else:
         value = Attached(entry.value, entry.attachment)
-        tx.write(agent, entry.key, value, if_absent=known_at is None, if_unchanged_since=known_at)
+        tx.write(
+            agent,
+            entry.key,
+            value,
+            ttl=entry.ttl,
+            if_absent=known_at is None,
+            if_unchanged_since=known_at,
+        )
 
 
 def _batches(entries: list[Entry]) -> Iterator[list[Entry]]:

@@ -1,7 +1,8 @@
 """The contents and the JSON format of a dump: an agent's state at one commit.
 
-The file maps each key to its value (`value_base64` for bytes), attachment, version and commit_ts,
-and to the commit_ts of the snapshot. The empty key, which no agent can have, holds the rest:
+The file maps each key to its value (`value_base64` for bytes), attachment, `ttl_us`, version and
+commit_ts, and to the commit_ts of the snapshot. The empty key, which no agent can have, holds the
+rest:
 
     ownerships            the declarations of owned keys
     attributes, sort_key  what `find_agents` finds the agent by
@@ -14,16 +15,18 @@ import json
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import IO, Any, Final, NamedTuple
 
 import click
 
 from statehouse import Ownership, Snapshot, Statehouse, StateResult, TrimmedError
 from statehouse.cli import output
-from statehouse.limits import GET_MANY_KEYS_MAX
+from statehouse.limits import GET_MANY_KEYS_MAX, TTL_US_MAX, TTL_US_MIN
 from statehouse.models.state import us_of_datetime, value_to_dict
 
 _HEADER: Final = ""
+_MICROSECOND: Final = timedelta(microseconds=1)
 _METADATA_FIELDS: Final = ("actor", "reason", "run_id", "tool_call_id")
 """`caused_by` and `extra` are left out: they may name commits, which another cluster lacks."""
 
@@ -36,6 +39,7 @@ class Entry(NamedTuple):
     attachment: bytes = b""
     size_bytes: int = 0
     is_delete: bool = False
+    ttl: timedelta | None = None
 
 
 class Commit(NamedTuple):
@@ -75,7 +79,18 @@ def to_json(client: Statehouse, snapshot: Snapshot) -> str:
     }
     header = {name: part for name, part in header.items() if part not in ([], None)}
     document = {key: _record(row) | {"served_at": at} for key, row in snapshot.records.items()}
+    for key, ttl in ttls_of(client, snapshot).items():
+        document[key]["ttl_us"] = ttl // _MICROSECOND
     return output.json_text(({_HEADER: header} if header else {}) | document, indent=2)
+
+
+def ttls_of(client: Statehouse, snapshot: Snapshot) -> dict[str, timedelta]:
+    """Return the TTLs that a snapshot's values were written with, for those that have one."""
+    keys, ttls = list(snapshot.records), dict[str, timedelta]()
+    for start in range(0, len(keys), GET_MANY_KEYS_MAX):
+        batch = keys[start : start + GET_MANY_KEYS_MAX]
+        ttls |= client._ttls(snapshot.agent_id, batch, snapshot.commit_ts)
+    return ttls
 
 
 def _record(row: StateResult) -> dict[str, Any]:
@@ -180,7 +195,16 @@ def _entry(key: str, record: Any) -> Entry:
     except (TypeError, ValueError) as error:
         raise click.ClickException(f"FILE is not a dump: {key!r} is not base64: {error}") from None
     size = len(value) if isinstance(value, bytes) else len(json.dumps(value))
-    return Entry(key, value, attachment, size + len(key.encode(errors="replace")) + len(attachment))
+    size += len(key.encode(errors="replace")) + len(attachment)
+    return Entry(key, value, attachment, size, ttl=_ttl(key, record.get("ttl_us")))
+
+
+def _ttl(key: str, ttl_us: Any) -> timedelta | None:
+    if ttl_us is None:
+        return None
+    if not isinstance(ttl_us, int) or not TTL_US_MIN <= ttl_us <= TTL_US_MAX:
+        raise click.ClickException(f"FILE is not a dump: {key!r} has the ttl_us {ttl_us!r:.60}")
+    return ttl_us * _MICROSECOND
 
 
 def _parse_commits(

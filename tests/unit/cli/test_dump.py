@@ -126,6 +126,8 @@ def test_interrupted_load_explains_how_to_resume(ctl, fail):
         "[1]",
         '{"k": 1}',
         '{"k": {}}',
+        '{"k": {"value": 1, "ttl_us": "1"}}',
+        '{"k": {"value": 1, "ttl_us": 0}}',
         '{"k": {"value": null, "value_base64": "*"}}',
     ],
 )
@@ -150,6 +152,18 @@ def test_load_keeps_large_values_attachments_attributes_and_ownership(ctl, clien
     assert client.ownerships.list("b") == [chat]
     copy, original = client.find_agents({"tag": "1"})
     assert (copy.agent_id, copy.attributes, copy.sort_key) == ("b", original.attributes, 7)
+
+
+def test_load_keeps_ttls(ctl, client):
+    client.put("a", "code", 1, ttl=3600)
+    client.put("a", "name", 2)
+    client.attach("a", [(client.get_state("a", "code"), b"vector")])
+    client.put("b", "code", Attached(1, b"vector"))
+    dump = ctl("dump", "a").out
+    assert [row.get("ttl_us") for row in json.loads(dump).values()] == [3600 * 10**6, None]
+    assert "wrote 2 keys" in ctl("load", "b", "-", "--merge", stdin=dump).out
+    assert list(client.touch("b", "code", "name")) == ["code"]
+    assert "wrote 0 keys" in ctl("load", "b", "-", "--merge", stdin=dump).out
 
 
 def test_load_keeps_what_each_key_reads_as_of_its_own_commit(ctl, client):
