@@ -12,7 +12,7 @@ from typing import Any, Unpack
 from statehouse._values.embedding import Attached
 from statehouse._values.names import RESERVED, fit_prefix
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
-from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.integrations.langgraph.store_layout import Namespace
 from statehouse.models.diff import ABSENT, same
@@ -106,6 +106,11 @@ class Repair:
         """False if a store with an index has to embed the new value."""
         return self.source.embedding is not None and same(self.source.value, self.value)
 
+    @property
+    def stored(self) -> Attached:
+        """The new value with its attachment."""
+        return Attached(self.value, _attachment(self))
+
 
 @for_both_clients
 async def plan_edit(client: Client, address: Address, value: Any) -> Repair:
@@ -115,6 +120,18 @@ async def plan_edit(client: Client, address: Address, value: Any) -> Repair:
             'a memory is a JSON object, such as {"text": "..."}; nothing was written'
         )
     current = await _existing(client, address)
+    return Repair(address[0], current, value, current, await _ttl(client, address, current))
+
+
+@for_both_clients
+async def plan_write(client: Client, address: Address, value: Any) -> Repair | None:
+    """Plan a tool's write of any key as an edit. Returns None unless it is an existing item."""
+    if not layout.is_memory(*address):
+        return None
+    try:
+        current = await _existing(client, address)
+    except (NotFoundError, PermissionDeniedError):  # A user may write without reading.
+        return None
     return Repair(address[0], current, value, current, await _ttl(client, address, current))
 
 
@@ -169,8 +186,7 @@ async def commit(
     if repair.value is ABSENT:
         tx.delete(repair.agent_id, current.key, **conditions)
     else:
-        value = Attached(repair.value, _attachment(repair))
-        tx.put(repair.agent_id, current.key, value, ttl=repair.ttl, **conditions)
+        tx.put(repair.agent_id, current.key, repair.stored, ttl=repair.ttl, **conditions)
     commit_ts: int = await resolved(tx.commit())
     return commit_ts
 
@@ -178,6 +194,7 @@ async def commit(
 def _attachment(repair: Repair) -> bytes:
     source, oldest = repair.source, repair.current if repair.current.exists else repair.source
     details = layout.details_in(source.attachment) | {"edited": True}
+    details["has_ttl"] = repair.ttl is not None
     for name in ("updated_at", "imported"):
         details.pop(name, None)
     if oldest.committed_at is not None:

@@ -155,3 +155,13 @@ def test_a_memory_too_large_for_a_form_is_restored(browser, client):
     submit(browser, form, version=2, served_at=client.head().commit_ts)
     assert client.get_state("store/large", ":pet").embedding
     assert [item.value == large for item in store.search(("large",))] == [True]
+
+
+@pytest.mark.parametrize("source", ["", "&from=1"])
+def test_a_value_that_is_edited_or_written_again_still_expires(browser, client, source):
+    for code in (1, 2):
+        client.put("expiring", "code", code, ttl=3600)
+    shown = client.get_state("expiring", "code")
+    form = f"/change?do=write&id=expiring&key=code{source}"
+    submit(browser, form, value="3", version=shown.version, served_at=shown.served_at)
+    assert (client.get("expiring", "code"), client.touch("expiring", "code")) == (3, ["code"])

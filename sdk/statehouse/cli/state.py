@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -173,11 +174,18 @@ _ttl_option = click.option(
 def put(settings: Settings, agent: str, key: str, value: Any, **options: Any) -> None:
     """Write VALUE to KEY of AGENT.
 
-    If VALUE is "-", it is read from stdin.
+    If VALUE is "-", it is read from stdin. Without --ttl the key no longer expires, unless it is an
+    item of the LangGraph store: that is changed as by `memory edit`.
     """
+    from statehouse import _memories as memories
+
     if options["if_absent"] and options["if_version"] is not None:
         raise click.UsageError("--if-version and --if-absent are mutually exclusive")
     tx = _begin_edit(settings, agent, key)
+    if edit := memories.plan_write(settings.client, (agent, key), value):
+        if options["ttl"] is None:
+            options["ttl"] = edit.ttl
+        value = replace(edit, ttl=options["ttl"]).stored
     tx.write(agent, key, value, **options)
     _commit(tx, f"get {agent} {key}")
     _show_write(settings, tx, agent, key, f"wrote {key}")

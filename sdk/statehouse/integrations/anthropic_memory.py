@@ -2,11 +2,12 @@
 
 A file is the key `/memories/<random id>` with the value ``{"path": ..., "text": ...}``. The model
 chooses the paths, which may contain user data, and key names cannot be erased. A renamed file keeps
-its key.
+its key. A value without a path, which another writer may store, is a file named by its key.
 """
 
 from __future__ import annotations
 
+import json
 import posixpath
 from secrets import token_hex
 from types import SimpleNamespace
@@ -184,8 +185,15 @@ def _stored_files(rows: list[StateResult]) -> dict[str, tuple[str, str]]:
 
 
 def _stored_file(row: Any) -> tuple[str, str]:
-    """Return a file's path and text."""
-    return row.value["path"], row.value["text"]
+    """Return a file's path and text. A value in another form, as after an edit, is its text."""
+    path, text = row.key, row.value
+    if isinstance(text, dict) and "text" in text:
+        if isinstance(text.get("path"), str) and text["path"].startswith(f"{_ROOT}/"):
+            path = text["path"]
+        text = text["text"]
+    if isinstance(text, bytes):
+        text = text.decode(errors="replace")
+    return path, text if isinstance(text, str) else json.dumps(text, ensure_ascii=False)
 
 
 def _path_after(command: Any, path: str) -> str:

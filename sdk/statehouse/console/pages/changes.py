@@ -21,6 +21,7 @@ from statehouse import (
     StatehouseError,
     StateResult,
 )
+from statehouse._memories import plan_write
 from statehouse.console import formatting
 from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
@@ -83,8 +84,13 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     value = entered if "value" in form else shown.value
     # A value that is restored or left unchanged keeps its vectors.
     attachment = shown.attachment if shown.exists and same(shown.value, value) else b""
+    if not attachment and (edit := await plan_write(context.client, (agent_id, key), value)):
+        attachment = edit.stored.attachment
+    # Otherwise a value that was meant to expire would stay forever.
+    at = shown.commit_ts if context.number("from") else shown.served_at
+    ttls = await context.client._ttls(agent_id, [key], at) if shown.exists else {}
     async with context.client.begin_transaction(**options) as tx:
-        tx.write(agent_id, key, Attached(value, attachment), **_conditions(form))
+        tx.write(agent_id, key, Attached(value, attachment), ttl=ttls.get(key), **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
 
 
@@ -184,7 +190,7 @@ CHANGES: Final = {
         "Write",
         "Write",
         _write,
-        "Fails if the key is written concurrently. Earlier versions are kept.",
+        "Fails if the key is written concurrently. Earlier versions are kept. A TTL starts again.",
         "Key",
     ),
     "delete": Change(

@@ -7,6 +7,7 @@ A user's agent is named `google-adk-memory/<app>/<user>`. The keys:
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final
@@ -14,6 +15,7 @@ from urllib.parse import quote
 from uuid import uuid4
 
 from statehouse import AsyncTransaction, Backfill, Embedder, InvalidRequestError, StateResult
+from statehouse._search.text import text_of
 from statehouse._shared.extras import requires_extra
 from statehouse._values import codec
 from statehouse._values.names import agent_path, fit_name
@@ -129,7 +131,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
             embedder=self._embedder,
             text=_text_of_row,
         )
-        return SearchMemoryResponse(memories=[MemoryEntry(**hit.value) for hit in hits])
+        return SearchMemoryResponse(memories=[_memory_of(hit.value) for hit in hits])
 
     async def delete_memory(
         self, *, app_name: str, user_id: str, memory_id: str | None = None
@@ -254,8 +256,16 @@ def _texts(entry: Any) -> list[str]:
     return [part["text"] for part in entry["content"].get("parts", ()) if part.get("text")]
 
 
-def _text_of(entry: Any) -> str:
-    return "\n".join(_texts(entry))
+def _memory_of(value: Any) -> MemoryEntry:
+    """Decode a memory. A value in another form, as after an edit, is the text of one."""
+    with suppress(ValueError):
+        return MemoryEntry.model_validate(value)
+    text = value if isinstance(value, str) else text_of(value)
+    return MemoryEntry.model_validate({"content": {"parts": [{"text": text}]}})
+
+
+def _text_of(value: Any) -> str:
+    return "\n".join(part.text for part in _memory_of(value).content.parts or () if part.text)
 
 
 def _text_of_row(row: StateResult) -> str:
