@@ -57,9 +57,8 @@ def test_invalid_provenance_is_rejected(tmp_path, fields, reason):
     run(scenario)
 
 
-def test_a_refresh_is_not_mistaken_for_a_trimmed_write(tmp_path):
+def test_an_attach_is_not_mistaken_for_a_trimmed_write(tmp_path):
     clock = SimpleNamespace(now_us=time.time_ns() // 1000)
-    refresh = {"actor": "langgraph", "reason": "read"}
 
     async def scenario():
         async with (
@@ -67,8 +66,11 @@ def test_a_refresh_is_not_mistaken_for_a_trimmed_write(tmp_path):
             AsyncStatehouse(node.address, namespace="ns") as client,
         ):
             await client.retention.set(agents="a", versions=1)
-            for metadata in ({}, {}, refresh):
-                await client.put("a", "k", 1, **metadata)
+            for is_attach in (False, False, True):
+                if is_attach:
+                    await client.attach("a", [(await client.get_state("a", "k"), b"vector")])
+                else:
+                    await client.put("a", "k", 1)
                 async with client.begin_transaction() as tx:
                     tx.observe("a", record := await client.get_state("a", "k"))
                     tx.put(f"reader-{record.version}", "k", 1)
