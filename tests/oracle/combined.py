@@ -221,7 +221,11 @@ class Scenario:
         erased = set(TEXT.findall(repr(model.written))) - texts_of(model.versions)
         live = texts_of(chain.from_iterable(map(model.records, AGENTS)))
         erased |= {text.swapcase() for text in erased}  # Their attachments.
-        present = texts_in_files(self.node.directory / self.node.data, erased | live)
+        data, resent = self.node.directory / self.node.data, self.steps.sent_after_erasure
+        present = texts_in_files(data, (erased - resent) | live)
+        for directory in data.iterdir():
+            if directory.name != "journal":
+                present |= texts_in_files(directory, resent)
         check("erased values in the node's files", present - live, set())
         check("live values that the search does not find", live - present, set())
         self.steps.counts["erased values searched for"] += len(erased)

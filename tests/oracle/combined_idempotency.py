@@ -7,7 +7,7 @@ from statehouse_server.core.model import Committed
 
 import statehouse as sdk
 from tests.oracle import writing
-from tests.oracle.combined_checks import check
+from tests.oracle.combined_checks import TEXT, check
 from tests.oracle.sdk_model import identity
 
 KEYS = "pqrstu"
@@ -56,6 +56,8 @@ def _repeat(steps, client, key, use):
     model = steps.model
     version = next(v for v in model.versions if v.commit_ts == use.commit_ts)
     may_be_gone = version.erased or identity(version) in model.trimmable
+    if version.erased:
+        steps.sent_after_erasure.update(TEXT.findall(use.text))
     done, reused = sdk.AlreadyCommittedError, sdk.IdempotencyKeyError
 
     def outcome(call):

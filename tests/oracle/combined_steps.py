@@ -74,6 +74,8 @@ class Steps:
         self.trace = []
         self.counts = Counter()
         self.may_erase = True
+        self.sent_after_erasure = set()
+        """Erased texts that a request has carried since the last erasure. The log has them."""
         self.leases = {}  # (agent, name, the commit_ts that acquired it) -> the SDK's lease
         self.last_token = None
 
@@ -580,6 +582,7 @@ class Steps:
         }
         check("keys missing from the dry run", keys - {*plan.keys}, set())
         result = erase(timeout=0)
+        self.sent_after_erasure.clear()
         self._adopt_erasure(agent, erasure, result, options)
         self._check_remaining(agent, erasure, result, self.visible(client))
         check(
