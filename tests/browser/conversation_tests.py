@@ -118,6 +118,36 @@ def test_failures_and_pending_approvals_stand_out(open_console):
     expect(page.locator(".waiting")).to_contain_text("to call close_account")
 
 
+def test_empty_lists_show_a_new_thread_and_the_inbox_drops_it_once_it_continues(
+    open_console, directory
+):
+    with Statehouse(directory / "refund-data", namespace="live") as client:
+
+        def tag(status):
+            with client.begin_transaction() as tx:
+                conversations.tag_thread(tx, "t", "own", metadata={"user_id": "a"}, status=status)
+
+        for path in ("/?", "/threads?where=user_id=a&", "/inbox?"):
+            page = open_console(f"{path}ns=live")
+            expect(page.locator(".thread-id")).to_have_count(0)
+            tag("waiting")
+            expect(page.locator(".thread-id")).to_have_text(["t"])
+            if "inbox" in path:
+                tag(None)
+                expect(page.locator(".thread-id")).to_have_count(0)
+            page.close()
+            client.set_attributes("t", {})
+
+
+def test_the_search_box_finds_a_thread_by_its_text(open_console):
+    page = open_console("/")
+    page.get_by_role("search").get_by_role("textbox").fill("9999")
+    page.keyboard.press("Enter")
+    expect(page.locator(".progress:visible")).to_contain_text("Found in 1 of")
+    page.locator(".hits a", has_text="KeyError").locator("mark").click()
+    expect(page.locator(".step.selected .failure")).to_contain_text("KeyError('9999')")
+
+
 def test_the_timeline_and_the_arrow_keys_scrub_through_the_conversation(open_console):
     page = open_console("/agent?id=ben")
     selected, box = page.locator(".step.selected"), page.locator(".timeline").bounding_box()
@@ -233,7 +263,7 @@ def test_hostile_text_is_inert(open_console, directory):
             "/runs?ns=hostile",
             "/threads?ns=hostile&q=onerror",
         ),
-        *(f"/compare?{query}", f"/search?{query}&q=onerror"),
+        *("/inbox?ns=hostile", f"/compare?{query}", f"/search?{query}&q=onerror"),
     ):
         page.goto(path)
         check_inert(page)

@@ -14,7 +14,12 @@ from statehouse.conversations.model import Conversation, Interrupt, Thread
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import FRAMEWORK, UNINDEXED, Labels
 from statehouse.conversations.threads import find_threads, position_of, stored_labels
-from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.errors import (
+    NotFoundError,
+    PermissionDeniedError,
+    PointOutOfRangeError,
+    TrimmedError,
+)
 
 UNREADABLE: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
 """The errors that concern one thread, and must not hide the others."""
@@ -50,7 +55,7 @@ async def title_of(client: Client, thread: Thread, at: int) -> str:
 async def labels_of(client: Client, agent_id: str, path: str, at: int) -> Labels:
     """Return the metadata and tags that a thread is listed with."""
     source = Source(client, agent_id, at)
-    with suppress(*UNREADABLE):
+    with suppress(*UNREADABLE, PointOutOfRangeError):  # An empty store has no point.
         attributes = await resolved(client.get_attributes(agent_id, at=at))
         decoder = decoder_of(next(iter(attributes.get(FRAMEWORK, ())), ""))
         if decoder and decoder.shares_agent:

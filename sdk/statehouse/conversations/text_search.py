@@ -42,6 +42,11 @@ class TextQuery:
         patterns = [re.escape(term) for term in sorted(terms, key=lambda term: (-len(term), term))]
         self._terms = [re.compile(pattern, re.IGNORECASE) for pattern in patterns]
         self._any_term = re.compile("|".join(patterns), re.IGNORECASE)
+        self._whole = _plain(text).strip('"').casefold()
+
+    def equals(self, text: str) -> bool:
+        """Return whether the query is this whole text."""
+        return _plain(text).casefold() == self._whole
 
     def excerpt(self, text: str) -> Excerpt:
         """Return the text around the first match, or nothing unless every term occurs."""
@@ -132,9 +137,10 @@ async def search_thread(client: Client, thread: Thread, query: TextQuery, limit:
     except UNREADABLE:
         matches = Matches(is_partial=True)
     values = (value for values in thread.metadata.values() for value in values)
-    excerpts = map(query.excerpt, [thread.thread_id, *values, *thread.tags])
-    if not matches.hits and (excerpt := next(filter(None, excerpts), None)):
-        matches.hits.append(Hit("thread", excerpt))
+    # Only whole values count, because any short number occurs in some UUID.
+    label = next(filter(query.equals, [thread.thread_id, *values, *thread.tags]), None)
+    if label and not matches.hits:
+        matches.hits.append(Hit("thread", ((label, True),)))
     return matches
 
 

@@ -1,0 +1,416 @@
+"""Finding a thread in the console and the CLI: the list, the search box, text search, the inbox."""
+
+import ast
+import asyncio
+import html
+import json
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+from urllib.parse import urlencode
+from uuid import uuid4
+
+import pytest
+from agents import Agent, ModelResponse, Runner, Usage, function_tool, set_tracing_disabled
+from google.adk.events.event import Event
+from google.genai import types
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, interrupt
+from openai.types.responses import ResponseFunctionToolCall
+from pydantic_ai import Agent as PydanticAgent
+from pydantic_ai import DeferredToolRequests, DeferredToolResults
+from pydantic_ai.conversation import Conversation
+from pydantic_ai.models.test import TestModel as PydanticModel
+from starlette.requests import Request
+from statehouse.cli.main import run
+from statehouse.console.nodes import Nodes
+from statehouse.console.pages import text_search, threads
+from statehouse.console.request_context import Console, RequestContext
+from statehouse.conversations import Source, find_threads, overview
+from statehouse.conversations.text_search import threads_to_search
+from statehouse.integrations.claude import StatehouseSessionStore
+from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.testing import Server
+
+from statehouse import AsyncStatehouse, Grant, Statehouse, conversations
+from tests.frameworks import support_bot as bot
+from tests.frameworks.quickstarts import OpenAIModel
+from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.secure_cluster import SecureCluster
+
+COUNT = 32
+HOSTILE = "\"'><script>alert(1)</script>\\'); import os #\u202e"
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Server() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def browser(node):
+    with running_console(node.url) as address:
+        yield Browser(address)
+
+
+@pytest.fixture(scope="module")
+def generated(node):
+    """The support bot's threads, in the default namespace. Tests do not change them."""
+    return bot.generate(node.url, COUNT)
+
+
+@pytest.fixture
+def client(node):
+    with Statehouse(node.url, f"test-{uuid4()}") as client:
+        yield client
+
+
+@pytest.fixture
+async def async_client(node, client):
+    async with AsyncStatehouse(node.url, client.namespace) as async_client:
+        yield async_client
+
+
+@pytest.fixture
+def page(browser, client):
+    """Returns a page of the test's own namespace."""
+    return lambda path, **query: get(
+        browser, f"{path}?{urlencode(query | {'ns': client.namespace})}"
+    )
+
+
+def ids_in(page):
+    return [html.unescape(name) for name in re.findall(r'class="thread-id[^>]*>([^<]*)', page)]
+
+
+def code_in(page):
+    return html.unescape(re.search(r'<pre class="code">(.*?)</pre>', page, re.DOTALL)[1])
+
+
+def find(browser, query):
+    return get(browser, browser.get(f"/find?{urlencode({'q': query})}").headers["location"])
+
+
+def answer(state):
+    text = state["messages"][-1].text
+    if "crash" in text:
+        raise ConnectionError(text)
+    return {"messages": [("ai", f"{interrupt(text)}" if "approve" in text else "ok")]}
+
+
+def graph_of(client, *nodes):
+    builder = StateGraph(MessagesState)
+    for number, node in enumerate(nodes or [answer]):
+        builder.add_node(f"node{number}", node).add_edge(START, f"node{number}")
+    return builder.compile(checkpointer=StatehouseSaver(client))
+
+
+def say(graph, thread_id, text, durability=None, **metadata):
+    config = {"configurable": {"thread_id": thread_id}, "metadata": metadata}
+    with suppress(ConnectionError):
+        graph.invoke({"messages": [text]}, config, durability=durability)
+
+
+async def execute(code, **names):
+    result = eval(compile(code, "<inbox>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    if result is not None:
+        await result
+    return names
+
+
+def test_the_start_page_lists_every_thread_once(browser, generated):
+    first = get(browser, "/")
+    second = get(browser, link_in(first, "Older"))
+    assert sorted(ids_in(first) + ids_in(second)) == sorted(generated.all)
+    assert link_in(second, "Older") is None
+    assert "store/memories" in get(browser, "/agents?prefix=store/")
+
+
+def test_a_user_id_leads_to_the_users_threads_and_their_pages_name_the_user(browser, generated):
+    listing = find(browser, bot.CUSTOMER)
+    assert ids_in(listing) == [*generated.wrong[::-1], generated.gift, generated.correct]
+    assert link_in(listing, "Forget") == f"/forget?where=user_id%3D{bot.CUSTOMER}"
+    thread = get(browser, link_in(listing, bot.DELIVERY_QUESTION))
+    assert f"user_id {bot.CUSTOMER}" in text_of(thread)
+    assert "tag support" in text_of(thread)
+    assert ids_in(find(browser, f"user_id={bot.CUSTOMER}")) == ids_in(listing)
+    assert f"<h1>{generated.gift}" in find(browser, generated.gift)
+
+
+def test_filters_apply_before_pagination(browser, generated):
+    for status, expected in (("failed", generated.failed), ("waiting", generated.waiting)):
+        for path in ("/threads", "/inbox"):
+            listing = get(browser, f"{path}?status={status}&tag=support&since=1d+ago")
+            assert sorted(ids_in(listing)) == sorted(expected)
+    assert ids_in(get(browser, "/threads?until=1d+ago")) == []
+    assert ids_in(get(browser, "/threads?framework=google-adk")) == []
+    for query in ("where=u217", "since=soon", "status=done", "cursor=x", "q=%22%22"):
+        assert browser.get(f"/threads?{query}").status == 400
+
+
+def test_a_number_is_searched_as_text_and_a_commit_is_only_offered(browser, generated):
+    results = find(browser, "5521")
+    assert ids_in(results) == generated.wrong[1:]
+    assert f"Found in 1 of {COUNT} threads." in results
+    assert "I will send it to" in text_of(get(browser, link_in(results, "<mark>5521</mark>")))
+    offer = link_in(find(browser, "7"), "Open commit 7")
+    assert browser.get(offer).headers["location"].endswith("&at=7")
+
+
+def test_search_finds_tool_calls_results_errors_and_questions_once(browser, generated):
+    def sources(thread_id, query):
+        results = get(browser, f"/search?{urlencode({'id': thread_id, 'q': query})}")
+        return re.findall(r'class="role">(\w+)', results)
+
+    assert sources(generated.failed[0], "90001") == ["error", "assistant", "user"]
+    assert sources(generated.approved[0], "10004") == [
+        *("assistant", "tool", "question", "assistant", "user")
+    ]
+    results = get(browser, f"/threads?q=lisbon&where=user_id={bot.CUSTOMER}")
+    assert ids_in(results) == [*generated.wrong[::-1], generated.gift]
+    assert "Found in 3 of 4 threads." in results
+
+
+async def respond(url, query, is_last):
+    """Serve a search in this process, and disconnect once `is_last` accepts a part of it."""
+    parts, has_left = [], asyncio.Event()
+
+    async def receive():
+        await has_left.wait()
+        return {"type": "http.disconnect"}
+
+    async def send(message):
+        parts.append(message.get("body", b"").decode())
+        if is_last(parts[-1]):
+            has_left.set()
+
+    scope = {"type": "http", "path": "/threads", "query_string": query.encode(), "headers": []}
+    async with AsyncStatehouse(url) as client:
+        now = lambda: datetime.now(UTC)  # noqa: E731
+        console = Console(client=client, nodes=Nodes(client), feeds={}, now=now)
+        response = await threads.show(RequestContext(console, Request(scope)))
+        await response(scope, receive, send)
+    return "".join(parts)
+
+
+async def test_a_search_sends_its_first_hit_early_and_stops_when_the_page_is_left(
+    node, generated, monkeypatch
+):
+    searched, search_thread = [], text_search.search_thread
+
+    async def search_only_the_first(client, thread, *arguments):
+        searched.append(asyncio.current_task())
+        if len(searched) > 1:
+            await asyncio.Event().wait()
+        return await search_thread(client, thread, *arguments)
+
+    monkeypatch.setattr(text_search, "search_thread", search_only_the_first)
+    assert len(ids_in(await respond(node.url, "q=order", lambda part: "<mark>" in part))) == 1
+    await asyncio.wait(searched)
+    assert all(task.cancelled() for task in searched[1:])
+    assert len(searched) < COUNT
+
+
+async def test_a_full_page_of_results_continues_where_it_stopped(node, generated, monkeypatch):
+    monkeypatch.setattr(text_search, "THREADS_SHOWN", 20)
+    first = await respond(node.url, "q=order", lambda _: False)
+    query = link_in(first, "Search older").partition("?")[2]
+    second = await respond(node.url, query, lambda _: False)
+    assert sorted(ids_in(first) + ids_in(second)) == sorted(generated.all)
+
+
+async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(client, monkeypatch):
+    monkeypatch.setattr(conversations.text_search, "_THREADS_PER_READ", 1)
+    graph = graph_of(client)
+    for name in "abc":
+        say(graph, name, "hello")
+    scan = threads_to_search(client)
+    assert (await anext(scan)).agent_id == "c"
+    for name in "ac":
+        say(graph, name, "again")
+    assert [thread.agent_id async for thread in scan] == ["b", "a"]
+
+
+def test_the_cli_lists_searches_and_shows_the_inbox(node, generated, capsys):
+    def ctl(*arguments):
+        assert run(["--url", node.url, *arguments]) == 0
+        return capsys.readouterr()
+
+    first = ctl("threads", f"user_id={bot.CUSTOMER}", "--limit", "3")
+    shown_id = first.out.splitlines()[1].split()[0]
+    assert bot.DELIVERY_QUESTION in ctl("replay", shown_id).out
+    cursor = first.err.split()[-1]
+    rest = ctl("threads", f"user_id={bot.CUSTOMER}", "--cursor", cursor, "-o", "json")
+    assert [(item["agent_id"], item["title"]) for item in json.loads(rest.out)] == [
+        (generated.correct, "Please ship order 5310 to my home address.")
+    ]
+    found = ctl("threads", "--search", "5521")
+    assert (found.out.split()[0], found.err) == (shown_id, f"Found in 1 of {COUNT} threads.\n")
+    assert (
+        "user: Order **5521** arrived" in ctl("threads", "--search=5521", "--thread", shown_id).out
+    )
+    inbox = json.loads(ctl("threads", "--inbox", "-o", "json").out)
+    assert sorted(item["agent_id"] for item in inbox) == sorted(
+        generated.failed + generated.waiting
+    )
+    text = ctl("threads", "--inbox").out
+    assert "did not answer for order 90001" in text
+    assert "Refund order 10002?" in text
+
+
+async def test_the_inboxs_code_resumes_hostile_threads_and_empties_the_inbox(client, page):
+    graph = graph_of(client)
+    say(graph, HOSTILE, f"approve {HOSTILE}", user_id=HOSTILE, seats=7, **{f"={HOSTILE}": "\n"})
+    inbox = page("/inbox")
+    for shown in (inbox, page("/"), page("/agent", id=HOSTILE), page("/threads", q=HOSTILE)):
+        assert "alert(1)" in shown
+        assert "<script>alert" not in shown
+    assert len(ids_in(page("/threads", where=f"user_id={HOSTILE}"))) == 1
+    names = await execute(code_in(inbox), graph=graph, Command=Command, answer="granted")
+    assert names["config"]["metadata"] == {"user_id": HOSTILE, "seats": 7}
+    assert conversations.read(client, HOSTILE).messages[-1].text == "granted"
+    assert ids_in(page("/inbox")) == []
+
+
+async def test_the_code_answers_parallel_questions_and_retries_a_failure(client, page):
+    outages = ["first outage", "second outage"]
+
+    def flaky(state):
+        if outages:
+            raise ConnectionError(outages.pop(0))
+
+    graph = graph_of(client, answer, answer)
+    say(graph, "parallel", "approve")
+    await execute(code_in(page("/inbox")), graph=graph, Command=Command, answer=True)
+    graph = graph_of(client, flaky)
+    say(graph, "flaky", "hello")
+    with pytest.raises(ConnectionError):
+        await execute(code_in(page("/inbox")), graph=graph)
+    inbox = page("/inbox")
+    assert re.findall(r"\w+ outage", inbox) == ["second outage"]
+    await execute(code_in(inbox), graph=graph)
+    assert ids_in(page("/inbox")) == []
+
+
+async def test_an_openai_agents_session_is_resumed_by_its_code(async_client, page):
+    class CallsOnce(OpenAIModel):
+        async def get_response(self, *_, **options):
+            call = ResponseFunctionToolCall(
+                type="function_call", call_id="1", name="pay", arguments="{}"
+            )
+            return ModelResponse(output=[call], usage=Usage(), response_id="r")
+
+    set_tracing_disabled(True)
+    tool = function_tool(lambda: "paid", name_override="pay", needs_approval=True)
+    agent = Agent("clerk", model=CallsOnce(), tools=[tool], tool_use_behavior="stop_on_first_tool")
+    result = await Runner.run(agent, "Pay the bill", session=StatehouseSession("s", async_client))
+    inbox = page("/inbox")
+    assert re.search("Pay the bill .* asks to call pay", text_of(inbox))
+    assert ids_in(page("/threads", q="s")) == ["openai-agents/s"]
+    names = {"Runner": Runner, "StatehouseSession": StatehouseSession, "client": async_client}
+    await execute(code_in(inbox), agent=agent, state=result.to_state(), **names)
+    assert ids_in(page("/inbox")) == []
+
+
+async def test_a_pydantic_ai_conversation_is_resumed_by_its_code(async_client, page):
+    agent = PydanticAgent(PydanticModel(), output_type=[str, DeferredToolRequests])
+    agent.tool_plain(name="pay", requires_approval=True)(lambda: "paid")
+    result = await agent.run("Pay the bill", conversation=Conversation(conversation_id="c"))
+    await StatehouseConversationStore(async_client).save(result)
+    inbox = page("/inbox")
+    assert re.search("Pay the bill .* asks to call pay", text_of(inbox))
+    classes = {item.__name__: item for item in (StatehouseConversationStore, DeferredToolResults)}
+    await execute(code_in(inbox), agent=agent, client=async_client, **classes)
+    assert ids_in(page("/inbox")) == []
+    assert ids_in(page("/threads", q="paid")) == ["pydantic-ai / c"]
+
+
+async def test_adk_and_claude_sessions_show_their_question_or_error(async_client, page):
+    service = StatehouseSessionService(async_client)
+    session = await service.create_session(app_name="shop", user_id="ada", session_id="s")
+
+    async def append(author, parts, **fields):
+        content = types.Content(parts=parts)
+        await service.append_event(session, Event(author=author, content=content, **fields))
+
+    class AppendingRunner:
+        def run_async(self, user_id, session_id, new_message):
+            assert (user_id, session_id) == ("ada", "s")
+            sent.extend(new_message.parts)
+
+    await append("user", [types.Part(text="Pay the bill")])
+    call = types.Part(function_call={"id": "1", "name": "pay"})
+    await append("bot", [call], long_running_tool_ids={"1"})
+    inbox, sent = page("/inbox"), []
+    assert re.search("Pay the bill ada .* asks to call pay", text_of(inbox))
+    await execute(code_in(inbox), runner=AppendingRunner(), types=types, answer={"ok": True})
+    await append("user", sent)
+    assert ids_in(page("/inbox")) == []
+
+    entries = [
+        {"type": "user", "message": {"role": "user", "content": "Hello there"}},
+        {
+            "type": "assistant",
+            "isApiErrorMessage": True,
+            "message": {"role": "assistant", "content": "Overloaded"},
+        },
+    ]
+    key = {"project_key": "p", "session_id": "t"}
+    await StatehouseSessionStore(async_client).append(key, entries)
+    assert re.search("Failed Hello there .* Overloaded .* resume='t'", text_of(page("/inbox")))
+
+
+def test_forks_are_listed_and_erased_text_is_neither_shown_nor_found(client, page):
+    say(graph_of(client), "original", "approve my secret", user_id="ada")
+    client.fork("original", "copy")
+    assert sorted(ids_in(page("/threads", q="secret"))) == ["copy", "original"]
+    assert page("/inbox").count("approve my secret") == 4
+    client.erase("original", prefix="langgraph/", reason="asked to")
+    for shown in (page("/"), page("/inbox"), page("/threads", q="approve")):
+        assert "secret" not in shown
+    assert "2 could not be read in full" in page("/threads", q="approve")
+    client.erase("original", everything=True, reason="asked to")
+    assert ids_in(page("/threads", where="user_id=ada")) == []
+
+
+def test_a_limited_user_sees_only_their_own_threads(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        credentials = cluster.create_user("ada", Grant.on("default/ada-*", "read"))
+        with cluster.client() as admin:
+            for name in ("ada-1", "bob-1"):
+                say(graph_of(admin), name, "crash", user_id="shared")
+        with running_console(cluster.endpoints, credentials=str(credentials)) as address:
+            browser = Browser(address)
+            for path in ("/", "/inbox", "/threads?q=crash"):
+                assert ids_in(get(browser, path)) == ["ada-1"]
+            assert ids_in(find(browser, "shared")) == ["ada-1"]
+            assert ids_in(find(browser, "bob-1")) == []
+            assert "crash" not in browser.get("/search?id=bob-1&q=CRASH").text
+
+
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_a_row_reads_no_more_of_a_long_thread_than_of_a_short_one(client, monkeypatch, durability):
+    graph, rows, read = graph_of(client), [], Source._read
+
+    async def counting_read(self, queries, **options):
+        results = await read(self, queries, **options)
+        rows.extend(len(result) if isinstance(result, list) else 1 for result in results)
+        return results
+
+    def cost_after(turns):
+        for number in turns:
+            say(graph, "t", f"turn {number} " + "x" * 3000, durability)
+        say(graph, "t", "crash", durability)
+        (thread,), at = find_threads(client), client.head().commit_ts
+        rows.clear()
+        assert overview.title_of(client, thread, at).startswith("turn 0 ")
+        assert overview.stop_of(client, thread, at).errors == ("ConnectionError('crash')",)
+        return sum(rows)
+
+    monkeypatch.setattr(Source, "_read", counting_read)
+    short = cost_after(range(12))
+    assert cost_after(range(12, 48)) <= 1.25 * short

@@ -1,0 +1,39 @@
+"""What a text query matches, and its excerpts."""
+
+import pytest
+from statehouse.conversations.text_search import TextQuery
+
+from statehouse import InvalidRequestError
+
+
+def marked(query, text):
+    pieces = TextQuery(query).excerpt(text)
+    return "".join(f"[{piece}]" if is_match else piece for piece, is_match in pieces)
+
+
+@pytest.mark.parametrize(
+    ("query", "text", "expected"),
+    [
+        ("oslo SHIP", "Ship it to Oslo", "[Ship] it to [Oslo]"),
+        ("oslo bergen", "Ship it to Oslo", ""),
+        ('"to oslo"', "Oslo, to be sure", ""),
+        ('"order 5521 goes"', "Order **5521**\ngoes out", "[Order 5521 goes] out"),
+        ("malmö", "MALMO\u0308", "[MALMÖ]"),
+        ("a.c (", "abc (", ""),
+        ("注文", "ご注文の品", "ご[注文]の品"),
+    ],
+)
+def test_all_terms_must_occur_in_the_text_as_a_reader_sees_it(query, text, expected):
+    assert marked(query, text) == expected
+
+
+def test_an_excerpt_is_a_short_window_around_the_first_match():
+    excerpt = marked("needle", "hay " * 1000 + "needle" + " hay" * 1000)
+    assert (excerpt[0], excerpt[-1], "[needle]" in excerpt) == ("…", "…", True)
+    assert len(excerpt) < 300
+
+
+@pytest.mark.parametrize("query", [" ", '""', "**", " ".join(map(str, range(33)))])
+def test_a_query_needs_some_words_but_not_too_many(query):
+    with pytest.raises(InvalidRequestError):
+        TextQuery(query)
