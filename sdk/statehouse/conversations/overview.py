@@ -68,16 +68,15 @@ async def labels_of(client: Client, agent_id: str, path: str, at: int) -> Labels
 
 
 @for_both_clients
-async def find_stopped(client: Client, *, limit: int, **filters: Any) -> list[Thread]:
+async def find_stopped(client: Client, /, *, limit: int, **filters: Any) -> list[Thread]:
     """Like `find_threads`, but find only the threads that are waiting or have failed."""
     statuses = [filters["status"]] if filters.get("status") else ["waiting", "failed"]
+    queries: list[dict[str, Any]] = [filters | {"status": status} for status in statuses]
     # A thread whose status changes between the two queries is found twice.
     threads = {
         (thread.agent_id, thread.path): thread
-        for status in statuses
-        for thread in await resolved(
-            find_threads(client, limit=limit, **filters | {"status": status})
-        )
+        for query in queries
+        for thread in await resolved(find_threads(client, limit=limit, **query))
     }
     return sorted(threads.values(), key=position_of, reverse=True)[:limit]
 

@@ -111,6 +111,19 @@ class PydanticAIDecoder(SessionDecoder):
         code = "store = StatehouseConversationStore(client, ", load + (branch if entry_id else "")
         return ResumePoint(entry.row.commit_ts, code_parts=code)
 
+    async def opening(self, source: Source, path: str) -> Sequence[Message]:
+        """Follow the branch points back to the first `line/`, and read its start."""
+        entry_id, line = as_text((await _record(source, path)).get("head_id")), ""
+        visited: set[str] = set()
+        while entry_id and entry_id not in visited:
+            visited.add(entry_id)
+            locations = await source.records([source.key(f"entry/{quote(entry_id, safe='')}")])
+            match locations and locations[0].value:
+                case [str(line), int()]:
+                    first = await source.records([source.key(f"{self.items_prefix(line)}{0:012}")])
+                    entry_id = as_text(as_dict(first and read_value(first[0])).get("parent_id"))
+        return await super().opening(source, line) if line else ()
+
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
     ) -> str:
