@@ -243,5 +243,5 @@ async def _previous_version(client: Client, address: Address, record: StateResul
 
 
 async def _ttl(client: Client, address: Address, record: StateResult) -> timedelta | None:
-    ttls = await resolved(client._ttls(address[0], [record.key], record.commit_ts))
+    ttls = await resolved(client.get_ttls(address[0], [record.key], at=record.commit_ts))
     return ttls.get(record.key)

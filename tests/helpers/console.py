@@ -17,11 +17,11 @@ from tests.helpers.waiting import eventually
 
 
 @contextmanager
-def running_console(endpoints: str, *, credentials: str = "") -> Iterator[str]:
+def running_console(endpoints: str, *options: str, credentials: str = "") -> Iterator[str]:
     """Yields the address that the console printed, with its token."""
     command = [sys.executable, "-m", "statehouse.cli", "--url", endpoints]
     command += ["--credentials", credentials] if credentials else []
-    command += ["console", "--listen", "127.0.0.1:0", "--actor", "grace"]
+    command += ["console", "--listen", "127.0.0.1:0", "--actor", "grace", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
         try:
             yield console.stdout.readline().strip()

@@ -147,6 +147,7 @@ READS_AT_A_POINT = {
     "get_attributes": lambda c: c.get_attributes("a"),
     "get_many": lambda c: values(c.get_many("a", ["k"]).values()),
     "get_state": lambda c: c.get_state("a", "k").value,
+    "get_ttls": lambda c: c.get_ttls("a", ["k"]),
     "head": lambda c: c.head(),
     "history": lambda c: values(c.history("a", "k", end_ts=c.head().commit_ts + 100)),
     "labels.list": lambda c: c.labels.list("a"),

@@ -587,6 +587,32 @@ class AsyncStatehouse:
         results = await self._session.run(reads.get_many, request) if request.keys else []
         return dict(zip(request.keys, results, strict=True))
 
+    async def get_ttls(
+        self,
+        agent_id: str,
+        keys: Iterable[str],
+        *,
+        at: At | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> dict[str, timedelta]:
+        """Read the TTLs that values were written with, to write them again with the same.
+
+        Args:
+            agent_id: The agent.
+            keys: The keys.
+            at: The point to read. Defaults to now.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The whole TTL, not the time that is left, of each key that has one.
+
+        Raises:
+            TrimmedError: Retention has removed the data.
+        """
+        fields = {"agent_id": agent_id, "keys": keys, "at": at, "preview_bytes": 0}
+        request = self._scope.request(state.GetManyRequest, options, with_ttl=True, **fields)
+        return await self._session.run(reads.get_ttls, request)
+
     async def list_keys(
         self,
         agent_id: str,
@@ -1534,20 +1560,12 @@ class AsyncStatehouse:
                 f"restored; {advice}"
             )
         live_keys = [key for key, record in before.items() if record.exists]
-        ttls = await self._ttls(agent_id, live_keys, at) if live_keys else {}
+        ttls = await self.get_ttls(agent_id, live_keys, at=at, stale=False) if live_keys else {}
         for key, record in before.items():
             if record.exists:
                 tx.put(agent_id, key, Attached(record.value, record.attachment), ttl=ttls.get(key))
             else:
                 tx.delete(agent_id, key)
-
-    async def _ttls(self, agent_id: str, keys: list[str], at: int) -> dict[str, timedelta]:
-        """Return the TTLs that the values at a commit were written with, for those that had one."""
-        fields = {"agent_id": agent_id, "keys": keys, "at": at, "preview_bytes": 0}
-        request = self._scope.request(
-            state.GetManyRequest, {"stale": False}, with_ttl=True, **fields
-        )
-        return await self._session.run(reads.get_ttls, request)
 
     # -- History ----------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ from statehouse.console.pages import (
     cluster,
     compare,
     find,
+    forget,
     impact,
     key,
     memories,
@@ -62,7 +63,12 @@ PAGES = {
 }
 STATUS = {InvalidRequestError: 400, PermissionDeniedError: 403, NotFoundError: 404}
 """The HTTP status for each error that a retry would not fix. Other errors are 503."""
-FORMS = {"/change": changes.show, "/merge": merge.show, "/repair": memories.repair}
+FORMS = {
+    "/change": changes.show,
+    "/forget": forget.show,
+    "/merge": merge.show,
+    "/repair": memories.repair,
+}
 
 
 async def events(context: RequestContext) -> Response:

@@ -137,6 +137,11 @@ class RequestContext:
         return f"/{page}" + (f"?{urlencode(query, doseq=True)}" if query else "")
 
     def page(self, template: str, *, status: int = 200, **variables: Any) -> HTMLResponse:
+        """Render a template as the response."""
+        html = self.render(template, **variables)
+        return HTMLResponse(html, status, {"Cache-Control": "no-store"})
+
+    def render(self, template: str, **variables: Any) -> str:
         """Render a template."""
         query = self.request.url.query
         html = TEMPLATES.get_template(template).render(
@@ -153,4 +158,4 @@ class RequestContext:
             **variables,
         )
         # `visible` escapes the invisible characters that stored data may contain.
-        return HTMLResponse(formatting.visible(html), status, {"Cache-Control": "no-store"})
+        return formatting.visible(html)

@@ -150,10 +150,7 @@ class _Search:
         has_overflowed = OVERFLOW in attributes
         is_partial = has_overflowed or self.labels.pairs() != self.labels.indexed_pairs()
         if is_partial and not labels.includes(self.labels):
-            if UNINDEXED in attributes:
-                labels = await stored_labels(source)
-            elif decoder:
-                labels = await decoder.labels(source) or labels
+            labels = await _all_labels(source, attributes, decoder)
         if not labels.includes(self.labels):
             return None
         status = next((item for item in _STATUSES if item in attributes.get(STATUS, ())), None)
@@ -188,6 +185,32 @@ class _Search:
 
     def _page(self, threads: Iterable[Thread]) -> list[Thread]:
         return sorted(threads, key=position_of, reverse=True)[: self.limit]
+
+
+async def labels_at(
+    client: Client, agent_id: str, at: int | None, wanted: Labels
+) -> tuple[str, Labels]:
+    """Return a thread's framework, and labels that are complete for the names in `wanted`.
+
+    Both are empty if the agent is not a thread at that commit.
+    """
+    attributes = await resolved(client.get_attributes(agent_id, at=at))
+    framework = next(iter(attributes.get(FRAMEWORK, ())), "")
+    if not framework:
+        return "", Labels()
+    if OVERFLOW not in attributes and wanted.pairs() == wanted.indexed_pairs():
+        return framework, Labels.of_attributes(attributes)
+    source = Source(client, agent_id, at or (await resolved(client.head())).commit_ts)
+    return framework, await _all_labels(source, attributes, decoder_of(framework))
+
+
+async def _all_labels(
+    source: Source, attributes: dict[str, list[str]], decoder: Decoder | None
+) -> Labels:
+    """Read a thread's labels, including those that its attributes lack."""
+    if UNINDEXED in attributes:
+        return await stored_labels(source)
+    return (await decoder.labels(source) if decoder else None) or Labels.of_attributes(attributes)
 
 
 async def stored_labels(source: Source) -> Labels:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 from langchain_core.runnables.config import var_child_runnable_config
 
@@ -10,8 +10,7 @@ from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations.langgraph.layout import BACKGROUND_TASKS, GraphKeys
 from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs, Task
-
-_NAME_CHARS_MAX: Final = 256
+from statehouse.integrations.langgraph.store_layout import WRITER_NAME_CHARS_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +61,7 @@ class CallingStep:
             innermost_first = sorted(task.checkpoints, key=len, reverse=True)
             names[BACKGROUND_TASKS] = " ".join(map(task.id_in, innermost_first))
         return {
-            name: str(value)[:_NAME_CHARS_MAX].encode(errors="replace").decode()
+            name: str(value)[:WRITER_NAME_CHARS_MAX].encode(errors="replace").decode()
             for name, value in names.items()
             if value is not None
         }

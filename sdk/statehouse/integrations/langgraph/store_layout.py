@@ -25,6 +25,9 @@ Namespace = tuple[str, ...]
 AGENTS: Final = "store/"
 """The prefix of the store's agent ids."""
 
+WRITER_NAME_CHARS_MAX: Final = 256
+"""A write's metadata has this much of the names of the thread and the node that made it."""
+
 _DETAILS: Final = "langgraph"
 
 
