@@ -2,12 +2,21 @@
 
 import os
 import sys
+from base64 import b64encode
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from statehouse.limits import PART_BYTES_MAX
 from statehouse.testing import LocalCluster, Server
 
-from statehouse import ConflictError, InvalidRequestError, MergeConflictError, NotFoundError
+from statehouse import (
+    Attached,
+    ConflictError,
+    InvalidRequestError,
+    MergeConflictError,
+    NotFoundError,
+)
 from tests.helpers import markdown
 from tests.helpers.machines import section
 from tests.helpers.shell import Shell
@@ -132,5 +141,50 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
         assert client.get_state("person", "name", at=1).erased
         event = next(iter(client.replay("person", erased.commit_ts)))
         assert event.metadata.reason == "she asked for it"
+        for node in cluster.nodes:
+            assert list(client.integrity.verify(address=node.client_address))[-1].ok
+
+
+@pytest.mark.slow
+def test_no_file_of_any_node_holds_an_erased_value_part_vector_or_attribute(tmp_path):
+    kinds = ("value", "first part", "last part", "vector", "attached vector", "attribute")
+    texts = {kind: b64encode(os.urandom(96)) for kind in kinds}
+    large = texts["first part"] + bytes(PART_BYTES_MAX) + texts["last part"]
+
+    def found(pattern):
+        """Return (node, kind) pairs. Compression may change a few bytes of a random text."""
+        pairs = set()
+        for path in cluster.directory.rglob(pattern):
+            with suppress(FileNotFoundError, IsADirectoryError):
+                node, data = path.relative_to(cluster.directory).parts[0], path.read_bytes()
+                data = data.rstrip(b"\0")
+                for kind, text in texts.items():
+                    if any(text[start : start + 16] in data for start in range(0, 128, 32)):
+                        pairs.add((node, kind))
+        return pairs
+
+    with LocalCluster(tmp_path) as cluster, cluster.client(timeout=60) as client:
+        with client.begin_transaction(idempotency_key="signup") as tx:
+            tx.put("person", "name", Attached(texts["value"].decode(), texts["vector"]), ttl=3600)
+            tx.put("person", "photo", large)
+            tx.set_attributes("person", {"user_id": texts["attribute"].decode()})
+        client.fork("person", "copy")
+        client.attach("person", [(client.get_state("person", "photo"), texts["attached vector"])])
+        client.touch("person", "name")
+        client.put("other", "kept", large[128:-128] + b"!")
+
+        # An unrelated erasure moves everything into compressed table files.
+        client.put("other", "k", 1)
+        assert client.erase("other", key="k", timeout=120).waiting == ()
+        assert found("*.sst") == {(node, kind) for node in ("n1", "n2", "n3") for kind in kinds}
+        # These copies are in the journal and the write-ahead log.
+        client.put("person", "photo", Attached(large, texts["vector"] + texts["value"]))
+        with client.begin_transaction() as tx:
+            tx.update_attributes("person", add={"tag": "new"})
+
+        assert client.erase("person", everything=True, timeout=120).waiting == ()
+        assert found("*") == set()
+        assert list(client.find_agents()) == []
+        assert client.get("other", "kept") == bytes(PART_BYTES_MAX) + b"!"
         for node in cluster.nodes:
             assert list(client.integrity.verify(address=node.client_address))[-1].ok
