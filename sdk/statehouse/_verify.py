@@ -271,8 +271,11 @@ def _check_operations(event: ReplayEvent, proof: Proof, body: Body) -> str | Non
         reported = _body_operation(operation, stored, salt)
         recorded, action = committed_operations.get(reported[:4], (None, ""))
         if recorded is not None and recorded.kind == _LARGE and stored:
-            manifest = manifests.encode(stored, not isinstance(operation.value, bytes))
-            reported = _body_operation(operation, manifest, salt)._replace(kind=_LARGE)
+            is_json = not isinstance(operation.value, bytes)
+            reported = _large_operation(operation, stored, salt, is_json=is_json)
+            if reported != recorded and not manifests.is_valid_json(stored):
+                # Its writer called it JSON, and it was read as bytes.
+                reported = _large_operation(operation, stored, salt, is_json=True)
         is_absent = operation.erased or operation.trimmed
         is_same = recorded == reported or (recorded is not None and is_absent)
         if not is_same or action != operation.action:
@@ -307,6 +310,12 @@ def _body_operation(operation: Operation, stored: bytes | None, salt: bytes) -> 
     namespace = operation.namespace or _ACCESS_NAMESPACE
     digest = _digest(salt, value, operation.attachment)
     return BodyOperation(namespace, agent_id, key, operation.version, kind, digest)
+
+
+def _large_operation(
+    operation: Operation, stored: bytes, salt: bytes, *, is_json: bool
+) -> BodyOperation:
+    return _body_operation(operation, manifests.encode(stored, is_json), salt)._replace(kind=_LARGE)
 
 
 def _digest(salt: bytes, value: bytes, attachment: bytes) -> bytes:

@@ -13,7 +13,7 @@ from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
-from statehouse._values import codec, manifests
+from statehouse._values import manifests
 from statehouse.limits import PART_BYTES_MAX
 
 GetPart = Callable[[state.GetPartRequest], Awaitable[state.GetPartResponse]]
@@ -121,7 +121,7 @@ async def _load_value(
             start = start.decode(errors="ignore").encode()
         preview = common.Preview(start=start, json=manifest.is_json, size_bytes=manifest.size_bytes)
         value.preview.CopyFrom(preview)
-    elif manifest.is_json and _is_json(data):
+    elif manifest.is_json and manifests.is_valid_json(data):
         value.json = data
     else:
         value.raw = data
@@ -146,12 +146,3 @@ async def _download(
         else:
             return b"".join(parts)
     raise ValueGoneError(f"{subject} was erased or trimmed while it was being read; read again")
-
-
-def _is_json(data: bytes) -> bool:
-    """The node cannot check a large value, and a faulty writer must not stop everyone's replays."""
-    try:
-        codec.decode(data, True)
-    except errors.ProtocolError:
-        return False
-    return True

@@ -7,6 +7,7 @@ from hashlib import sha256
 from struct import Struct
 from typing import Final, NamedTuple
 
+from statehouse._values import codec
 from statehouse.errors import ProtocolError
 from statehouse.limits import PART_BYTES_MAX
 
@@ -43,3 +44,12 @@ def decode(manifest: bytes) -> Manifest:
     _, kind, size_bytes = _HEADER.unpack_from(manifest)
     starts = range(_HEADER.size, len(manifest), _DIGEST_BYTES)
     return Manifest(kind == _JSON, size_bytes, [manifest[at : at + _DIGEST_BYTES] for at in starts])
+
+
+def is_valid_json(data: bytes) -> bool:
+    """The node cannot check a large value, and a faulty writer must not stop everyone's replays."""
+    try:
+        codec.decode(data, True)
+    except ProtocolError:
+        return False
+    return True
