@@ -177,6 +177,25 @@ def test_versions_made_by_attach_are_the_same_value(client):
     assert readers(client) == ["third"]
 
 
+def test_the_plain_calls_follow_a_value_through_attaches_and_forks(client):
+    written_at = client.put("policy", "limit", 1000)
+    decisions = [decide(client, "first")]
+    client.attach("policy", [(client.get_state("policy", "limit"), b"a")])
+    decisions.append(decide(client, "second"))
+    client.fork("policy", "copy")
+    client.attach("copy", [(client.get_state("copy", "limit"), b"b")])
+    decisions.append(decide(client, "third", source="copy"))
+    assert client.explain("copy", "limit").root.commit_ts == written_at
+    assert written_at in client.explain("third", "decision").commits
+
+    client.put("copy", "limit", 100)
+    client.attach("copy", [(client.get_state("copy", "limit"), b"c")])
+    decide(client, "fourth", source="copy")
+    for version in (1, None):
+        impact = client.impact("policy", "limit", version)
+        assert [reader.commit_ts for reader in impact.readers] == decisions
+
+
 def test_no_actor_or_reason_hides_a_writer_or_a_reader(client):
     client.put("policy", "limit", 100, reason="review")
     with client.begin_transaction(actor="langgraph", reason="read") as tx:

@@ -70,6 +70,19 @@ def test_every_read_returns_the_whole_value(client, agent_id):
     assert client.list_keys(agent_id) == ["k", "small"]
 
 
+def test_other_queries_return_large_values_too(client, agent_id):
+    client.put(agent_id, "k", FIRST, run_id=agent_id)
+    client.fork(agent_id, fork := f"{agent_id}-fork")
+    client.attach(fork, [(client.get_state(fork, "k"), b"note")])
+    with client.begin_transaction() as tx:
+        tx.put(fork, "draft", tx.get(fork, "k")["draft"])
+    assert {row.key: row.last.value for row in client.blame(fork)} == {"k": FIRST, "draft": 1}
+    assert len(client.explain(fork, "draft").commits) == 3
+    assert [reader.commit_ts for reader in client.impact(agent_id, "k").readers] == [tx.commit_ts]
+    assert [change.key for change in client.diff(agent_id, other=fork).keys] == ["draft"]
+    assert values_in(client.replay(run_id=agent_id)) == [FIRST]
+
+
 def test_a_preview_shows_the_start_and_the_real_size(client, agent_id):
     client.put(agent_id, "k", FIRST)
     preview = client.get_state(agent_id, "k", preview_bytes=12).value
@@ -191,6 +204,7 @@ def test_invalid_json_from_a_faulty_writer_reads_as_bytes(client, agent_id):
     )
     client._session.run(Session.unary, "Commit", request)
     assert client.get(agent_id, "k") == data
+    assert check_events(client.replay(agent_id, with_proof=True), complete=False).ok
 
 
 def test_no_file_of_an_embedded_node_holds_an_erased_part(tmp_path):

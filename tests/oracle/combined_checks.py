@@ -258,7 +258,8 @@ def check_explain(client, model, agent, key):
     )
     if key in model.state(agent):
         root = explanation.root.commit_ts
-        check(f"explain of {key!r} in {agent!r}", root, model.record(agent, key).commit_ts)
+        writers = _writers_of_value(model, model.of((NAMESPACE, agent, key), model.commit_ts))
+        require(root in writers, f"explain of {key!r} in {agent!r}: {root}, not {writers}")
 
 
 def check_system_records(client, model, agent, visible):

@@ -26,6 +26,10 @@ VALUE_ID_BYTES: Final = UPLOAD_ID_BYTES + 2
 """A value id is the id of its upload, followed by its index in the upload."""
 OPEN: Final = b"\xff"
 """The key prefix of open uploads in `Table.UPLOADS`. No record key starts with it."""
+OPEN_BY_KEY: Final = b"\xfe"
+"""Likewise for their index by key. The value of a row is the key of the open value."""
+OPEN_TOTALS: Final = b"\xfd"
+"""Likewise for the number and size of each user's open values."""
 
 
 class Manifest(NamedTuple):
@@ -50,6 +54,15 @@ def decode_manifest(data: bytes) -> Manifest:
             starts = range(_HEADER.size, len(data), codec.HASH_BYTES)
             return Manifest(kind, size_bytes, [data[at : at + codec.HASH_BYTES] for at in starts])
     raise codec.CodecError("malformed manifest of a large value")
+
+
+def is_same_value(kind: int, value: bytes, other_kind: int, other: bytes) -> bool:
+    """Compares two values. A short one is stored in parts if its transaction was too large."""
+    if kind == other_kind:
+        return value == other
+    if kind == _LARGE:
+        return value == single_part_manifest(other_kind, other)
+    return other_kind == _LARGE and other == single_part_manifest(kind, value)
 
 
 def single_part_manifest(kind: int, value: bytes) -> bytes:

@@ -12,10 +12,11 @@ from typing import NamedTuple
 import msgspec
 from msgspec import structs
 
-from statehouse_server.core import limits, system_records
+from statehouse_server.core import keys, limits, system_records
 from statehouse_server.core.codec import ERASED, OMITTED, TRIMMED, TRIMMED_VALUE
 from statehouse_server.core.errors import RequestError, too_large
 from statehouse_server.core.keys import agent_key, terminated
+from statehouse_server.core.large_values import is_same_value
 from statehouse_server.core.model import (
     Action,
     Context,
@@ -79,8 +80,8 @@ class _Transaction(NamedTuple):
 
     txn_id: str
     metadata: Metadata
-    attached: frozenset[tuple[str, str, int]]
-    """The agent, key and version of each of its attaches."""
+    attached: frozenset[tuple[str, str, str, int]]
+    """The names and version of each of its attaches."""
 
 
 class History:
@@ -110,7 +111,7 @@ class History:
         """
         segments = self._lineage.event_segments(namespace, agent_id, generation_at)
         for record, writer in self._records_of(segments, key, first, last, newest_first):
-            yield self._version_row(record, writer)
+            yield self._version_row(record, namespace, writer)
 
     def _records_of(
         self, segments: list[LineageSegment], key: str, first: int, last: int, newest_first: bool
@@ -128,9 +129,9 @@ class History:
                 yield self._records.record_or_trimmed(key, masked(ref, segment)), segment.agent_id
                 self._records.check_gap(prefix, ref[1][1] - 1)
 
-    def _version_row(self, record: Record, writer: str) -> VersionRow:
+    def _version_row(self, record: Record, namespace: str, writer: str) -> VersionRow:
         txn_id, metadata, attached = self._transaction(record.commit_ts)
-        is_attached = (writer, record.key, record.version) in attached
+        is_attached = (namespace, writer, record.key, record.version) in attached
         return VersionRow(record, writer, txn_id, metadata, is_attached)
 
     def _transaction(self, commit_ts: int) -> _Transaction:
@@ -164,7 +165,7 @@ class History:
                 segments = self._lineage.segments(namespace, agent_id, at)
                 yield from self._find_origins(origins, segments, record)
                 yield from self._with_commits(key, origins, field_blames)
-            last = self._version_row(record, writer)
+            last = self._version_row(record, namespace, writer)
             for row in self._attached_to(last, namespace, agent_id, at):
                 last = row
                 yield None
@@ -181,9 +182,18 @@ class History:
         for record, writer in self._records_of(segments, key, 1, before, True):
             if record.kind == Kind.TOMBSTONE:
                 return
-            yield (row := self._version_row(record, writer))
+            yield (row := self._version_row(record, namespace, writer))
             if not row.attached:
                 return
+
+    def replaced_by_attach(self, ref: VersionRef) -> VersionRef | None:
+        """Returns the version to whose value `ref` attached; None if none, or it was trimmed."""
+        version, commit_ts, kind, _ = ref[1]
+        key = _names_of(ref)
+        if kind == TRIMMED or (*key, version) not in self._transaction(commit_ts).attached:
+            return None
+        older = self._records.locate_or_trimmed(*key, commit_ts - 1)
+        return None if older is None or older[1][2] == TRIMMED else older
 
     def _writer(self, namespace: str, agent_id: str, row_prefix: bytes, at: int) -> str:
         segments = self._lineage.segments(namespace, agent_id, at)
@@ -240,13 +250,21 @@ class History:
         ref: VersionRef,
         limit: int,
         may_read: Callable[[str, str], bool],
+        *,
+        skips_attaches: bool,
     ) -> Iterator[ExplainedCommit | None]:
         """Yields at most `limit` commits that led to the version `ref`.
 
         `at` is a commit_ts at which the agent had this version. `may_read` decides whether to
         follow merge metadata into another agent, since any client may write such metadata.
+        `skips_attaches` starts at the commit that wrote the value, as blame does.
         """
         start = ref[1][1]
+        if skips_attaches and ref[1][2] != Kind.TOMBSTONE:
+            row = self._version_row(self._records.record(key, ref), *_names_of(ref)[:2])
+            for older in self._attached_to(row, namespace, agent_id, at):
+                start = older.record.commit_ts
+                yield None
         writers = self._writers(namespace, agent_id, key, at)
         segments = self._lineage.event_segments(namespace, agent_id, at)
         search = CauseSearch(start, key, limit)
@@ -254,7 +272,8 @@ class History:
             event = self._events.without_values(cause.commit_ts)
             reads: list[ReadRow] = []
             merged = self._merged(event, cause, may_read)
-            for number, read in enumerate(chain(self._reads(event), merged), 1):
+            attached = self._attach_reads(event, cause)
+            for number, read in enumerate(chain(self._reads(event), merged, attached), 1):
                 reads.append(read)
                 if read.commit_ts:
                     search.add(read.commit_ts, read.key)
@@ -368,6 +387,14 @@ class History:
                 version, commit_ts, _, _ = ref[1]
                 yield ReadRow(*names, version, commit_ts)
 
+    def _attach_reads(self, event: Event, cause: Cause) -> Iterator[ReadRow]:
+        """Yields the versions whose values its attaches kept, limited to the keys of `cause`."""
+        for namespace, agent_id, key, _ in sorted(_attaches(event)):
+            if not cause.keys or key in cause.keys:
+                ref = self._records.locate_or_trimmed(namespace, agent_id, key, event.commit_ts - 1)
+                if ref is not None and ref[1][2] != TRIMMED:
+                    yield ReadRow(namespace, agent_id, key, *ref[1][:2])
+
     def _with_values(self, event: Event, writers: dict[_Names, int], cause: Cause) -> Event:
         """Adds the values of system records, the explained key, and keys that were read later."""
         shown_keys = cause.keys or {row.key for row in event.rows[:_VALUES_MAX]}
@@ -443,7 +470,7 @@ class History:
             if (
                 left is None
                 or right is None
-                or (left.kind, left.value) != (right.kind, right.value)
+                or not is_same_value(left.kind, left.value, right.kind, right.value)
             ):
                 yield_point.reset()
                 yield DiffRow(key, left, right)
@@ -465,11 +492,17 @@ def _names(row: EventOperationRow | Precondition) -> _Names:
     return row.namespace, row.agent_id, row.key
 
 
-def _attaches(event: Event) -> frozenset[tuple[str, str, int]]:
+def _names_of(ref: VersionRef) -> _Names:
+    """Returns the names of a version in the agent that stores it."""
+    namespace, agent_id, key = keys.names(ref[0])
+    return namespace, agent_id, key
+
+
+def _attaches(event: Event) -> frozenset[tuple[str, str, str, int]]:
     if not event.body.actions:
         return frozenset()
     return frozenset(
-        (row.agent_id, row.key, row.version)
+        (*_names(row), row.version)
         for row, action in zip(event.rows, event.actions, strict=True)
         if action is not None and action.action == Action.ATTACH
     )

@@ -1,10 +1,11 @@
 """Finds the commits that read a version of a key, by scanning the commits after it.
 
 It recognizes the same reads as an explanation (history.py). A read matches if it resolves to the
-same stored version, so reads through forks match, and reads of a reused name do not.
+same stored version, so reads through forks match, and reads of a reused name do not. An attach
+keeps the value, so a read of its version is also a read of the version that it replaced.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import NamedTuple
 
 from statehouse_server.core import codec, limits, system_records
@@ -23,6 +24,7 @@ from statehouse_server.core.model import (
 )
 from statehouse_server.core.query_results import ScanEnd
 from statehouse_server.storage.events import Events
+from statehouse_server.storage.history import History
 from statehouse_server.storage.mvcc.lineage import LineageSegment
 from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.records import Records, VersionRef
@@ -75,15 +77,19 @@ class ImpactSearch:
         self,
         records: Records,
         events: Events,
+        history: History,
         last: int,
         target: Versions,
         may_read: Callable[[str, str], bool],
     ) -> None:
         self._records = records
         self._events = events
+        self._history = history
         self._last = last
         self._target = target
         self._may_read = may_read
+        self._last_answer: tuple[tuple[bytes, int], bool] = ((b"", 0), False)
+        """The last version given to `_keeps_value`, and the result: readers tend to share it."""
 
     def readers(self, after: int, limit: int) -> Iterator[Event | ScanEnd | None]:
         """Yields at most `limit` readers (0: all) after a commit_ts, then where it stopped."""
@@ -94,7 +100,7 @@ class ImpactSearch:
             through = min(number_of(row_key), self._last)
             if is_compacted_range(row):
                 trimmed = True
-            elif (reader := self._reader(row)) is not None:
+            elif (reader := (yield from self._reader(row))) is not None:
                 yield reader
                 count += 1
                 if count == limit:
@@ -103,9 +109,11 @@ class ImpactSearch:
                 yield None
         yield ScanEnd(through, trimmed)
 
-    def _reader(self, row: bytes) -> Event | None:
-        body = codec.decode_event(row)
-        read = next(filter(None, map(self._match, self._lookups(body))), None)
+    def _reader(self, row: bytes) -> Generator[None, None, Event | None]:
+        body, read = codec.decode_event(row), None
+        for lookup in self._lookups(body):
+            if read := (yield from self._match(lookup)):
+                break
         rows = [] if read is None else self._visible_rows(body)
         if read is None or not rows:
             return None
@@ -135,11 +143,11 @@ class ImpactSearch:
                 if row.key == key:
                     yield _Lookup(row.namespace, source.agent_id, source.commit_ts, None)
 
-    def _match(self, lookup: _Lookup) -> ReadRow | None:
+    def _match(self, lookup: _Lookup) -> Generator[None, None, ReadRow | None]:
         target, agent = self._target, (lookup.namespace, lookup.agent_id)
         if lookup.namespace != target.namespace or not self._may_read(*agent):
             return None
-        if lookup.version is not None and not target.first <= lookup.version <= target.last:
+        if lookup.version is not None and lookup.version < target.first:
             return None
         ref = self._records.locate_in_generation(*agent, target.key, lookup.at)
         if ref is None:
@@ -149,9 +157,25 @@ class ImpactSearch:
             # One trim marker covers several versions, so use the one that the transaction named.
             version, commit_ts = lookup.version or 0, 0
         is_read = not _is_delete(ref) if lookup.version is None else version == lookup.version
-        if not is_read or not target.includes(ref, version):
+        if not is_read or not (
+            target.includes(ref, version) or (yield from self._keeps_value(ref))
+        ):
             return None
         return ReadRow(*agent, target.key, version, commit_ts, lookup.observed, lookup.rank)
+
+    def _keeps_value(self, ref: VersionRef) -> Generator[None, None, bool]:
+        """Whether only attaches lead from one of the versions to this one."""
+        start, (known, answer) = (ref[0], ref[1][0]), self._last_answer
+        while (ref[0], ref[1][0]) != known:
+            is_later = ref[1][1] > self._target.first_commit_ts
+            older = self._history.replaced_by_attach(ref) if is_later else None
+            if older is None or self._target.includes(older, older[1][0]):
+                answer = older is not None
+                break
+            ref = older
+            yield None
+        self._last_answer = start, answer
+        return answer
 
     def _visible_rows(self, body: EventBody) -> list[EventOperationRow]:
         return [

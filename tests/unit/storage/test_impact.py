@@ -7,7 +7,7 @@ from statehouse_server.core.model import Event, Observation, Provenance
 from statehouse_server.core.system_records import Rule
 
 from tests.oracle.stores import InMemory
-from tests.oracle.writing import system_operation, write
+from tests.oracle.writing import attach, system_operation, write
 from tests.unit.storage.test_trimming import History
 
 
@@ -29,6 +29,14 @@ def test_a_retry_matches_although_the_leader_kept_other_observations(history):
     assert history.store.commit(without_provenance) == history.store.commit(
         with_observation(without_provenance, 0, 0)
     )
+
+
+def test_an_attach_in_another_namespace_does_not_hide_a_writer(history):
+    history.commit(write("k"), write("k", namespace="own"))
+    written_at = history.commit(write("k", b"2"), attach("k", b"1", b"note", namespace="own"))
+    with history.view() as view:
+        (blame,) = filter(None, view.blame("default", "a"))
+    assert blame.last.record.commit_ts == written_at
 
 
 def test_readers_of_a_trimmed_version_are_found_by_its_number(history):

@@ -137,7 +137,7 @@ def test_the_leader_closes_an_upload_only_once_it_is_idle(log):
     log.submit(UploadPart(upload_id, 0, 1, b"tail"), user="ada")
     log.now_us += limits.UPLOAD_IDLE_US_MAX
     poll(clock_lead_us=1)
-    assert log.stored() == (1, 1)
+    assert log.rows(Table.PARTS) == 1
     log.now_us += 1
     poll()
     assert log.stored() == (0, 0)
@@ -155,6 +155,16 @@ def test_each_user_has_a_bound(log):
     tiny = UploadValue(b"k", large_values.single_part_manifest(Kind.BYTES, b"1"))
     too_many = BeginUpload((tiny,) * (limits.USER_UPLOAD_VALUES_MAX + 1))
     assert "user_upload_values_max" in log.submit(too_many).message
+
+
+def test_commands_do_not_read_the_other_open_values(log, monkeypatch):
+    log.commit(write("k"))
+    tiny = large_values.single_part_manifest(Kind.BYTES, b"1")
+    keys = [latest_key("default", "other", str(number)) for number in range(100)]
+    log.submit(BeginUpload(tuple([UploadValue(key, tiny) for key in keys])))
+    monkeypatch.setattr(large_values, "decode_open_value", None)
+    log.erase()
+    assert isinstance(log.begin(), bytes)
 
 
 def test_an_erasure_deletes_the_parts_and_uploads_of_the_keys_that_it_covers(log):
@@ -198,6 +208,16 @@ def test_a_short_value_in_parts_takes_an_attachment(log):
     log.submit(log.upload(data=b"short"), log.transaction(operation))
     assert log.rejected(attach("k", b"other", b"v", kind=Kind.BYTES)).reason == Reason.CONFLICT
     log.commit(attach("k", b"short", b"v", kind=Kind.BYTES))
+
+
+def test_a_short_value_in_parts_does_not_differ_from_itself(log):
+    before = log.commit(*[write(key, b"short", kind=Kind.BYTES) for key in ("same", "other")])
+    for key, data in (("same", b"short"), ("other", b"other")):
+        operation = write(key, manifests.encode(data, False), kind=Kind.LARGE)
+        after = log.submit(log.upload(key, data=data), log.transaction(operation)).commit_ts
+    with log.view() as view:
+        for a, b in ((before, after), (after, before)):
+            assert [row.key for row in view.diff("default", "a", a, "a", b) if row] == ["other"]
 
 
 def test_blame_omits_the_fields_that_a_large_version_may_have_set(log):

@@ -3,10 +3,14 @@
 An upload belongs to one user and holds the large values of one transaction. Its id comes from the
 log entry that opens it, so a delayed duplicate of any command can never reopen it, or change a
 value that was committed. Uploads create no events.
+
+No command reads more open values than it names or discards: a user may hold thousands, and every
+commit waits while one is applied.
 """
 
 from collections.abc import Iterator
 from hashlib import sha256
+from struct import Struct as Packed
 
 from msgspec import structs
 
@@ -17,7 +21,8 @@ from statehouse_server.core.codec import CodecError
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.keys import Table, latest_key, record_key, u64
 from statehouse_server.core.large_values import (
-    OPEN,
+    OPEN_BY_KEY,
+    OPEN_TOTALS,
     UPLOAD_ID_BYTES,
     VALUE_ID_BYTES,
     OpenValue,
@@ -39,6 +44,7 @@ from statehouse_server.core.model import (
 )
 from statehouse_server.core.view import Delete, Put, View
 
+_TOTALS = Packed(">QQ")
 _CLOSED = Rejected(
     Reason.UPLOAD_CLOSED.value,
     "the upload is closed, because it was idle for too long or one of its keys was erased; this "
@@ -52,10 +58,10 @@ class Uploads:
     def __init__(self, view: View, commits: Commits) -> None:
         self._view = view
         self._commits = commits
-        self._values: dict[bytes, OpenValue | None] = {}
-        """The changed values by row key; None if closed."""
-        self._rows: dict[tuple[Table, bytes], bytes | None] = {}
-        """The other changed rows; None if deleted."""
+        self._rows: dict[bytes, bytes | None] = {}
+        """The changed rows of `Table.UPLOADS`; None if deleted."""
+        self._parts: dict[bytes, bytes | None] = {}
+        """Likewise for `Table.PARTS`."""
         self.discarded_bytes = 0
 
     # -- Commands
@@ -70,19 +76,22 @@ class Uploads:
         return self._accepted()
 
     def _begin(self, command: BeginUpload, user: str, log_index: int) -> CommitResult:
-        held = [value for _, value in self._scan(open_key(user))]
+        held_count, held_bytes = self._totals(open_key(user))
         values = [OpenValue(new.key, new.manifest, self._commits.time_us) for new in command.values]
         try:
-            size_bytes = sum(decode_manifest(value.manifest).size_bytes for value in held + values)
+            size_bytes = sum(decode_manifest(value.manifest).size_bytes for value in values)
         except CodecError as error:
             return invalid(str(error))
-        if len(held) + len(values) > limits.USER_UPLOAD_VALUES_MAX:
+        if held_count + len(values) > limits.USER_UPLOAD_VALUES_MAX:
             return _too_many("user_upload_values_max", limits.USER_UPLOAD_VALUES_MAX)
-        if size_bytes > limits.USER_UPLOAD_BYTES_MAX:
+        if held_bytes + size_bytes > limits.USER_UPLOAD_BYTES_MAX:
             return _too_many("user_upload_bytes_max", limits.USER_UPLOAD_BYTES_MAX)
         upload_id = (u64(log_index) + next(self._commits.salts))[:UPLOAD_ID_BYTES]
         for index, value in enumerate(values):
-            self._values[open_key(user, _value_id(upload_id, index))] = value
+            row_key = open_key(user, _value_id(upload_id, index))
+            self._rows[row_key] = large_values.encode_open_value(value)
+            self._rows[OPEN_BY_KEY + value.key + row_key] = row_key
+        self._add_to_totals(open_key(user), len(values), size_bytes)
         return self._accepted(OperationResult(0, key=upload_id.hex()))
 
     def _add_part(self, command: UploadPart, user: str) -> CommitResult:
@@ -99,12 +108,10 @@ class Uploads:
             or sha256(command.data).digest() != manifest.digests[index]
         ):
             return invalid(f"part {index} of value {command.value} does not match its manifest")
-        self._rows[Table.PARTS, part_key(value.key, value_id, index)] = command.data
-        self._values[open_key(user, value_id)] = structs.replace(
-            value,
-            active_at_us=self._commits.time_us,
-            received=tuple(sorted({*value.received, index})),
-        )
+        self._parts[part_key(value.key, value_id, index)] = command.data
+        received = tuple(sorted({*value.received, index}))
+        value = structs.replace(value, active_at_us=self._commits.time_us, received=received)
+        self._rows[open_key(user, value_id)] = large_values.encode_open_value(value)
         return self._accepted()
 
     def _accepted(self, *results: OperationResult) -> Committed:
@@ -134,14 +141,15 @@ class Uploads:
             if index not in skipped:
                 key = latest_key(operation.namespace, operation.agent_id, operation.key)
                 record = record_key(key, result.commit_ts, result.versions[index])
-                self._rows[Table.UPLOADS, record] = value_id
-                self._values[open_key(user, value_id)] = None
+                self._rows[record] = value_id
+                self._remove(open_key(user, value_id), key, operation.value)
 
     # -- Closing
 
     def close(self, user: str, upload_id: bytes, *, if_idle: bool = False) -> None:
         """Discards the values of an upload that no commit has adopted."""
-        values = self._scan(open_key(user, upload_id)) if len(upload_id) == UPLOAD_ID_BYTES else []
+        rows = self._scan(open_key(user, upload_id)) if len(upload_id) == UPLOAD_ID_BYTES else []
+        values = [(row_key, large_values.decode_open_value(row)) for row_key, row in rows]
         active_at_us = max((value.active_at_us for _, value in values), default=0)
         if not if_idle or large_values.is_idle(active_at_us, self._commits.time_us):
             for row_key, value in values:
@@ -149,44 +157,58 @@ class Uploads:
 
     def close_under(self, prefix: bytes) -> None:
         """Discards every user's open values whose keys have this prefix."""
-        for row_key, value in self._scan(OPEN):
-            if value.key.startswith(prefix):
+        for _, row_key in self._scan(OPEN_BY_KEY + prefix):
+            if (value := self._get(row_key)) is not None:
                 self._discard(row_key, value)
 
     def _discard(self, row_key: bytes, value: OpenValue) -> None:
-        self._values[row_key] = None
+        self._remove(row_key, value.key, value.manifest)
         manifest = decode_manifest(value.manifest)
         for index in value.received:
-            self._rows[Table.PARTS, part_key(value.key, row_key[-VALUE_ID_BYTES:], index)] = None
+            self._parts[part_key(value.key, row_key[-VALUE_ID_BYTES:], index)] = None
             self.discarded_bytes += manifest.part_bytes(index)
+
+    def _remove(self, row_key: bytes, key: bytes, manifest: bytes) -> None:
+        """Removes an open value, but not its parts."""
+        self._rows[row_key] = self._rows[OPEN_BY_KEY + key + row_key] = None
+        self._add_to_totals(row_key[:-VALUE_ID_BYTES], -1, -decode_manifest(manifest).size_bytes)
 
     # -- Rows
 
+    def _totals(self, user_prefix: bytes) -> tuple[int, int]:
+        """Returns the number and size of the open values whose row keys have a user's prefix."""
+        row = self._row(OPEN_TOTALS + user_prefix)
+        return (0, 0) if row is None else _TOTALS.unpack(row)
+
+    def _add_to_totals(self, user_prefix: bytes, count: int, size_bytes: int) -> None:
+        held_count, held_bytes = self._totals(user_prefix)
+        row = _TOTALS.pack(held_count + count, held_bytes + size_bytes)
+        self._rows[OPEN_TOTALS + user_prefix] = row if held_count + count else None
+
     def _get(self, row_key: bytes) -> OpenValue | None:
-        if row_key in self._values:
-            return self._values[row_key]
-        row = self._view.get(Table.UPLOADS, row_key)
+        row = self._row(row_key)
         return None if row is None else large_values.decode_open_value(row)
 
-    def _scan(self, prefix: bytes) -> list[tuple[bytes, OpenValue]]:
-        values: dict[bytes, OpenValue | None] = {}
+    def _row(self, key: bytes) -> bytes | None:
+        return self._rows[key] if key in self._rows else self._view.get(Table.UPLOADS, key)
+
+    def _scan(self, prefix: bytes) -> list[tuple[bytes, bytes]]:
+        rows: dict[bytes, bytes | None] = {}
         start = prefix
-        while (row := self._view.first(Table.UPLOADS, start)) and row[0].startswith(prefix):
-            values[row[0]] = large_values.decode_open_value(row[1])
-            start = row[0] + b"\x00"
-        values |= {key: value for key, value in self._values.items() if key.startswith(prefix)}
-        return [(key, value) for key, value in values.items() if value is not None]
+        while (stored := self._view.first(Table.UPLOADS, start)) and stored[0].startswith(prefix):
+            rows[stored[0]] = stored[1]
+            start = stored[0] + b"\x00"
+        rows |= {key: row for key, row in self._rows.items() if key.startswith(prefix)}
+        return [(key, row) for key, row in rows.items() if row is not None]
 
     def add_rows(self, puts: list[Put], deletes: list[Delete]) -> None:
         """Adds the changed rows."""
-        for key, value in self._values.items():
-            encoded = None if value is None else large_values.encode_open_value(value)
-            self._rows[Table.UPLOADS, key] = encoded
-        for (table, key), row in self._rows.items():
-            if row is None:
-                deletes.append((table, key))
-            else:
-                puts.append((table, key, row))
+        for table, rows in ((Table.UPLOADS, self._rows), (Table.PARTS, self._parts)):
+            for key, row in rows.items():
+                if row is None:
+                    deletes.append((table, key))
+                else:
+                    puts.append((table, key, row))
 
 
 def _value_id(upload_id: bytes, index: int) -> bytes:
