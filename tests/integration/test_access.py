@@ -616,10 +616,9 @@ def test_console_shows_only_what_the_user_may_read(secure):
         for path in ("/", "/agent?id=bill-9", "/run?run=monday"):
             assert "hushed" not in browser.wait_for_text("summed up", path)
         assert "moonlight" not in browser.wait_for_text("monday", "/runs")
-        locations = [
-            browser.get(f"/find?q={query}").headers["location"] for query in (visible_ts, hidden_ts)
-        ]
-        assert locations == [f"/agent?id=bill-9&at={visible_ts}", f"/?prefix={hidden_ts}"]
+        visible, hidden = (browser.get(f"/find?q=commit+{at}") for at in (visible_ts, hidden_ts))
+        assert visible.headers["location"] == f"/agent?id=bill-9&at={visible_ts}"
+        assert hidden.status == 404
         denied = browser.get("/agent?id=bob")
         assert (denied.status, "may not read default/bob" in denied.text) == (403, True)
 

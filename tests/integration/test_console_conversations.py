@@ -180,7 +180,7 @@ def test_a_recorded_run_is_listed_with_its_status_tokens_and_cost(browser, clien
     assert "Failed travel trip no seats 7 s 1,234 $0.2500" in page
     assert "prices extra" not in page
     client.put("travel", "runs/trip", totals | times, run_id="trip")
-    page = text_of(get(browser, "/runs?prefix=trip&status=failed"))
+    page = text_of(get(browser, "/runs?prefix=trip"))
     assert ("install the prices extra" in page) == (find_spec("genai_prices") is None)
 
 

@@ -1,19 +1,24 @@
 """The `recent-agents`, `recent-runs` and `activity` commands."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from statehouse import NotFoundError, PermissionDeniedError, Statehouse, TrimmedError, conversations
+from statehouse import NotFoundError, PermissionDeniedError, TrimmedError, conversations
 from statehouse._values.formatting import format_ts
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command, point, start_option
 from statehouse.models.activity import RecentAgent, RecentRun
 from statehouse.models.state import Model
+
+if TYPE_CHECKING:
+    from statehouse import Statehouse
 
 _BAR_WIDTH = 40
 _STEPS_MAX = 40

@@ -6,6 +6,8 @@ dump_file.py defines the JSON format. `--history` uses the format in history_fil
 load found or left it, so concurrent writes are never overwritten.
 """
 
+from __future__ import annotations
+
 import json
 import sys
 import tempfile
@@ -13,12 +15,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 import click
 from statehouse_platform.files import allow_rename, sync, sync_directory
 
-from statehouse import Transaction
 from statehouse._values.embedding import Attached
 from statehouse.cli import dump_file, history_file, output
 from statehouse.cli.dump_file import Commit, Dump, Entry
@@ -34,6 +35,9 @@ from statehouse.cli.settings import (
 from statehouse.models.diff import same
 from statehouse.models.ownership import GenericOperation
 from statehouse.models.state import Snapshot, value_to_dict
+
+if TYPE_CHECKING:
+    from statehouse import Transaction
 
 # Well below the transaction limits, so that a batch with one large value still fits.
 BATCH_KEYS_MAX = 256

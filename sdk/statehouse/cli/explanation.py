@@ -1,10 +1,12 @@
 """The short form of `explain`: the answer, and the inputs that are most likely to be its cause."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import ABSENT, Statehouse, conversations
+from statehouse import ABSENT, conversations
 from statehouse._values.formatting import format_ts, format_value_summary, one_line
 from statehouse.cli.conversation import step_lines
 from statehouse.conversations import causes, is_framework_key
@@ -12,6 +14,9 @@ from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations.langgraph.store_layout import memory_name
 from statehouse.models.events import Read, format_metadata
 from statehouse.models.explanation import ExplainedCommit, Explanation
+
+if TYPE_CHECKING:
+    from statehouse import Statehouse
 
 TREE_LINES_MAX: Final = 20
 """A tree of this size is short enough to be printed whole."""
