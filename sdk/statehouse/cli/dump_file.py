@@ -10,20 +10,25 @@ rest:
                           the dump, its metadata and how the earlier values changed up to it
 """
 
+from __future__ import annotations
+
 import base64
 import json
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from statehouse import Ownership, Snapshot, Statehouse, StateResult, TrimmedError
+from statehouse import Ownership, Snapshot, StateResult, TrimmedError
 from statehouse.cli import output
 from statehouse.limits import GET_MANY_KEYS_MAX, TTL_US_MAX, TTL_US_MIN
 from statehouse.models.state import us_of_datetime, value_to_dict
+
+if TYPE_CHECKING:
+    from statehouse import Statehouse
 
 _HEADER: Final = ""
 _MICROSECOND: Final = timedelta(microseconds=1)
