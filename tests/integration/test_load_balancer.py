@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import random
 import signal
 import threading
@@ -10,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse.console.nodes import Nodes
+from statehouse.limits import PART_BYTES_MAX
 from statehouse.testing import LocalCluster
 
 from statehouse import AsyncStatehouse, NotAuthenticatedError, Statehouse
@@ -126,6 +128,8 @@ def test_commands_console_and_users_work_through_the_balancer(balanced, tmp_path
         clients = [Statehouse(credentials=credentials) for _ in range(3)]
         for client in clients:
             client.put("ada", "k", 1)
+            client.put("files", "k", large := os.urandom(PART_BYTES_MAX + 1))
+            assert client.get("files", "k") == large
         assert {event.user for event in admin.replay("ada")} == {"ada"}
         watches = [client.watch("ada", after=0) for client in clients]
         for watch in watches:
