@@ -110,7 +110,7 @@ def test_restore_skips_repeated_values_and_keeps_the_vectors(ctl, client, store)
     for command in ("get", "history", "explain", "impact"):
         assert ctl(command, name) == ctl(command, *address)
 
-    client.erase(address[0], key=address[1], timeout=0)
+    ctl("memory", "erase", name, "--reason=r")
     assert "was erased" in ctl("memory", "restore", name, "--reason=r", code=1)
 
 

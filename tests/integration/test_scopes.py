@@ -147,7 +147,7 @@ READS_AT_A_POINT = {
     "get_attributes": lambda c: c.get_attributes("a"),
     "get_many": lambda c: values(c.get_many("a", ["k"]).values()),
     "get_state": lambda c: c.get_state("a", "k").value,
-    "get_ttls": lambda c: c.get_ttls("a", ["k"]),
+    "get_ttls": lambda c: c.get_ttls("a", ["later"]),
     "head": lambda c: c.head(),
     "history": lambda c: values(c.history("a", "k", end_ts=c.head().commit_ts + 100)),
     "labels.list": lambda c: c.labels.list("a"),
@@ -324,7 +324,7 @@ def test_pinned_client_reads_its_point_and_rejects_everything_else(client, given
     pinned = client.as_of(None)
     expected = {name: read(client) for name, read in READS_AT_A_POINT.items()}
     client.put("a", "k", "no water")
-    client.put("a", "later", 1)
+    client.put("a", "later", 1, ttl=3600)
     transact(client, lambda tx: tx.own("a", Ownership("chat", ["turn/*"])))
     client.set_attributes("a", {"user": "ann"})
     client.labels.set("a", "old")

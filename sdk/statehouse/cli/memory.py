@@ -8,7 +8,7 @@ import click
 
 from statehouse import _memories as memories
 from statehouse._values.formatting import format_ts, format_value_summary
-from statehouse.cli import output, state
+from statehouse.cli import output, retention, state
 from statehouse.cli.settings import Settings, command, reason_option, version_option
 from statehouse.errors import OutcomeUnknownError
 from statehouse.integrations.langgraph.store_layout import (
@@ -40,7 +40,7 @@ def memory() -> None:
     "--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="The page size."
 )
 def list_memories(settings: Settings, path: str, **options: Any) -> None:
-    """List the namespaces and memories directly in PATH, such as memories/u217."""
+    """List what is in the namespace PATH, such as memories/u217."""
     page = memories.browse(settings.client, parse_namespace(path), **options)
     namespaces = [f"{namespace_name(namespace)}/" for namespace in page.namespaces]
     items = {memory_name(page.agent_id, item.key): item for item in page.items}
@@ -106,6 +106,15 @@ def restore(settings: Settings, name: str, version: int | None, **options: Any) 
 def delete(settings: Settings, name: str, **options: Any) -> None:
     """Delete the memory NAME, keeping its history."""
     _repair(settings, memories.plan_delete(settings.client, memory_address(name)), **options)
+
+
+@command("name", group=memory)
+@click.option("--dry-run", is_flag=True, help="List what would be erased and what would remain.")
+@click.option("--reason", default="", help="Recorded permanently. Required unless --dry-run.")
+def erase(settings: Settings, name: str, **options: Any) -> None:
+    """Permanently erase all versions of the memory NAME."""
+    agent, key = memory_address(name)
+    click.get_current_context().invoke(retention.erase, agent=agent, key=key, **options)
 
 
 def _repair(
