@@ -13,6 +13,7 @@ from statehouse.testing import Server
 from statehouse import (
     IdempotencyKeyError,
     InvalidRequestError,
+    Ownership,
     TooLargeError,
     TransactionAbortedError,
     check_events,
@@ -207,6 +208,21 @@ def test_attributes_can_be_erased_without_the_keys(client):
     assert list(client.integrity.verify())[-1].ok
     with pytest.raises(StatehouseError, match="reserved for attributes"):
         client.put("a", ATTRIBUTES_KEY, 1)
+
+
+def test_a_rollback_of_owned_keys_restores_the_attributes_unless_they_were_erased(client):
+    points = {}
+    for status in ("waiting", "done"):
+        with client.begin_transaction() as tx:
+            tx.own("a", Ownership("session", ["item/*"]))
+            tx.put("a", f"item/{status}", 1)
+            tx.set_attributes("a", {"status": status})
+        points[status] = tx.commit_ts
+    client.rollback("a", points["waiting"])
+    assert [agent.agent_id for agent in client.find_agents({"status": "waiting"})] == ["a"]
+    client.erase("a", key=ATTRIBUTES_KEY, timeout=0)
+    client.rollback("a", points["done"])
+    assert client.get_attributes("a") == {}
 
 
 def test_undoing_and_merging_keys_leaves_the_attributes(client):

@@ -15,6 +15,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -72,6 +73,7 @@ from statehouse.errors import (
     CursorMovedError,
     InvalidRequestError,
     NotFoundError,
+    TrimmedError,
 )
 from statehouse.limits import METADATA_CAUSES_MAX
 from statehouse.models.attributes import Attributes, FoundAgent, SortKey
@@ -1479,7 +1481,8 @@ class Statehouse:
     ) -> int | None:
         """Reset an agent's keys to their values at an earlier point, in a new commit.
 
-        History is not rewritten. A restored value that had a TTL gets the full TTL again.
+        History is not rewritten. A restored value that had a TTL gets the full TTL again. If an
+        integration owns some of the keys, the attributes that describe them are restored too.
 
         Args:
             agent_id: The agent.
@@ -1524,9 +1527,21 @@ class Statehouse:
             before = self.get_many(agent_id, keys, at=diff.a, verified=True, stale=False)
             advice = "exclude the key with prefix=, or delete it first"
             self._write_back(tx, agent_id, before, diff.a, advice)
+            if not prefix:
+                self._write_back_attributes(tx, agent_id, keys, diff.a)
             for declaration in ownerships:
                 tx.own(agent_id, declaration)
         return tx.commit_ts
+
+    def _write_back_attributes(
+        self, tx: Transaction, agent_id: str, keys: list[str], at: int
+    ) -> None:
+        """Restore the attributes along with owned keys, unless they were erased or trimmed."""
+        with suppress(TrimmedError):
+            owners = self.ownerships.list(agent_id, at=at)
+            is_owned = any(owner.covers(key) for owner in owners for key in keys)
+            if is_owned and (attributes := self.get_attributes(agent_id, at=at, stale=False)):
+                tx.set_attributes(agent_id, attributes)
 
     def _check_owners(
         self, operation: GenericOperation, agent_id: str, at: int, keys: Collection[str]
