@@ -19,6 +19,7 @@ from openai.types.responses import ResponseFunctionToolCall
 from pydantic_ai import DeferredToolRequests
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ToolCallPart
+from statehouse.cli import main
 from statehouse.conversations import find_threads
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
@@ -350,6 +351,14 @@ async def test_openai_agents_sessions(client, async_client):
     assert ids(client, metadata={"user_id": "ada"}, tags=["vip"]) == [name]
     await session.clear_session()
     assert ids(client) == []
+
+
+async def test_a_replay_does_not_show_how_a_session_is_tagged(url, namespace, async_client, capsys):
+    session = StatehouseSession("t", async_client, metadata={"user_id": "ada", "request_id": "r"})
+    await session.add_items([{"role": "user", "content": "hello"}])
+    assert main.run(["--url", url, "replay", "openai-agents/t", "--namespace", namespace]) == 0
+    (line,) = capsys.readouterr().out.splitlines()
+    assert line.endswith("user: hello")
 
 
 async def test_claude_sessions(client, async_client):

@@ -10,6 +10,7 @@ import click
 
 from statehouse import conversations
 from statehouse._values.formatting import SUMMARY_WIDTH_MAX, format_ts, one_line
+from statehouse._values.names import RESERVED
 from statehouse.cli.settings import Settings
 from statehouse.conversations import is_framework_key
 from statehouse.conversations.model import Conversation, DecodedCommit, Step
@@ -108,9 +109,11 @@ def step_lines(step: Step, width_max: int | None = SUMMARY_WIDTH_MAX) -> list[st
 
 
 def _is_bookkeeping(operation: Operation) -> bool:
-    """Return whether this is a system record that integrations write along with their keys."""
+    """Return whether this is a record that integrations write along with their keys."""
     change = operation.system_change
-    return change is not None and change.kind in ("attributes", "ownership")
+    if change is None:
+        return operation.key.startswith(RESERVED)
+    return change.kind in ("attributes", "ownership")
 
 
 def _has_framework_keys(agent: str, commit: ReplayEvent | ExplainedCommit) -> bool:
