@@ -166,12 +166,14 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
     ttls = dump_file.ttls_of(settings.client, before)
     changed = [entry for entry in entries if _differs(entry, before, ttls.get(entry.key))]
     unchanged = len(entries) - len(changed)
-    # An interrupted load leaves only keys from the file, but not the point to resume commits at.
-    is_resumable = len(before.records) == unchanged and not contents.commits
-    operation: GenericOperation = "load" if is_resumable or not before.records else "merge"
+    remaining = _remaining_commits(contents, before, ttls) if changed else []
+    # An interrupted load leaves a prefix of the commits, or else only keys from the file.
+    is_resumable = remaining if contents.commits else len(before.records) == unchanged
+    operation: GenericOperation = "load" if is_resumable else "merge"
     for ownership in contents.ownerships + settings.client.ownerships.list(agent):
         ownership.check(operation, agent, [entry.key for entry in changed])
-    commits = _write(settings, contents, changed, before)
+    batches = remaining or [Commit(batch, {}) for batch in _batches(changed)]
+    commits = _write(settings, contents, batches, before)
     summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}
     text = f"wrote {len(changed)} keys to {agent}, {unchanged} unchanged"
     settings.show(summary | {"commits": commits}, text)
@@ -179,6 +181,8 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
 
 def _differs(entry: Entry, before: Snapshot, ttl: timedelta | None) -> bool:
     existing = before.records.get(entry.key)
+    if entry.is_delete:
+        return existing is not None
     return (
         existing is None
         or not same(existing.value, entry.value)
@@ -187,15 +191,32 @@ def _differs(entry: Entry, before: Snapshot, ttl: timedelta | None) -> bool:
     )
 
 
-def _write(settings: Settings, contents: Dump, changed: list[Entry], before: Snapshot) -> list[int]:
-    """Write the declarations first, and last the attributes by which the agent is found."""
-    client, agent = settings.client, before.agent_id
-    is_rebuilt = contents.commits and not before.records
+def _remaining_commits(
+    contents: Dump, before: Snapshot, ttls: dict[str, timedelta]
+) -> list[Commit]:
+    """Return the batches of a dump's commits that follow the agent's state, if they pass it."""
     batches = [
         Commit(batch, commit.metadata)
-        for commit in (contents.commits if is_rebuilt else [Commit(changed, {})])
+        for commit in contents.commits
         for batch in _batches(commit.entries)
     ]
+    differing = set(before.records)
+    for position, batch in enumerate(batches):
+        if not differing:
+            return batches[position:]
+        for entry in batch.entries:
+            if _differs(entry, before, ttls.get(entry.key)):
+                differing.add(entry.key)
+            else:
+                differing.discard(entry.key)
+    return []
+
+
+def _write(
+    settings: Settings, contents: Dump, batches: list[Commit], before: Snapshot
+) -> list[int]:
+    """Write the declarations first, and last the attributes by which the agent is found."""
+    client, agent = settings.client, before.agent_id
     is_tagged = not contents.attributes or client.get_attributes(agent) == contents.attributes
     if not (batches or is_tagged):
         batches = [Commit([], {})]
@@ -213,11 +234,9 @@ def _write(settings: Settings, contents: Dump, changed: list[Entry], before: Sna
             commits.append(tx.commit())
             known_at |= {entry.key: commits[-1] for entry in batch.entries}
     except BaseException:  # including KeyboardInterrupt
-        if is_rebuilt and commits:
-            output.note(f"{agent} is incomplete; remove it, and load again")
-        elif not is_rebuilt:
-            written = sum(len(batch.entries) for batch in batches[: len(commits)])
-            output.note(f"stopped after {written} of {len(changed)} keys; use --merge to resume")
+        counts = [len(batch.entries) for batch in batches]
+        written = sum(counts[: len(commits)])
+        output.note(f"stopped after {written} of {sum(counts)} keys; use --merge to resume")
         raise
     return commits
 

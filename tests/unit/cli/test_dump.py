@@ -166,7 +166,16 @@ def test_load_keeps_ttls(ctl, client):
     assert "wrote 0 keys" in ctl("load", "b", "-", "--merge", stdin=dump).out
 
 
-def test_load_keeps_what_each_key_reads_as_of_its_own_commit(ctl, client):
+@pytest.mark.parametrize("interrupted_after", [None, 1, 4])
+def test_load_keeps_what_each_key_reads_as_of_its_own_commit(
+    ctl, client, monkeypatch, interrupted_after
+):
+    def commit_a_few(tx, commit=Transaction.commit):
+        if len(list(client.replay("b"))) == interrupted_after:
+            tx.abort()
+            raise KeyboardInterrupt
+        return commit(tx)
+
     def read(agent):
         return {
             row.key: {v.key: v.value for v in client.scan_prefix(agent, "v/", at=row.commit_ts)}
@@ -184,7 +193,10 @@ def test_load_keeps_what_each_key_reads_as_of_its_own_commit(ctl, client):
     client.delete("a", "step/4")
     dump = ctl("dump", "a").out
     assert ("secret" in dump, "pruned" in dump) == (False, False)
-    assert ctl("load", "b", "-", stdin=dump).code == 0
+    with monkeypatch.context() as patch:
+        patch.setattr(Transaction, "commit", commit_a_few)
+        assert ctl("load", "b", "-", stdin=dump).code == (130 if interrupted_after else 0)
+    assert ctl("load", "b", "-", "--merge", stdin=dump).code == 0
     assert (read("b"), client.list_keys("b")) == (read("a"), client.list_keys("a"))
     assert len(list(client.replay("b", run_id="run 2"))) == 1
     client.put("c", "other", 1)
