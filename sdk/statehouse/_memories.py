@@ -11,6 +11,7 @@ from typing import Any, Unpack
 
 from statehouse._values.embedding import Attached
 from statehouse._values.names import RESERVED, fit_prefix
+from statehouse.conversations.attribution import CORRECTION
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.integrations.langgraph import store_layout as layout
@@ -182,6 +183,7 @@ async def commit(
     current = repair.current
     version, served_at = previewed or (current.version, current.served_at)
     conditions: dict[str, Any] = {"if_version": version, "if_unchanged_since": served_at}
+    metadata["extra"] = {**(metadata.get("extra") or {}), CORRECTION: "true"}
     tx = client.begin_transaction(**metadata)
     if repair.value is ABSENT:
         tx.delete(repair.agent_id, current.key, **conditions)

@@ -1,4 +1,4 @@
-"""From a support ticket to a fixed memory, among 2,000 threads of tests/frameworks/support_bot.py."""
+"""From a support ticket to a fixed memory, among 2,000 threads of the support bot."""
 
 import os
 import subprocess

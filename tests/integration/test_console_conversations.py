@@ -9,7 +9,7 @@ import pytest
 from statehouse.testing import Server
 
 from statehouse import Statehouse, conversations
-from tests.helpers.console import Browser, get, link_in, running_console, submit, text_of
+from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.conversations import load_recording
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
@@ -213,6 +213,13 @@ def test_impact_lists_the_readers_of_one_version(browser, client):
     page = text_of(get(browser, link_in(get(browser, "/key?id=rules&key=limit"), "Who read it?")))
     assert "1 read in 1 thread after" in page
     assert "Written by import" in page
+    client.put("rules", "limit", 1000)
+    decide("later")
+    form = fields_in(get(browser, path := "/change?do=write&id=rules&key=limit"))
+    assert submit(browser, path, **form, value="200").status == 303
+    page = text_of(get(browser, "/impact?id=rules&key=limit&version=3"))
+    assert "2 reads in 2 threads This includes v2, with the same value." in page
+    assert "Replaced by grace" in page
 
 
 @pytest.mark.slow

@@ -200,22 +200,46 @@ def test_no_actor_or_reason_hides_a_writer_or_a_reader(client):
     client.put("policy", "limit", 100, reason="review")
     with client.begin_transaction(actor="langgraph", reason="read") as tx:
         tx.put("policy", "limit", tx.get("policy", "limit") * 10)
-        tx.put("policy", "reviewed", True)
 
     assert conversations.written_by(client, "policy", "limit").commit_ts == tx.commit_ts
     (reader,) = conversations.impact(client, "policy", "limit", 1).readers
     assert reader.commit_ts == tx.commit_ts
 
 
-def test_a_commit_that_only_replaces_the_version_is_a_correction(client):
+def test_a_declared_correction_is_set_apart_if_it_only_replaces_the_version(client):
     client.put("policy", "limit", 1000)
     for agent in ("bob", "ann", "policy"):
-        with client.begin_transaction() as tx:
+        with client.begin_transaction(extra={"provenance.correction": "true"}) as tx:
             tx.put(agent, "limit", tx.get("policy", "limit") // 10)
 
     impact = conversations.impact(client, "policy", "limit", 1)
     assert [reader.agent_id for reader in impact.readers] == ["bob", "ann"]
     assert [commit.commit_ts for commit in impact.corrections] == [tx.commit_ts]
+
+
+@pytest.mark.parametrize(("before", "added"), [(100, 1), (100, 0), (1000, 0)])
+def test_a_write_that_carries_the_value_on_is_a_reader(client, before, added):
+    client.put("policy", "limit", before)
+    client.put("policy", "limit", 1000)
+    with client.begin_transaction() as tx:
+        tx.put("policy", "limit", tx.get("policy", "limit") + added)
+    client.transact(lambda deletion: deletion.delete("policy", "limit", if_version=3))
+
+    impact = conversations.impact(client, "policy", "limit", 2)
+    assert [reader.commit_ts for reader in impact.readers] == [tx.commit_ts]
+    assert conversations.impact(client, "policy", "limit", 3).readers == ()
+
+
+def test_repeats_of_a_value_can_be_included(client):
+    for version, value in enumerate([1000, 100, 1000, 1000, 1000, 100, 1000], 1):
+        client.put("policy", "limit", value)
+        with client.begin_transaction() as tx:
+            tx.put(f"reader-{version}", "limit", tx.get("policy", "limit"))
+
+    for version, expected in {1: [1], 3: [3, 4, 5], 4: [3, 4, 5], 5: [3, 4, 5], 7: [7]}.items():
+        impact = conversations.impact(client, "policy", "limit", version, with_repeats=True)
+        assert [reader.read.version for reader in impact.readers] == expected
+    assert len(conversations.impact(client, "policy", "limit", 4).readers) == 1
 
 
 @pytest.mark.parametrize("undo", ["revert", "rollback"])

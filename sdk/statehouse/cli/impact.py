@@ -35,8 +35,8 @@ def impact(
     """List the steps and transactions that read a version of KEY of AGENT.
 
     This is the reverse of explain. It scans the commits since the version was written, and lists
-    those that you may read, each step with the answer that followed. A commit that only replaced
-    the version is listed separately.
+    those that you may read, each step with the answer that followed. Adjacent versions with the
+    same value are included. A commit that only repaired, deleted or undid it is listed separately.
     """
     with output.live_line() as show:
         page = conversations.impact(
@@ -46,6 +46,7 @@ def impact(
             version,
             limit=limit or None,
             after=after,
+            with_repeats=True,
             progress=lambda done, total: show(f"scanned {done:,} of {total:,} commits"),
         )
     settings.show(page, "\n".join(_lines(page)))
@@ -62,6 +63,9 @@ def _lines(page: Impact[AgentCommit]) -> Iterator[str]:
         one_line(f"{page.agent_id}/{page.key} v{page.version}")
         + f" was read by {_pluralize(commit_count, 'commit')} in {_pluralize(agent_count, 'agent')}"
     )
+    versions = {reader.read.version for reader in page.readers if reader.read}
+    if repeats := sorted(versions - {page.version}):
+        yield f"this includes {', '.join(f'v{number}' for number in repeats)}, with the same value"
     for reader in page.readers:
         yield from _reader_lines(reader, page.namespace)
     for commit in page.corrections:

@@ -299,8 +299,8 @@ class NamespaceView:
     async def impact(
         self, agent_id: str, key: str, version: int | None, after: int, limit: int
     ) -> Impact[AgentCommit]:
-        """Return a page of the commits that read a version."""
-        options: dict[str, Any] = {"after": after, "limit": limit}
+        """Return a page of the commits that read a version, or a repeat of its value."""
+        options: dict[str, Any] = {"after": after, "limit": limit, "with_repeats": True}
         return await conversations.impact(self.client, agent_id, key, version, **options)
 
     # -- Time -----------------------------------------------------------------------------------

@@ -11,12 +11,16 @@ from statehouse.conversations.decoders import installed, is_framework_key
 from statehouse.conversations.model import INPUT, AgentCommit, DecodedCommit, Message, Step
 from statehouse.conversations.reading import check_positive, decode_keys
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.models.diff import same
 from statehouse.models.events import ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
 from statehouse.models.history import KeyVersion
 from statehouse.models.impact import Impact
 
 Progress = Callable[[int, int], object]
+
+CORRECTION: Final = "provenance.correction"
+"""The name in `extra` with which a commit declares that it does not build on what it replaces."""
 
 _LINKED_COMMITS_MAX: Final = 64
 """The maximum number of linked commits to fetch. Each attempt of a step may make several."""
@@ -45,12 +49,13 @@ async def impact(
     limit: int | None = 100,
     after: int = 0,
     progress: Progress | None = None,
+    with_repeats: bool = False,
 ) -> Impact[AgentCommit]:
     """Find the threads and steps that read a version of a key, such as a store item.
 
     This is `Statehouse.impact`, with each commit attributed to an agent and decoded into steps.
     Versions that only replaced the attachment, as in a backfill, count as the same value.
-    A commit that only replaced or undid the version is a correction, not a reader.
+    A commit that only repaired, deleted or undid the version is a correction, not a reader.
 
     Args:
         client: The client.
@@ -60,6 +65,8 @@ async def impact(
         limit: The page size. None returns all readers.
         after: The `next` of the previous page.
         progress: Called during the scan with the number of commits scanned and the total.
+        with_repeats: Whether to include the versions directly before and after it that wrote the
+            same value again. A reader's `read.version` says which one it read.
 
     Returns:
         One page of readers, oldest first.
@@ -76,6 +83,13 @@ async def impact(
         subject = "was never written" if version is None else f"has no version {version}"
         raise NotFoundError(f"key {key!r} of agent {agent_id!r} {subject}")
     last_version = await _last_attach(client, address, origin.requested)
+    first_version, written_at = origin.first, origin.commit_ts
+    if with_repeats and not origin.is_trimmed:
+        earliest = await _last_repeat(client, address, first_version, newest_first=True)
+        latest = await _last_repeat(client, address, last_version, newest_first=False)
+        if earliest and latest:
+            first_version, written_at = earliest.version, earliest.commit_ts
+            last_version = latest.version
     options: dict[str, Any] = {"last_version": last_version, "progress": progress}
     trimmed, end = origin.is_trimmed, 0
     readers: list[AgentCommit] = []
@@ -83,14 +97,14 @@ async def impact(
     while True:
         remaining = limit and limit - len(readers)
         page = await resolved(
-            client.impact(agent_id, key, origin.first, limit=remaining, after=after, **options)
+            client.impact(agent_id, key, first_version, limit=remaining, after=after, **options)
         )
         for event in page.readers:
             if not _only_attaches(event, address):
                 commit = replace(
                     _agent_commit(event, address), read=next(iter(event.reads or ()), None)
                 )
-                is_correction = await _is_correction(client, event, origin.commit_ts)
+                is_correction = await _is_correction(client, event, written_at)
                 (corrections if is_correction else readers).append(commit)
         trimmed, end = trimmed or page.trimmed, end or page.served_at
         # Attaches and corrections are not readers, so a page of the client may not fill ours.
@@ -214,6 +228,24 @@ async def _last_attach(client: Client, key: Key, version: int) -> int:
     return max([row.version for row in rows if row.attached], default=version)
 
 
+async def _last_repeat(
+    client: Client, key: Key, version: int, *, newest_first: bool
+) -> KeyVersion | None:
+    """Return the farthest version in one direction up to which the value stays the same."""
+    step, last = -1 if newest_first else 1, None
+    versions = client.history(
+        key.agent_id, key.key, after_version=version - step, reverse=newest_first
+    )
+    async with aclosing(each(versions)) as stream:
+        async for row in stream:
+            is_next = row.version == (last.version + step if last else version)
+            is_known = row.exists and not (row.erased or row.trimmed)
+            if not (is_next and is_known) or (last and not same(row.value, last.value)):
+                break
+            last = row
+    return last
+
+
 async def _attaches(
     client: Client, key: Key, after: int, *, newest_first: bool
 ) -> list[KeyVersion]:
@@ -245,12 +277,14 @@ async def _attaches(
 async def _is_correction(client: Client, event: ReplayEvent, written_at: int) -> bool:
     """Whether a reader left nothing behind that can depend on the version of commit `written_at`.
 
-    It either changed only that key, or also put others of its agent back to how they were before.
+    It changed only that key, as a deletion or a declared correction, or it put keys of that agent
+    back to how they were before. Any other new value may have been computed from the version.
     """
     written = {Key(row.namespace, row.agent_id, row.key) for row in event.operations}
     for read in event.reads or ():
         key = Key(read.namespace, read.agent_id, read.key)
-        if written == {key}:
+        is_deletion = all(row.deleted for row in event.operations)
+        if written == {key} and (is_deletion or CORRECTION in event.metadata.extra):
             return True
         is_one_agent = all(other[:2] == key[:2] and other.key for other in written)
         if key not in written or not is_one_agent or written_at < 2:
@@ -259,7 +293,8 @@ async def _is_correction(client: Client, event: ReplayEvent, written_at: int) ->
             for other in (key, *(written - {key})):
                 if not await _is_same(client, other, written_at - 1, event.commit_ts):
                     return False
-            return True
+            # If the version repeated its predecessor, writing that value again undoes nothing.
+            return len(written) > 1 or not await _is_same(client, key, written_at, event.commit_ts)
     return False
 
 

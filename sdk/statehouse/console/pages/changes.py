@@ -27,6 +27,7 @@ from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
 from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations.attribution import CORRECTION
 from statehouse.models.diff import same
 
 ERASE_WAIT_S: Final = 3.0
@@ -89,7 +90,8 @@ async def _write(context: RequestContext, form: Form, options: dict[str, Any]) -
     # Otherwise a value that was meant to expire would stay forever.
     at = shown.commit_ts if context.number("from") else shown.served_at
     ttls = await context.client._ttls(agent_id, [key], at) if shown.exists else {}
-    async with context.client.begin_transaction(**options) as tx:
+    extra = {CORRECTION: "true"} if shown.version else None
+    async with context.client.begin_transaction(**options, extra=extra) as tx:
         tx.write(agent_id, key, Attached(value, attachment), ttl=ttls.get(key), **_conditions(form))
     return tx.commit_ts, context.link("key", id=agent_id, key=key)
 
