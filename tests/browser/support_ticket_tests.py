@@ -88,6 +88,7 @@ def test_a_user_id_leads_to_the_cause_the_repair_and_the_affected_threads(
 
     expect(page.get_by_role("heading", name="2 reads in 2 threads")).to_be_visible()
     expect(page.locator(".reader .name")).to_contain_text(wrong)
+    expect(page.locator(".reader .user")).to_have_text([CUSTOMER] * 2)
     expect(page.locator(".reader .result")).to_contain_text([GIFT_ADDRESS] * 2)
     expect(page.locator("main")).to_contain_text("Replaced by grace")
     click(page.locator(".reader .name").first)
@@ -115,5 +116,6 @@ def test_pages_fit_the_window_and_have_enough_contrast(
         "edit": f"/repair?do=edit&{memory}",
         "restore": f"/repair?do=restore&{memory}",
         "impact": f"/impact?{memory}&version=2",
+        "forget": f"/forget?{customer}&memories=memories/{CUSTOMER}",
     }
     check_layout(open_console("/", color_scheme=scheme), paths, tmp_path)

@@ -35,8 +35,8 @@ def excerpt(text: str) -> str:
     for block in _PARSER.parse(text[:_EXCERPT_SOURCE_LENGTH]):
         tokens = block.children or [block]
         pieces += [" " if token.type.endswith("break") else token.content for token in tokens]
-        pieces.append(" ")
-    return " ".join("".join(pieces).split())
+        pieces.append(" · " if block.type in ("th_close", "td_close") else " ")
+    return " ".join("".join(pieces).split()).removesuffix(" ·")
 
 
 def without_image_markers(message: Message) -> str:

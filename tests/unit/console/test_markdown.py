@@ -104,6 +104,10 @@ def test_a_small_message_does_not_become_a_huge_page(text):
     assert len(markdown(text)) < 3_000_000
 
 
+def test_an_excerpt_separates_the_cells_of_a_table():
+    assert excerpt("| Order | To |\n|---|---|\n| 5507 | 48 Rua |") == "Order · To · 5507 · 48 Rua"
+
+
 def test_an_excerpt_has_no_markup():
     assert excerpt("## Hi **Ada**,\nsee:\n\n- [this](https://a.example)\n- `x`") == (
         "Hi Ada, see: this x"

@@ -1,5 +1,6 @@
 """The impact page: the threads and steps that read one version of a key."""
 
+import asyncio
 from typing import Final
 
 from starlette.responses import Response
@@ -7,7 +8,7 @@ from starlette.responses import Response
 from statehouse import Read
 from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
-from statehouse.conversations import AgentCommit
+from statehouse.conversations import AgentCommit, overview
 
 READERS_PER_PAGE: Final = 100
 
@@ -23,12 +24,16 @@ async def show(context: RequestContext) -> Response:
     threads: dict[tuple[str, str], list[AgentCommit]] = {}
     for reader in impact.readers:
         threads.setdefault((reader.namespace, reader.agent_id), []).append(reader)
+    labels = await asyncio.gather(
+        *(overview.labels_of(view.of(ns).client, name, "", view.head) for ns, name in threads)
+    )
     return context.page(
         "impact.html",
         agent_id=agent_id,
         impact=impact,
         is_complete=not after and impact.next is None,
         key=key,
+        labels=dict(zip(threads, labels, strict=True)),
         memory=memory,
         threads=threads,
     )
