@@ -25,7 +25,14 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import LocalCluster
 from statehouse_server.node import retention
 
-from statehouse import AsyncStatehouse, Grant, NotFoundError, Statehouse, TransactionAbortedError
+from statehouse import (
+    AsyncStatehouse,
+    Grant,
+    InvalidRequestError,
+    NotFoundError,
+    Statehouse,
+    TransactionAbortedError,
+)
 from statehouse import _memories as memories
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.secure_cluster import SecureCluster
@@ -146,6 +153,17 @@ def test_nothing_is_erased_after_a_typo_or_without_confirmation(ctl, client):
     assert "would erase 1 thread(s)\n  t\nwould erase 1 memories" in ctl(*BOTH, "--dry-run")
     assert client.diff("t", head.commit_ts).keys == ()
     assert client.list_keys("store/memories") == ["u1/:note"]
+
+
+def test_the_namespace_of_all_customers_is_not_erased_with_one_of_them(client):
+    chat(client, "t", "u1")
+    chat(client, "other", "u2")
+    request = Request(U1.filter, ("memories",))
+    for confirmed in (None, ["t"]):
+        with pytest.raises(InvalidRequestError, match="choose memories/u1"):
+            forget_now(client, request, confirmed=confirmed)
+    assert threads_in(client) == ["other", "t"]
+    assert client.list_keys("store/memories") == ["u1/:note", "u2/:note"]
 
 
 class InterruptionError(Exception):

@@ -9,7 +9,7 @@ from statehouse._forget.model import Progress, Remainder, Report, Request
 from statehouse._forget.selection import WHOLE_THREAD, Selection, select
 from statehouse._forget.writes import find_writes
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.errors import NotFoundError, PermissionDeniedError
+from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.integrations.langgraph import store_layout
 from statehouse.models.retention import ErasureStatus
 
@@ -19,6 +19,7 @@ async def preview(client: Client, request: Request, now: datetime, progress: Pro
     """Report what `forget` would erase and leave. Ages in the filter count back from `now`.
 
     Raises:
+        InvalidRequestError: The customer's own memory namespace is directly below the chosen one.
         NotFoundError: The memory namespace never existed.
     """
     client = client.with_options(stale=False)
@@ -161,6 +162,7 @@ def _memory_scope(request: Request) -> dict[str, Any]:
 async def _memory_plan(client: Client, request: Request) -> list[ErasureStatus]:
     if not request.memories:
         return []
+    await _check_not_a_parent(client, request)
     try:
         return [await resolved(client.erase(**_memory_scope(request), dry_run=True))]
     except NotFoundError:
@@ -168,3 +170,17 @@ async def _memory_plan(client: Client, request: Request) -> list[ErasureStatus]:
             f"there is no memory namespace {store_layout.namespace_name(request.memories)}; check"
             " its name, or leave it out"
         ) from None
+
+
+async def _check_not_a_parent(client: Client, request: Request) -> None:
+    """Reject `memories` where `memories/u217` is meant: the other customers are below it too."""
+    values = request.filter.metadata.values()
+    if any(value in request.memories for value in values):
+        return
+    for own in ((*request.memories, value) for value in values):
+        agent_id, prefix = store_layout.agent_of(own), store_layout.key_prefix(own)
+        if await resolved(client.list_keys(agent_id, prefix=prefix, limit=1)):
+            raise InvalidRequestError(
+                f"{store_layout.namespace_name(request.memories)} may hold other customers'"
+                f" memories, so nothing was erased; choose {store_layout.namespace_name(own)}"
+            )
