@@ -15,7 +15,8 @@ from google.adk.events import Event, EventActions
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai.conversation import Conversation
 from statehouse._calls import erasure
-from statehouse._forget import Request, forget, preview
+from statehouse._forget.model import Request
+from statehouse._forget.procedure import forget, preview
 from statehouse.cli.main import run
 from statehouse.conversations import find_threads
 from statehouse.conversations.filters import ThreadFilter

@@ -2,8 +2,3 @@
 
 See docs/design/data-lifecycle.md#forgetting-a-customer.
 """
-
-from statehouse._forget.model import Remainder, Report, Request
-from statehouse._forget.procedure import forget, preview
-
-__all__ = ["Remainder", "Report", "Request", "forget", "preview"]

@@ -6,8 +6,7 @@ from datetime import UTC, datetime
 
 import click
 
-from statehouse import _forget as forgetting
-from statehouse._forget.model import LIMITS
+from statehouse._forget.model import LIMITS, Report, Request
 from statehouse._values.formatting import one_line
 from statehouse.cli import output
 from statehouse.cli.settings import ACTOR, Settings, command
@@ -57,6 +56,8 @@ def forget(
     Exits with code 1 if a matching thread or a selected memory is left, or a member has not
     confirmed within --wait.
     """
+    from statehouse._forget import procedure  # Slow to import, and `--help` loads every command.
+
     request = _request(thread_filter, memories, include_shared)
     if not (dry_run or reason.strip()):
         raise click.UsageError("--reason is required; it is recorded with the erasures")
@@ -64,7 +65,7 @@ def forget(
         raise click.UsageError("pass --yes to erase without a terminal, or --dry-run")
     now = datetime.now(UTC)
     with output.live_line() as show:
-        plan = forgetting.preview(settings.client, request, now, lambda step: show(one_line(step)))
+        plan = procedure.preview(settings.client, request, now, lambda step: show(one_line(step)))
     summary = "\n".join(_preview_lines(request, plan))
     if dry_run:
         settings.show(plan, summary)
@@ -76,7 +77,7 @@ def forget(
         click.confirm("Erase permanently?", abort=True, err=True)
     try:
         with output.live_line() as show:
-            report = forgetting.forget(
+            report = procedure.forget(
                 settings.client,
                 request,
                 now,
@@ -95,21 +96,19 @@ def forget(
         raise click.exceptions.Exit(output.EXIT_FAILED)
 
 
-def _request(
-    thread_filter: ThreadFilter, memories: str | None, include_shared: bool
-) -> forgetting.Request:
+def _request(thread_filter: ThreadFilter, memories: str | None, include_shared: bool) -> Request:
     if memories == "":
         raise click.UsageError("--memories is empty")
     # With an unset shell variable, memories/$USER_ID would select everyone's memories.
     if memories and memories.endswith("/"):
         raise click.UsageError("--memories must not end with a slash")
     try:
-        return forgetting.Request(thread_filter, parse_namespace(memories or ""), include_shared)
+        return Request(thread_filter, parse_namespace(memories or ""), include_shared)
     except InvalidRequestError as error:
         raise click.UsageError(output.escape(str(error))) from None
 
 
-def _preview_lines(request: forgetting.Request, plan: forgetting.Report) -> Iterator[str]:
+def _preview_lines(request: Request, plan: Report) -> Iterator[str]:
     yield f"would erase {len(plan.threads)} thread(s)"
     yield from (f"  {agent_id}" for agent_id in plan.threads)
     yield from (f"  {agent_id} (fork)" for agent_id in plan.forks)
@@ -120,7 +119,7 @@ def _preview_lines(request: forgetting.Request, plan: forgetting.Report) -> Iter
     yield from _remaining_lines(plan, "would remain")
 
 
-def _result_lines(request: forgetting.Request, report: forgetting.Report) -> Iterator[str]:
+def _result_lines(request: Request, report: Report) -> Iterator[str]:
     erased = f"{len(report.erased)} thread(s)"
     if request.memories and not report.memory_count:
         erased += f" and the memories in {namespace_name(request.memories)}"
@@ -134,7 +133,7 @@ def _result_lines(request: forgetting.Request, report: forgetting.Report) -> Ite
         yield "NOT COMPLETE: see above, then run the same command again"
 
 
-def _remaining_lines(report: forgetting.Report, verb: str) -> Iterator[str]:
+def _remaining_lines(report: Report, verb: str) -> Iterator[str]:
     for item in report.remaining:
         yield one_line(f"{verb}: {item.kind} {item.name}: {item.advice}")
     if report.incomplete:

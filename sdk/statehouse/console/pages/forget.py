@@ -12,9 +12,9 @@ from markupsafe import Markup
 from starlette.responses import Response, StreamingResponse
 
 from statehouse import InvalidRequestError, PermissionDeniedError, StatehouseError
-from statehouse import _forget as forgetting
 from statehouse import _memories as memories
-from statehouse._forget.model import LIMITS
+from statehouse._forget import procedure
+from statehouse._forget.model import LIMITS, Request
 from statehouse.console.forms import metadata, read_form
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations.filters import ThreadFilter
@@ -32,7 +32,7 @@ async def show(context: RequestContext) -> Response:
     # A condition that is ignored would select more threads than the user meant.
     if unknown := sorted(context.request.query_params.keys() - _PARAMETERS):
         raise InvalidRequestError(f"{unknown[0]!r} is not part of a filter; use where=NAME=VALUE")
-    request = forgetting.Request(
+    request = Request(
         ThreadFilter.from_query(context.texts),
         store_layout.parse_namespace(context.text("memories")),
         include_shared=bool(context.text("shared")),
@@ -53,7 +53,7 @@ async def show(context: RequestContext) -> Response:
             )
     report = None
     try:
-        report = await forgetting.preview(context.client, request, context.now, lambda _: None)
+        report = await procedure.preview(context.client, request, context.now, lambda _: None)
     except StatehouseError as failure:
         error = str(failure)
     return context.page(
@@ -81,7 +81,7 @@ def _confirmed(form: dict[str, str]) -> set[str]:
 
 
 async def _erase(
-    context: RequestContext, request: forgetting.Request, options: dict[str, Any]
+    context: RequestContext, request: Request, options: dict[str, Any]
 ) -> AsyncIterator[str]:
     """Stream the page, so that progress needs no JavaScript. Closing it stops the erasure."""
     start, _, end = context.render("forgetting.html", request=request).partition(_RESULT)
@@ -92,7 +92,7 @@ async def _erase(
         nonlocal step
         step = text
 
-    erasure = forgetting.forget(
+    erasure = procedure.forget(
         context.client, request, context.now, progress, wait_s=PURGE_WAIT_S, **options
     )
     task, report, error = asyncio.ensure_future(erasure), None, ""
@@ -116,7 +116,7 @@ async def _erase(
     yield end
 
 
-async def _suggested_namespaces(context: RequestContext, request: forgetting.Request) -> list[str]:
+async def _suggested_namespaces(context: RequestContext, request: Request) -> list[str]:
     """Return the namespaces whose first or second label is one of the filter's values."""
     client, found = context.client.with_options(stale=True), []
     with suppress(PermissionDeniedError):
