@@ -241,8 +241,8 @@ def check_blame(client, model, agent):
         if all(identity(version) not in model.trimmable for version in versions):
             # The node does not parse large values, so it cannot tell which fields they had.
             large = {version.version for version in versions if len(version.value) > len(PADDING)}
-            is_large = blamed.last.version in large
-            known = [field for field in fields if not is_large and field[1] - 1 not in large]
+            # A field's origin is known if the version before it and all later ones are small.
+            known = [field for field in fields if all(number < field[1] - 1 for number in large)]
             check(
                 f"blame of the fields of {blamed.key!r} in {agent!r}",
                 sorted((f.field, f.version, f.agent_id) for f in blamed.fields.values()),
