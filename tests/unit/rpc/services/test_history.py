@@ -21,6 +21,7 @@ CALLS = {
     "Impact": {**KEY, "version": 1},
     "Diff": AGENT,
     "ListLabels": AGENT,
+    "ListOwnerships": AGENT,
     "Lineage": AGENT,
     "GetCursor": {"namespace": "ns", "name": "mine"},
     "ListCursors": {"namespace": "ns"},
