@@ -85,7 +85,9 @@ class _Uploader:
     def __init__(self, world: World, number: int) -> None:
         self._world = world
         self._random = Random(f"uploader {world.options.seed} {number}")
-        self._agent = f"u{number}"
+        self._agent = (
+            f"v{number}"  # The users are u1, u2, ..., and transaction ids start with this.
+        )
         self._client_id = b"upload%010d" % number
         self._sequence = 0
         self._written: dict[tuple[str, int, int], bytes] = {}
