@@ -21,8 +21,8 @@ class Impact(Model, Generic[Reader]):
         readers: The commits that read it, oldest first: each a `ReplayEvent` from the client, or an
             `AgentCommit` from `statehouse.conversations`.
         next: The value for `after` that reads the next page, which may be empty. None on the last.
-        trimmed: Whether retention removed history in this page's range, so that readers may be
-            missing.
+        trimmed: Whether retention removed history in this page's range, or versions that may
+            share the value through `attach`, so that readers may be missing.
         served_at: The latest commit when the page was read.
         corrections: The commits that read it only to replace or undo it. Only
             `statehouse.conversations` separates them from `readers`.

@@ -187,13 +187,15 @@ class History:
                 return
 
     def replaced_by_attach(self, ref: VersionRef) -> VersionRef | None:
-        """Returns the version to whose value `ref` attached; None if none, or it was trimmed."""
+        """Returns the version, or trim marker, to whose value `ref` attached; None if none.
+
+        Trimmed versions may all have been attaches, so their marker leads to the one before it.
+        """
         version, commit_ts, kind, _ = ref[1]
         key = _names_of(ref)
-        if kind == TRIMMED or (*key, version) not in self._transaction(commit_ts).attached:
+        if kind != TRIMMED and (*key, version) not in self._transaction(commit_ts).attached:
             return None
-        older = self._records.locate_or_trimmed(*key, commit_ts - 1)
-        return None if older is None or older[1][2] == TRIMMED else older
+        return self._records.locate_or_trimmed(*key, commit_ts - 1)
 
     def _writer(self, namespace: str, agent_id: str, row_prefix: bytes, at: int) -> str:
         segments = self._lineage.segments(namespace, agent_id, at)

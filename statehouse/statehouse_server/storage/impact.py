@@ -2,7 +2,8 @@
 
 It recognizes the same reads as an explanation (history.py). A read matches if it resolves to the
 same stored version, so reads through forks match, and reads of a reused name do not. An attach
-keeps the value, so a read of its version is also a read of the version that it replaced.
+keeps the value, so a read of its version is also a read of the version that it replaced. If a
+trimmed version breaks such a chain, the result says that readers may be missing.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -43,6 +44,8 @@ class Versions(NamedTuple):
     first_commit_ts: int
     """0 if the first version was trimmed."""
     last_commit_ts: int
+    is_partial: bool = False
+    """Whether the first is an attach to a trimmed version, whose readers are left out."""
 
     def includes(self, ref: VersionRef, version: int) -> bool:
         """Whether a version, given with its record or its trim marker, is one of them."""
@@ -90,16 +93,18 @@ class ImpactSearch:
         self._may_read = may_read
         self._last_answer: tuple[tuple[bytes, int], bool] = ((b"", 0), False)
         """The last version given to `_keeps_value`, and the result: readers tend to share it."""
+        self._trimmed = target.is_partial or not target.first_commit_ts
+        """Whether retention may have hidden a reader."""
 
     def readers(self, after: int, limit: int) -> Iterator[Event | ScanEnd | None]:
         """Yields at most `limit` readers (0: all) after a commit_ts, then where it stopped."""
         through = max(after, self._target.first_commit_ts)
         end = min(self._last, through + limits.IMPACT_COMMITS_MAX)
-        count, trimmed, yield_point = 0, not self._target.first_commit_ts, YieldPoint()
+        count, yield_point = 0, YieldPoint()
         for row_key, row in self._events.chain_rows(through + 1, end):
             through = min(number_of(row_key), self._last)
             if is_compacted_range(row):
-                trimmed = True
+                self._trimmed = True
             elif (reader := (yield from self._reader(row))) is not None:
                 yield reader
                 count += 1
@@ -107,7 +112,7 @@ class ImpactSearch:
                     break
             if yield_point.due(len(row)):
                 yield None
-        yield ScanEnd(through, trimmed)
+        yield ScanEnd(through, self._trimmed)
 
     def _reader(self, row: bytes) -> Generator[None, None, Event | None]:
         body, read = codec.decode_event(row), None
@@ -164,16 +169,20 @@ class ImpactSearch:
         return ReadRow(*agent, target.key, version, commit_ts, lookup.observed, lookup.rank)
 
     def _keeps_value(self, ref: VersionRef) -> Generator[None, None, bool]:
-        """Whether only attaches lead from one of the versions to this one."""
+        """Whether only attaches are known to lead from one of the versions to this one."""
         start, (known, answer) = (ref[0], ref[1][0]), self._last_answer
+        has_gap = False
         while (ref[0], ref[1][0]) != known:
             is_later = ref[1][1] > self._target.first_commit_ts
             older = self._history.replaced_by_attach(ref) if is_later else None
+            has_gap = has_gap or (older is not None and TRIMMED in (ref[1][2], older[1][2]))
             if older is None or self._target.includes(older, older[1][0]):
                 answer = older is not None
                 break
             ref = older
             yield None
+        if answer and has_gap:
+            self._trimmed, answer = True, False
         self._last_answer = start, answer
         return answer
 

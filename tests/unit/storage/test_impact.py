@@ -4,7 +4,7 @@ import pytest
 from msgspec import structs
 from statehouse_server.core import codec
 from statehouse_server.core.model import Event, Observation, Provenance
-from statehouse_server.core.system_records import Rule
+from statehouse_server.core.system_records import Label, Rule
 
 from tests.oracle.stores import InMemory
 from tests.oracle.writing import attach, system_operation, write
@@ -53,3 +53,55 @@ def test_readers_of_a_trimmed_version_are_found_by_its_number(history):
             *events, end = filter(None, view.impact("default", "a", "limit", version))
             assert [event.commit_ts for event in events if isinstance(event, Event)] == [commit_ts]
             assert end.trimmed == (version < 4)
+
+
+def read(history, version, written_at):
+    decision = history.writer.submit(write(f"decision-{version}", agent="clerk"))
+    history.store.commit(with_observation(decision, version, written_at), at_us=history.now_us)
+
+
+def write_and_keep_the_event(history, operation):
+    """The commit also writes to an agent without a rule, so retention does not compact it."""
+    return history.commit(operation, write("log", agent="clerk"))
+
+
+def impact(history, version):
+    """Returns the versions that the readers read, and whether some may be missing."""
+    with history.view() as view:
+        *events, end = filter(None, view.impact("default", "a", "limit", version))
+    return [event.context.reads[0].version for event in events], end.trimmed
+
+
+def test_an_attach_to_a_trimmed_version_may_have_more_readers(history):
+    history.commit(system_operation(Rule("a", "", versions=1)))
+    for version, operation in enumerate([write("limit", b"1"), attach("limit", b"1", b"x")], 1):
+        read(history, version, write_and_keep_the_event(history, operation))
+    assert impact(history, 2) == ([1, 2], False)
+    history.trim()
+    assert impact(history, 2) == ([2], True)
+
+
+@pytest.mark.parametrize("read_version", [2, 3])
+def test_a_trimmed_version_between_attaches_may_hide_readers(history, read_version):
+    history.commit(system_operation(Rule("a", "", versions=1)))
+    history.commit(system_operation(Label("kept", history.commit(write("limit", b"1")))))
+    for version in (2, 3):
+        written_at = write_and_keep_the_event(history, attach("limit", b"1", b"%d" % version))
+        if version == read_version:
+            read(history, version, written_at)
+    assert impact(history, 1) == ([read_version], False)
+    history.trim()
+    assert impact(history, 1) == ([], True)
+
+
+def test_trimmed_versions_of_an_unrelated_agent_hide_no_readers(history):
+    history.commit(system_operation(Rule("b", "", versions=1)))
+    history.commit(write("limit"))
+    written_at = write_and_keep_the_event(history, write("limit", agent="b"))
+    provenance = Provenance((Observation("default", "b", "limit", 1, written_at),))
+    decision = codec.decode_submission(history.writer.submit(write("decision", agent="clerk")))
+    decision = structs.replace(decision, provenance=provenance)
+    history.store.commit(codec.encode_submission(decision), at_us=history.now_us)
+    write_and_keep_the_event(history, write("limit", agent="b"))
+    history.trim()
+    assert impact(history, 1) == ([], False)
