@@ -119,6 +119,24 @@ def test_a_memory_written_after_the_reply_names_its_thread(browser, storage):
     assert "hello" in page
 
 
+@pytest.mark.parametrize("scope", [{"everything": True}, {"prefix": "langgraph/"}])
+def test_an_erased_run_has_no_status(browser, client, storage, scope):
+    thread = f"erased-{next(iter(scope))}"
+
+    def statuses():
+        pages = (get(browser, f"/runs?{name}={thread}") for name in ("id", "prefix"))
+        return [re.findall(r'class="status (\w+)', page) for page in pages]
+
+    with pytest.raises(ZeroDivisionError):
+        ask(one_node(lambda _: 1 / 0).compile(**storage), thread)
+    assert statuses() == [["failed"], ["failed"]]
+    client.erase(thread, reason="request", **scope)
+    assert statuses() == [[], []]
+    assert "&lt;erased" in get(browser, f"/runs?id={thread}")
+    ask(one_node(lambda _: None).compile(**storage), thread)
+    assert statuses() == [["completed"], ["completed"]]
+
+
 def test_an_erased_memory_is_labelled(browser, client, storage):
     storage["store"].put(("secrets",), "ada", {"allergy": "nuts"})
     app = one_node(lambda _, store: store.get(("secrets",), "ada") and None).compile(**storage)

@@ -14,7 +14,7 @@ from statehouse.console.pages.runs import recorded_run
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.console.transcript import last_text
-from statehouse.conversations import Conversation, ConversationRun
+from statehouse.conversations import Conversation, ConversationRun, Placeholder
 
 AGENTS_PER_PAGE: Final = 20
 """The number of agents whose conversations one page reads."""
@@ -28,7 +28,7 @@ _STATUS_BY_RECORDER_STATE: Final = {"done": "completed", "failed": "failed", "ru
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """One run. Its status is "" if only its commits are known."""
+    """One run. Its status is "" if only its commits are known, or its end was lost."""
 
     commit_ts: int
     title: str
@@ -132,7 +132,7 @@ def _conversation_row(context: RequestContext, page: Conversation, run: Conversa
             "agent", id=page.agent_id, path=page.path, at=last.commit_ts, step=last.id
         ),
         agents=(page.agent_id,),
-        status=run.status,
+        status=_known_status(run),
         error=last.error,
         ended_at=run.ended_at,
         duration=run.duration,
@@ -140,6 +140,15 @@ def _conversation_row(context: RequestContext, page: Conversation, run: Conversa
         cost=cost_of(run),
         is_partial=run.is_partial,
     )
+
+
+def _known_status(run: ConversationRun) -> str:
+    """Return a run's status, or "" if its error may have been lost with its last step."""
+    is_lost = any(
+        isinstance(message.text, Placeholder) and message.text.reason in ("erased", "trimmed")
+        for message in run.steps[-1].messages[-1:]
+    )
+    return "" if is_lost and run.status == "completed" else run.status
 
 
 async def _run_id_row(context: RequestContext, view: NamespaceView, run: RecentRun) -> Row:
