@@ -6,7 +6,8 @@ and commit metadata cannot be erased, so a fact is stored as `fact/<opaque id>` 
 why a fact is deleted, the commit first writes a version with a "reason" but no "value".
 
 Any other key of the agent, such as one that the SDK wrote, is a fact named by that key.
-Remembering it again moves it to the layout above.
+Remembering it again moves it to the layout above. The same applies to a `fact/<opaque id>` whose
+value was edited so that it has no "key".
 """
 
 import asyncio
@@ -249,12 +250,13 @@ def _fact(version: StateResult | Operation) -> dict[str, Any]:
     fields = version.to_dict()
     if not version.key or version.erased or version.trimmed or fields.get("deleted"):
         return {}
-    if not _GENERATED_KEY.fullmatch(version.key):
-        return {"key": version.key, "value": fields["value"]}
-    match version.value:
-        case {"key": str()} as fact if version.key.startswith(_FACT_PREFIX):
-            return dict(fact)
-    return {}
+    if _GENERATED_KEY.fullmatch(version.key):
+        if not version.key.startswith(_FACT_PREFIX) or fields.get("exists") is False:
+            return {}
+        match version.value:
+            case {"key": str()} as fact:
+                return dict(fact)
+    return {"key": version.key, "value": fields["value"]}
 
 
 def _fact_key(version: StateResult | Operation) -> str | None:

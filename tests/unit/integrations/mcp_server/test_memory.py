@@ -197,6 +197,24 @@ def test_facts_under_plain_keys_stay_usable(statehouse):
     assert "Ada" not in everything_stored(statehouse)
 
 
+@pytest.mark.parametrize("edited", ["Paris", {"value": "Paris"}, {"key": 7, "city": "Paris"}])
+def test_a_fact_that_is_edited_to_have_no_key_is_named_by_its_id(statehouse, edited):
+    async def use(memory):
+        await memory.remember("user/city", "London")
+        (key,) = statehouse.list_keys("memory")
+        statehouse.put("memory", key, edited)
+        for query in ("", "paris"):
+            facts = await memory.recall(query)
+            assert [(fact["key"], fact["value"]) for fact in facts] == [(key, edited)]
+        deleted = await memory.forget(key, reason="moved")
+        assert await memory.recall() == []
+        await memory.undo(deleted["change"])
+        await memory.remember(key, "Rome")
+        assert [fact["value"] for fact in await memory.recall()] == ["Rome"]
+
+    with_client(use)
+
+
 def test_a_key_from_the_model_cannot_reach_another_integration(statehouse):
     key, file = f"/memories/{'0' * 32}", {"path": "/memories/a.md", "text": "water"}
     statehouse.put("memory", key, file)
