@@ -269,6 +269,16 @@ def test_other_frameworks_report_what_they_keep_elsewhere(url, client):
     report = forget_now(client, Request(ThreadFilter(where=("scope=u1",))))
     assert (report.is_erased, remaining(report)) == (False, [("thread", "pydantic-ai")])
 
+    async def erase_as_documented():
+        async with AsyncStatehouse(url, namespace=client.namespace) as connected:
+            store = StatehouseConversationStore(connected, erase_on_delete=True)
+            for record in await store.read_records(scope="u1"):
+                await store.delete(record.conversation_id, scope="u1")
+
+    asyncio.run(erase_as_documented())
+    assert next(client.history("pydantic-ai", "record/c")).erased
+    assert remaining(forget_now(client, Request(ThreadFilter(where=("scope=u1",))))) == []
+
 
 def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
