@@ -21,8 +21,14 @@ _EXCERPT_LENGTH: Final = 240
 _EXCERPT_LEAD: Final = 60
 """An excerpt starts this many characters before the first match."""
 _TERM: Final = re.compile(r'"([^"]*)"|([^\s"]+)')
-_MARKUP: Final = re.compile(r"\*\*|`|\|(?: ?:?-{3,}:? ?\|)+")
-"""Markdown's bold and code marks, and the rule below a table's header. A reader sees none."""
+# Markdown's punctuation, which a reader does not see. Only the console has a parser for it.
+_MARKS: Final = re.compile(r"\*\*|~~|`|\|(?: ?:?-{2,}:? ?\|)+")
+"""Bold, strikethrough and code marks, and the rule below a table's header."""
+_LINE_MARKS: Final = re.compile(r"^[ \t]*(?:(?:#{1,6}|[-*+>]) +)+", re.MULTILINE)
+"""The start of a heading, a list item or a quote."""
+_TABLE_ROW: Final = re.compile(r"^[ \t]*\|.*\|[ \t\r]*$", re.MULTILINE)
+_EMPHASIS: Final = re.compile(r"([*_])(?<!\w.)(?!\s)([^*_\n]+)(?<!\s)\1(?!\w)")
+_LINK: Final = re.compile(r"\[([^\[\]\n]+)\]\((https?://[^()\s]+)\)")
 
 Excerpt = tuple[tuple[str, bool], ...]
 """Pieces of a text, each with whether it matches."""
@@ -201,7 +207,7 @@ def _content_of(message: Message) -> str:
         return message.text
     tool = f"{message.name} returned" if message.role == "tool" and message.name else ""
     calls = [f"calls {call.name} {_text_of(call.arguments)}" for call in message.tool_calls]
-    return " ".join([tool, message.reasoning, message.text, *calls])
+    return "\n".join([tool, message.reasoning, message.text, *calls])
 
 
 def _text_of(value: Any) -> str:
@@ -218,4 +224,6 @@ def _text_of(value: Any) -> str:
 
 
 def _plain(text: str) -> str:
-    return " ".join(_MARKUP.sub("", unicodedata.normalize("NFC", text)).split())
+    text = _MARKS.sub("", unicodedata.normalize("NFC", text))
+    text = _TABLE_ROW.sub(lambda row: row[0].replace("|", " "), _LINE_MARKS.sub("", text))
+    return " ".join(_LINK.sub(r"\1 (\2)", _EMPHASIS.sub(r"\2", text)).split())
