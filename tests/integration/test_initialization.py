@@ -45,7 +45,7 @@ def test_cluster_that_lost_all_disks_waits_for_a_restore(tmp_path):
         # A request that fails does not take effect when the missing node starts.
         start(cluster, first, "forming")
         with (
-            Statehouse(first.client_address, credentials=credentials, timeout=2) as admin,
+            Statehouse(first.client_address, credentials=credentials, timeout=4) as admin,
             pytest.raises(UnavailableError, match="not initialized: no response yet from n2"),
         ):
             admin.cluster.initialize()

@@ -24,6 +24,9 @@ LAST_ATTEMPT_S: Final = 0.1
 attempt would probably time out and turn a known outcome into an unknown one.
 """
 
+LAST_ADMIN_ATTEMPT_S: Final = 1.0
+"""The same for a change to the cluster, which takes longer. At most a quarter of the timeout."""
+
 FIRST_CONTACT_S: Final = 5.0
 """How long a client that has never reached a node keeps trying; its address is probably wrong. A
 shorter time would fail while a single node restarts.
@@ -175,9 +178,7 @@ class RetryState:
         delay_s = self._delay_s()
         if isinstance(failure.error, errors.OverloadedError):
             delay_s = max(delay_s, failure.error.retry_after_s)
-        had_no_effect = self._rule is Rule.OP_ID and not self.uncertain
-        minimum_s = LAST_ATTEMPT_S if had_no_effect else 0.0
-        if now_s + delay_s + minimum_s >= self._give_up_at_s():
+        if now_s + delay_s + self._attempt_min_s() >= self._give_up_at_s():
             # Report the previous error if this one is uninformative: the timeout of a shortened
             # last attempt, or any failure that follows a HistoryReplacedError.
             is_uninformative = (
@@ -196,6 +197,12 @@ class RetryState:
             return False
         self._is_logged = True
         return True
+
+    def _attempt_min_s(self) -> float:
+        """Return the time that must remain for another attempt to be worth its risk."""
+        if self._rule is Rule.NEVER:
+            return min(LAST_ADMIN_ATTEMPT_S, self.deadline.timeout_s / 4)
+        return LAST_ATTEMPT_S if self._rule is Rule.OP_ID and not self.uncertain else 0.0
 
     def _may_have_executed(self, failure: FailedAttempt) -> bool:
         return self._rule is Rule.NEVER and failure.certainty is Certainty.MAYBE_APPLIED

@@ -184,6 +184,10 @@ class TestNonIdempotentCalls:
     def test_definite_rejection_is_retried_on_the_next_node(self):
         assert retry_state(Rule.NEVER).next_delay_s(OVERLOADED, 0.0) >= 0
 
+    def test_no_short_last_attempt_puts_a_rejection_in_doubt(self):
+        error = final_error(retry_state(Rule.NEVER), OVERLOADED, now_s=29.5)
+        assert isinstance(error, errors.OverloadedError)
+
     def test_unknown_outcome_is_not_retried(self):
         error = final_error(retry_state(Rule.NEVER), RESPONSE_LOST)
         assert isinstance(error, errors.UnavailableError)
