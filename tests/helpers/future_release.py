@@ -5,9 +5,10 @@ At that level, timestamps are whole milliseconds and a new action writes its val
 
 import msgspec
 from statehouse_server.core import feature_levels
+from statehouse_server.core.model import Action
 
 LEVEL = feature_levels.FEATURE_LEVEL + 1
-WRITE_TWICE = 6
+WRITE_TWICE = max(Action) + 1
 
 
 def _patch_engine() -> None:

@@ -23,6 +23,7 @@ from statehouse import (
     InvalidRequestError,
     LeaseLostError,
     Statehouse,
+    limits,
 )
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
@@ -487,8 +488,9 @@ def test_typed_result_is_the_same_at_every_call(client, agent_id):
         charge(type=int)
 
 
-@pytest.mark.parametrize("result", [object(), "x" * 2**20], ids=["unsupported", "too large"])
-def test_effect_whose_result_cannot_be_stored_is_not_run_again(client, agent_id, result):
+@pytest.mark.parametrize("problem", ["unsupported", "too large"])
+def test_effect_whose_result_cannot_be_stored_is_not_run_again(client, agent_id, problem):
+    result = object() if problem == "unsupported" else "x" * limits.VALUE_BYTES_MAX
     charge = partial(client.effect, agent_id, "r", "charge", [result].pop, on_unknown="retry")
     for expected in (result, None):
         with pytest.raises(EffectResultError, match="happened") as caught:

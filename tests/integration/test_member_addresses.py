@@ -36,8 +36,9 @@ def start_elsewhere():
 
 
 def addresses_of(client, reporter, name):
-    members_by_name = {m.name: m for m in client.cluster.status(reporter.client_address).members}
-    return members_by_name[name].client_address, members_by_name[name].peer_address
+    """Return a member's addresses, or None if the reporter has not learned of it yet."""
+    known = client.cluster.status(reporter.client_address).members
+    return next(((m.client_address, m.peer_address) for m in known if m.name == name), None)
 
 
 def test_moved_member_leads_a_follower_that_missed_the_update(fresh_cluster, start_elsewhere):
