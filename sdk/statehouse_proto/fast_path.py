@@ -15,6 +15,7 @@ change needs a new field in the status.
 
 import os
 import ssl
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -115,7 +116,7 @@ def tls_context(ca: bytes, certificate: bytes, key: bytes, *, server_side: bool)
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
     """Yield the path of a pipe: `ssl` loads keys only from files, and none may reach the disk."""
-    if os.name != "posix":
+    if sys.platform == "win32":
         raise OSError("this system has no paths for pipes")
     reading, writing = os.pipe()
     try:
