@@ -138,8 +138,12 @@ class Scenario:
         elif recovery == "restore an earlier backup":
             self.restore("--erased", "erasures")
             self.roll_back_model(earlier_model)
-            self.start(is_restored=True, repeats_erasures=True)
+            # A day later, retention could trim the repeated erasures before the oracle reads them.
+            self.node.clock_offset_s -= DOWNTIME_S
+            self.start(is_restored=True, repeats_erasures=True, is_next_day=False)
             check_still_erased(earlier_model, latest_model)
+            self.stop()
+            self.start()
         else:
             self.start(is_restored=self.restore_point(earlier_model))
 
@@ -178,7 +182,7 @@ class Scenario:
         }
         self.steps.model = earlier
 
-    def start(self, *, is_restored=False, repeats_erasures=False):
+    def start(self, *, is_restored=False, repeats_erasures=False, is_next_day=True):
         """Starts the node, and checks the commits made by expiry and by the restore."""
         steps, model = self.steps, self.steps.model
         self.node.start()
@@ -187,7 +191,7 @@ class Scenario:
             (agent, key)
             for agent in AGENTS
             for key in model.state(agent)
-            if model.has_ttl(agent, key)
+            if is_next_day and model.has_ttl(agent, key)
         ]
         leases = {
             (agent, system_records.LEASE + name) for agent in AGENTS for name in model.leases(agent)
@@ -199,7 +203,7 @@ class Scenario:
         new_events = steps.admin.replay(start_ts=model.commit_ts + 1, everything=True)
         first_writes = [event.operations[0] for event in new_events]
         by_restore = sum(write.system_change is not None for write in first_writes)
-        model.horizon = model.commit_ts + by_restore * is_restored
+        model.horizon = model.commit_ts + by_restore * (is_restored and is_next_day)
         for operation in steps.adopt():
             name = operation.agent_id, operation.key
             is_expiry = not operation.kind and name in expiring_keys
