@@ -19,7 +19,7 @@ def draw(report: Report, file: Path) -> None:
     colors = ("text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color")
     settings = {"svg.fonttype": "none", "svg.hashsalt": "chart"} | dict.fromkeys(colors, TEXT_COLOR)
     with rc_context(settings):
-        chart = figure.Figure(figsize=(8, 3.4), layout="constrained")
+        chart = figure.Figure(figsize=(8, 3.8), layout="constrained")
         warm, cold = chart.subplots(1, 2, sharey=True)
         for saver, axes in (("warm", warm), ("cold", cold)):
             matches = [(ROW_NAME.fullmatch(row.name), row) for row in report.rows]
@@ -35,5 +35,6 @@ def draw(report: Report, file: Path) -> None:
             axes.set(title=f"{saver.capitalize()} saver", xlabel="Turns", xticks=list(rows))
             axes.spines[["top", "right"]].set_visible(False)
         warm.set(ylabel="Time per turn, ms (lower is better)", ylim=0)
-        warm.legend(frameon=False)
+        lines, columns = warm.get_legend_handles_labels()
+        chart.legend(lines, columns, loc="outside lower center", ncols=2, frameon=False)
         chart.savefig(file, transparent=True, metadata={"Date": None})

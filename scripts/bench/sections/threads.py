@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
 from urllib.parse import urljoin
@@ -19,7 +18,7 @@ from scripts.bench.results import STATEHOUSE, Row, Target
 from scripts.bench.run import Run
 from scripts.bench.sections.chat import console
 from scripts.bench.servers import start_statehouse
-from scripts.bench.timing import p50_ms
+from scripts.bench.timing import Timer, p50_ms
 from statehouse import AsyncStatehouse
 
 FEW: Final = 100
@@ -89,13 +88,13 @@ def _sample_pages(browser: OpenerDirector, address: str) -> dict[str, float]:
 
 
 def _sample_search(browser: OpenerDirector, address: str, count: int) -> dict[str, float]:
-    start_s = time.perf_counter()
-    with browser.open(urljoin(address, "/threads?q=xylophone")) as response:
-        has_hit = any(b"<mark>" in line for line in response)
-        first_hit_s = time.perf_counter() - start_s
+    with Timer() as whole, ExitStack() as stack:
+        with Timer() as first_hit:
+            response = stack.enter_context(browser.open(urljoin(address, "/threads?q=xylophone")))
+            has_hit = any(b"<mark>" in line for line in response)
         if not has_hit or f"Found in 1 of {count:,} threads.".encode() not in response.read():
             raise RuntimeError(f"the search did not find exactly one of {count} threads")
-    return {"first_hit_ms": first_hit_s * 1000, "rate": count / (time.perf_counter() - start_s)}
+    return {"first_hit_ms": first_hit.ms, "rate": count / whole.seconds}
 
 
 def measure(run: Run) -> Iterator[Row]:
