@@ -4,6 +4,7 @@ import json
 import re
 from contextlib import contextmanager
 from dataclasses import astuple
+from itertools import takewhile
 
 import statehouse.models
 from msgspec import structs
@@ -240,9 +241,11 @@ def check_blame(client, model, agent):
         require(blamed.last.commit_ts in writers, f"blame in {agent!r}: {blamed}, not {writers}")
         if all(identity(version) not in model.trimmable for version in versions):
             # The node does not parse large values, so it cannot tell which fields they had.
-            large = {version.version for version in versions if len(version.value) > len(PADDING)}
             # A field's origin is known if the version before it and all later ones are small.
-            known = [field for field in fields if all(number < field[1] - 1 for number in large)]
+            # Version numbers can have gaps under a reused name.
+            small = list(takewhile(lambda v: len(v.value) <= len(PADDING), reversed(versions)))
+            origins = {v.version for v in (small if len(small) == len(versions) else small[:-1])}
+            known = [field for field in fields if field[1] in origins]
             check(
                 f"blame of the fields of {blamed.key!r} in {agent!r}",
                 sorted((f.field, f.version, f.agent_id) for f in blamed.fields.values()),
