@@ -227,9 +227,7 @@ class Scenario:
         erased |= {text.swapcase() for text in erased}  # Their attachments.
         data, resent = self.node.directory / self.node.data, self.steps.sent_after_erasure
         present = texts_in_files(data, (erased - resent) | live)
-        for directory in data.iterdir():
-            if directory.name != "journal":
-                present |= texts_in_files(directory, resent)
+        present |= texts_in_files(data, resent, skipped=data / "journal")
         check("erased values in the node's files", present - live, set())
         check("live values that the search does not find", live - present, set())
         self.steps.counts["erased values searched for"] += len(erased)

@@ -328,13 +328,15 @@ def check_still_erased(restored, original):
             )
 
 
-def texts_in_files(directory, texts):
-    """Returns the texts that occur in any file under the directory.
+def texts_in_files(directory, texts, skipped=None):
+    """Returns the texts that occur in any file under the directory, except under `skipped`.
 
     Compression keeps the first occurrence of a random text, except perhaps for its ends.
     """
     present = set()
     for path in directory.rglob("*"):
+        if skipped in path.parents:
+            continue
         try:
             data = path.read_bytes().rstrip(b"\0")
         except (FileNotFoundError, IsADirectoryError):
