@@ -14,8 +14,9 @@ from urllib.parse import quote
 from statehouse import Get, InvalidRequestError, NotFoundError, Scan, Statehouse
 from statehouse._shared.extras import requires_extra
 from statehouse._values.formatting import Printable
+from statehouse.integrations._base.clients import ClientOrUrl
 from statehouse.recorder.calls import FORMAT, MODEL, Call
-from statehouse.recorder.connection import ClientOrUrl, connect
+from statehouse.recorder.connection import connect
 from statehouse.recorder.prices import Prices, billing_of, check, cost_of, totals_with
 from statehouse.recorder.requests import DeltaEncoder, restore
 from statehouse.recorder.writer import Rows, RunWriter

@@ -23,8 +23,9 @@ from statehouse import (
     conversations,
 )
 from statehouse.integrations._base.bridge import without_root_spans
+from statehouse.integrations._base.clients import ClientOrUrl
 from statehouse.recorder.calls import CLOCK, DONE, FORMAT, MODEL, RANDOM, TOOL, Call
-from statehouse.recorder.connection import ClientOrUrl, connect
+from statehouse.recorder.connection import connect
 from statehouse.recorder.digests import new_salt
 from statehouse.recorder.prices import Prices, check, totals_with
 from statehouse.recorder.recording import (

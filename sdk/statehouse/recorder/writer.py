@@ -30,7 +30,8 @@ from statehouse import (
 )
 from statehouse._shared.deadline import Deadline
 from statehouse.integrations._base.batching import OPERATIONS_MAX
-from statehouse.recorder.connection import ClientOrUrl, connect
+from statehouse.integrations._base.clients import ClientOrUrl
+from statehouse.recorder.connection import connect
 
 LOG: Final = logging.getLogger("statehouse.recorder")
 
