@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Generate the limits and metrics reference pages from the server's source code.
+"""Generate the limits and metrics pages and the OpenAPI document from the source code.
 
-Run it after changing a limit or a metric, and commit the result.
+Run it after changing a limit, a metric or a call of the HTTP API, and commit the result.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import ast
 import sys
 from pathlib import Path
 
+from statehouse.gateway.openapi import document_text
 from statehouse_server.node.monitoring.metrics import METRICS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -114,6 +115,7 @@ def pages() -> dict[Path, str]:
     return {
         docs / "limits.md": limits_page(LIMITS.read_text("utf-8")),
         docs / "metrics.md": metrics_page(),
+        docs / "openapi.json": document_text(),
     }
 
 

@@ -22,7 +22,7 @@ class ClientDependency(MetadataHookInterface):
         is_release = os.environ.get("STATEHOUSE_RELEASE")
         source = f"=={metadata['version']}" if is_release else f" @ {sdk.as_uri()}"
         metadata["dependencies"] = [
-            f"{client['name']}[certs,console]{source}",
+            f"{client['name']}[certs,console,serve]{source}",
             *self.config["dependencies"],
         ]
         metadata["optional-dependencies"] = client["optional-dependencies"]

@@ -106,6 +106,7 @@ def resolve(
     credentials: str | PathLike[str] | None = None,
     tracing: Tracing | None = None,
     search_cache_bytes: int = DEFAULT_SEARCH_CACHE_BYTES,
+    token: str | None = None,
 ) -> ClientConfig:
     """Combine the arguments of `Statehouse` with the environment and the defaults.
 
@@ -118,9 +119,9 @@ def resolve(
         url = environment.get("STATEHOUSE_URL") or None
     directory = _directory(url)
     if directory is None:
-        default_url, resolved_credentials = _credentials(credentials, environment)
+        default_url, resolved_credentials = _credentials(credentials, token, environment)
         endpoints = _endpoints(default_url if url is None else url)
-    elif credentials:
+    elif credentials or token is not None:
         raise InvalidRequestError(
             f"credentials do not apply to the directory {directory}, whose owner may do"
             " everything; omit them, or connect to a server"
@@ -171,15 +172,18 @@ def _command(setting: str) -> str | None:
 
 
 def _credentials(
-    credentials: str | PathLike[str] | None, environment: Mapping[str, str]
+    credentials: str | PathLike[str] | None, token: str | None, environment: Mapping[str, str]
 ) -> tuple[str, Credentials | None]:
     """Return the default URL and the credentials."""
     file = environment.get("STATEHOUSE_CREDENTIALS") if credentials is None else credentials
     default_url, resolved_credentials = (
         wait_for_thread(_read, file) if file else (DEFAULT_URL, None)
     )
-    if credentials is None and environment.get("STATEHOUSE_TOKEN"):
-        resolved_credentials = _with_token(resolved_credentials, environment)
+    if token is not None:
+        resolved_credentials = _with_token(token, "token", resolved_credentials, environment)
+    elif credentials is None and (token := environment.get("STATEHOUSE_TOKEN")):
+        source = "STATEHOUSE_TOKEN"
+        resolved_credentials = _with_token(token, source, resolved_credentials, environment)
     return default_url, resolved_credentials
 
 
@@ -244,8 +248,12 @@ def credentials_file_for(config: ClientConfig, token: str) -> str:
     return f'url = "{",".join(config.endpoints)}"\ntoken = "{token}"\nca = """\n{ca}\n"""\n'
 
 
-def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -> Credentials:
-    """Return credentials for STATEHOUSE_TOKEN. A CA is required, so it is only sent over TLS."""
+def _with_token(
+    token: str, source: str, from_file: Credentials | None, environment: Mapping[str, str]
+) -> Credentials:
+    """Return credentials with only this token. A CA is required, so it is only sent over TLS."""
+    if not (isinstance(token, str) and token):
+        raise InvalidRequestError(f"{source} must be a token from `statehousectl token create`")
     ca = environment.get("STATEHOUSE_CA", "")
     if ca and not ca.lstrip().startswith("-----BEGIN"):
         try:
@@ -256,10 +264,10 @@ def _with_token(from_file: Credentials | None, environment: Mapping[str, str]) -
     ca = ca or (from_file.ca if from_file else "")
     if not ca:
         raise InvalidRequestError(
-            "STATEHOUSE_TOKEN is set, but tokens require TLS: set STATEHOUSE_CA to the cluster's"
+            f"{source} is set, but tokens require TLS: set STATEHOUSE_CA to the cluster's"
             " CA certificate, ca.crt"
         )
-    return Credentials(ca, token=environment["STATEHOUSE_TOKEN"])
+    return Credentials(ca, token=token)
 
 
 def _endpoints(url: Url) -> tuple[str, ...]:

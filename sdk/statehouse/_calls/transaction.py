@@ -1009,20 +1009,39 @@ class BaseTransaction:
     def _require_unwritten(self, agent_id: str, prefix: str, since: int) -> None:
         """Fail the commit if any key with the prefix was written after commit_ts `since`."""
         self._read_at = since
-        self._record_range(
-            self._request(state.ListKeysRequest, None, agent_id=agent_id, prefix=prefix), ""
-        )
+        self._require_range(self.namespace, agent_id, prefix, "", "", False, since)
+
+    def _require_read(self, namespace: str, agent_id: str, record: StateResult) -> None:
+        """Add a key that was read outside this transaction to its read set."""
+        address = self._address(agent_id, record.key, namespace)
+        if self._record_read(address, record).version != record.version:
+            self._require(commits.expects_version(address, record.version))
 
     def _record_range(self, request: RangeRequest, last: str) -> None:
         """Add a range to the read set, up to the key `last`; "" means the end of the prefix."""
+        names = request.namespace, request.agent_id, request.prefix
+        page = request.page
+        self._require_range(*names, page.after, last, page.reverse, self._read_at or 0)
+
+    def _require_range(
+        self,
+        namespace: str,
+        agent_id: str,
+        prefix: str,
+        after: str,
+        last: str,
+        reverse: bool,
+        served_at: int,
+    ) -> None:
+        """Fail the commit if a key in a range was written after commit_ts `served_at`."""
         key_range = state.KeyRange(
-            namespace=request.namespace,
-            agent_id=request.agent_id,
-            prefix=request.prefix,
-            after=request.page.after,
+            namespace=requests.checked_name(namespace, "namespace"),
+            agent_id=requests.checked_name(agent_id, "agent_id"),
+            prefix=requests.checked_name(prefix, "prefix", empty=True),
+            after=after,
             last=last,
-            reverse=request.page.reverse,
-            commit_ts=self._read_at or 0,
+            reverse=reverse,
+            commit_ts=served_at,
         )
         encoded = commits.field(commits.RANGE, key_range.SerializeToString())
         if encoded in self._ranges:

@@ -96,6 +96,8 @@ class _TracedSession(Session):
         retry: RetryState | None = None,
         attempt: Attempt | None = None,
     ) -> Any:
+        if self._only_links and name != "Commit":
+            return await super().unary(name, request, stale=stale, retry=retry, attempt=attempt)
         message = METHODS[name].request.FromString(request) if type(request) is bytes else request
         attributes = _attributes(name, message)
         if attributes is None:

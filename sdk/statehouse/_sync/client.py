@@ -150,6 +150,7 @@ class Statehouse:
         timeout: float | timedelta | None = None,
         *,
         credentials: str | PathLike[str] | None = None,
+        token: str | None = None,
         tracing: config.Tracing | None = None,
         search_cache_bytes: int = config.DEFAULT_SEARCH_CACHE_BYTES,
     ) -> None:
@@ -166,6 +167,9 @@ class Statehouse:
                 Defaults to STATEHOUSE_TIMEOUT, then to 30 seconds.
             credentials: The path of a credentials file from `statehousectl`, which enables TLS.
                 Defaults to STATEHOUSE_CREDENTIALS; "" means none.
+            token: Act as the user of this bearer token. Only the URL and the CA are then taken from
+                `credentials`; STATEHOUSE_CA can name the CA instead. Defaults to STATEHOUSE_TOKEN,
+                unless `credentials` is passed.
             tracing: Emit OpenTelemetry spans. With "links", emit none, and only store the current
                 span in each commit. Defaults to STATEHOUSE_TRACING, then to False.
             search_cache_bytes: The memory that the indexes of `search` may keep between calls.
@@ -175,7 +179,7 @@ class Statehouse:
             InvalidRequestError: A setting is invalid.
         """
         self._config = config.resolve(
-            url, namespace, timeout, os.environ, credentials, tracing, search_cache_bytes
+            url, namespace, timeout, os.environ, credentials, tracing, search_cache_bytes, token
         )
         self._session = open_session(BlockingSession, self._config)
         self._scope = Scope(self._config.namespace)

@@ -24,7 +24,8 @@ EXIT_BROKEN_PIPE = 141
 
 # Help sections in order. Each lists "module:command"; a command's function has the same name.
 _SECTIONS = {
-    "Cluster": "cluster:health cluster:version cluster:cluster doctor:doctor console:console",
+    "Cluster": "cluster:health cluster:version cluster:cluster doctor:doctor serve:serve "
+    "serve:console",
     "Read": "threads:threads state:get state:keys search:search state:agents attributes:find "
     "state:namespaces activity:recent-agents activity:recent-runs activity:activity",
     "Write": "state:put state:create state:append state:increment state:delete lease:lease",

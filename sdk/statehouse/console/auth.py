@@ -55,7 +55,7 @@ class AuthMiddleware:
     def _intercept(self, scope: Scope) -> Response | None:
         headers = Headers(scope=scope)
         host = headers.get("host", "")
-        if host != self._public_url.netloc and _hostname(host) not in LOOPBACK:
+        if not serves_host(host, self._public_url.geturl()):
             return PlainTextResponse(
                 f"This console does not serve the host {host!r}; start it with --public-url", 421
             )
@@ -94,6 +94,11 @@ class AuthMiddleware:
             self._cookie_name, self._token, httponly=True, samesite="lax", secure=secure
         )
         return response
+
+
+def serves_host(host: str, public_url: str) -> bool:
+    """Whether a `Host` header names this machine or the public URL."""
+    return _hostname(host) in LOOPBACK or (bool(host) and host == urlsplit(public_url).netloc)
 
 
 def _hostname(host: str) -> str:

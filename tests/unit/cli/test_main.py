@@ -19,8 +19,8 @@ import pytest
 from click.shell_completion import ShellComplete
 from statehouse._shared.ca import CertificateAuthority
 from statehouse.cli.main import COMMANDS, cli, run
-from statehouse.console import server as console_server
 from statehouse.errors import ConnectionError, StatehouseError
+from statehouse.gateway import server as console_server
 
 from statehouse import Statehouse
 

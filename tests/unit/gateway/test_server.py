@@ -1,11 +1,13 @@
-"""The console refuses to start with an unusable or unsafe address."""
+"""The server refuses to start with an unusable or unsafe address."""
 
 import pytest
-from statehouse.console.server import Settings, run
+from statehouse.gateway.server import Settings, run
 
 from statehouse import InvalidRequestError
 
 SETTINGS = {
+    "api": False,
+    "console": True,
     "host": "127.0.0.1",
     "port": 0,
     "read_only": False,
@@ -21,12 +23,12 @@ SETTINGS = {
 @pytest.mark.parametrize("url", ["console.example", "ftp://a.example", "https://a.example/path"])
 def test_invalid_public_url_is_rejected(url):
     with pytest.raises(InvalidRequestError, match="use https://HOST without a path"):
-        run(Settings(**SETTINGS, public_url=url), print, print)
+        run(Settings(**SETTINGS, public_url=url), {}, print, print)
 
 
 def test_non_loopback_address_requires_a_public_url():
     with pytest.raises(InvalidRequestError, match="put a TLS proxy"):
-        run(Settings(**SETTINGS | {"host": "0.0.0.0"}, public_url=""), print, print)
+        run(Settings(**SETTINGS | {"host": "0.0.0.0"}, public_url=""), {}, print, print)
 
 
 def warnings_at_start(**settings):
@@ -36,7 +38,7 @@ def warnings_at_start(**settings):
         raise InterruptedError(address)
 
     with pytest.raises(InterruptedError, match="http://127"):
-        run(Settings(**SETTINGS | settings, public_url=""), ready, warnings.append)
+        run(Settings(**SETTINGS | settings, public_url=""), {}, ready, warnings.append)
     return warnings
 
 

@@ -1,0 +1,176 @@
+"""The ASGI application of `/v1`. It has no router or middleware, which would double its cost."""
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Final
+from urllib.parse import unquote
+
+from opentelemetry import context
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from starlette.types import Receive, Scope, Send
+
+from statehouse import AsyncStatehouse, InvalidRequestError, PermissionDeniedError, __version__
+from statehouse.gateway import encoding, openapi
+from statehouse.gateway.bodies import Budget, Reservation
+from statehouse.gateway.call import Call, Caller
+from statehouse.gateway.call_table import CALLS
+from statehouse.gateway.callers import Callers
+from statehouse.gateway.errors import GatewayError, describe
+from statehouse.gateway.watch import Watches
+
+_HEADERS: Final = (
+    (b"content-type", b"application/json"),
+    (b"cache-control", b"no-store"),
+    (b"x-content-type-options", b"nosniff"),
+)
+_HEADERS_BY_STATUS: Final = {
+    401: ((b"www-authenticate", b"Bearer"),),
+    429: ((b"retry-after", b"1"),),
+    503: ((b"retry-after", b"1"),),
+}
+
+
+class Exchange:
+    """One request and its response."""
+
+    def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self.scope, self.receive, self.send = scope, receive, send
+        self.headers: dict[str, str] = {
+            name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]
+        }
+        self.writer: Caller | None = None
+        """Set once a handler that can write has started."""
+
+    async def respond(self, status: int, body: bytes, *headers: tuple[bytes, bytes]) -> None:
+        all_headers = [*_HEADERS, (b"content-length", b"%d" % len(body)), *headers]
+        await self.send({"type": "http.response.start", "status": status, "headers": all_headers})
+        await self.send({"type": "http.response.body", "body": body})
+
+    async def fail(self, error: Exception) -> None:
+        writer = self.writer
+        status, body = describe(
+            error,
+            writes=writer is not None,
+            may_have_written=bool(writer and writer.may_have_written),
+        )
+        headers = _HEADERS_BY_STATUS.get(status, ())
+        if isinstance(error, _WrongMethodError):
+            headers = ((b"allow", error.allowed.encode()),)
+        await self.respond(status, encoding.encode(body), *headers)
+
+    def require_method(self, method: str) -> None:
+        if self.scope["method"] != method:
+            raise _WrongMethodError(method)
+
+
+class _WrongMethodError(GatewayError):
+    def __init__(self, allowed: str) -> None:
+        super().__init__(405, "MethodNotAllowed", f"use {allowed}")
+        self.allowed = allowed
+
+
+McpHandler = Callable[[Exchange, Callable[[str], Caller], bytes], Awaitable[None]]
+"""Receives the exchange, a function from a namespace to the caller, and the request body."""
+
+
+class Api:
+    """Serves the calls, watches, the OpenAPI document, the health check and MCP."""
+
+    def __init__(
+        self,
+        callers: Callers,
+        serves_host: Callable[[str], bool],
+        *,
+        read_only: bool,
+        mcp: McpHandler | None = None,
+    ) -> None:
+        """`serves_host` checks a `Host` header."""
+        self._callers, self._serves_host = callers, serves_host
+        self._read_only, self._mcp = read_only, mcp
+        self._budget = Budget()
+        self.watches = Watches()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange = Exchange(scope, receive, send)
+        try:
+            await self._route(exchange)
+        except Exception as error:
+            await exchange.fail(error)
+
+    async def _route(self, exchange: Exchange) -> None:
+        # The raw path, because a namespace may contain a slash.
+        match exchange.scope["raw_path"].decode("latin-1").split("/", 3):
+            case ["", "v1", "health"]:  # A load balancer's probe may name any host.
+                exchange.require_method("GET")
+                await exchange.respond(200, encoding.encode(openapi.Health("ok", __version__)))
+            case _ if not self._serves_host(host := exchange.headers.get("host", "")):
+                detail = f"this gateway does not serve the host {host!r}; see --public-url"
+                raise GatewayError(421, "MisdirectedRequest", detail)
+            case ["", "v1", "openapi.json"]:
+                exchange.require_method("GET")
+                await exchange.respond(200, openapi.document_text().encode())
+            case ["", "v1", namespace, name] if name in CALLS or name == "watch":
+                exchange.require_method("GET" if name == "watch" else "POST")
+                await self._authenticated(exchange, _unquoted(namespace), name)
+            case ["", "mcp"] if self._mcp is not None:
+                exchange.require_method("POST")
+                await self._authenticated(exchange, "", "mcp")
+            case _:
+                detail = "there is no such call; /v1/openapi.json lists them"
+                raise GatewayError(404, "UnknownCall", detail)
+
+    async def _authenticated(self, exchange: Exchange, namespace: str, name: str) -> None:
+        headers, failure = exchange.headers, None
+        login = await self._callers.acquire(headers.get("authorization", ""))
+        try:
+            if name == "watch":
+                client = login.caller(namespace).client
+                failure = await self._watch(exchange, client)
+                return
+            with Reservation(self._budget) as reservation, _trace_context(headers):
+                body = reservation.read(exchange.receive, headers.get("content-length", ""))
+                if self._mcp is not None and name == "mcp":
+                    await self._mcp(exchange, login.caller, await body)
+                    return
+                request = encoding.decode(await body, CALLS[name].request_type)
+                caller = login.caller(namespace, headers.get("idempotency-key"))
+                response = await self._call(exchange, CALLS[name], caller, request)
+                await exchange.respond(200, encoding.encode(response))
+        except Exception as error:
+            failure = error
+            raise
+        finally:
+            self._callers.release(login, failure)
+
+    async def _watch(self, exchange: Exchange, client: AsyncStatehouse) -> Exception | None:
+        last_id = exchange.headers.get("last-event-id")
+        query = exchange.scope["query_string"]
+        return await self.watches.serve(client, query, last_id, exchange.receive, exchange.send)
+
+    def _call(self, exchange: Exchange, call: Call, caller: Caller, request: Any) -> Awaitable[Any]:
+        if call.writes:
+            if self._read_only:
+                raise PermissionDeniedError("this gateway was started with --read-only")
+            exchange.writer = caller
+        return call.handler(caller, request)
+
+
+def _unquoted(namespace: str) -> str:
+    try:
+        return unquote(namespace, errors="strict")
+    except UnicodeDecodeError:
+        raise InvalidRequestError("the namespace in the URL is not valid UTF-8") from None
+
+
+def _trace_context(headers: dict[str, str]) -> AbstractContextManager[None]:
+    """Make the caller's span current, so that commits store it. An invalid one is ignored."""
+    return _attached(headers) if "traceparent" in headers else nullcontext()
+
+
+@contextmanager
+def _attached(headers: dict[str, str]) -> Iterator[None]:
+    token = context.attach(TraceContextTextMapPropagator().extract(headers))
+    try:
+        yield
+    finally:
+        context.detach(token)

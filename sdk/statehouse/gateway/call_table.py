@@ -1,0 +1,22 @@
+"""Every call of the HTTP API."""
+
+from typing import Final
+
+from statehouse.gateway.call import Call
+from statehouse.gateway.calls import (
+    agents,
+    commit,
+    history,
+    state,
+)
+
+CALLS: Final[dict[str, Call]] = {
+    call.name: call
+    for area in (
+        state,
+        commit,
+        history,
+        agents,
+    )
+    for call in area.CALLS
+}

@@ -1,0 +1,163 @@
+"""`commit`: one transaction in one request."""
+
+from datetime import datetime
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from statehouse import AsyncTransaction, InvalidRequestError
+from statehouse.gateway import receipts
+from statehouse.gateway.call import Body, Call, Caller, Count, Name
+from statehouse.gateway.fields import Write
+from statehouse.gateway.receipts import RangeReceipt, Receipt
+from statehouse.models.state import datetime_of_us
+
+Ttl = Annotated[
+    float | None, msgspec.Meta(description="Delete the value this many seconds after the commit.")
+]
+
+
+class _Operation(Body, tag_field="op", kw_only=True):
+    agent_id: Name
+
+
+class _ValueOperation(_Operation, kw_only=True):
+    value: Any = UNSET
+    value_base64: bytes | UnsetType = UNSET
+    ttl: Ttl = None
+
+    def given_value(self) -> Any:
+        if (self.value is UNSET) == (self.value_base64 is UNSET):
+            raise InvalidRequestError("an operation needs exactly one of value and value_base64")
+        return self.value_base64 if self.value is UNSET else self.value
+
+
+class Put(_ValueOperation, tag="put"):
+    """Write `value`, or the bytes in `value_base64`."""
+
+    key: Name
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        tx.put(self.agent_id, self.key, self.given_value(), ttl=self.ttl)
+
+
+class Create(_ValueOperation, tag="create"):
+    """Write a key unless it has a value. The result is whether it wrote."""
+
+    key: Name
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        tx.create(self.agent_id, self.key, self.given_value(), ttl=self.ttl)
+
+
+class Append(_ValueOperation, tag="append"):
+    """Write a new key that sorts after all earlier appends to the prefix. The result is the key."""
+
+    prefix: Name
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        tx.append(self.agent_id, self.prefix, self.given_value(), ttl=self.ttl)
+
+
+class Increment(_Operation, tag="increment"):
+    """Add to a signed 64-bit counter that starts at 0. The result is the new value."""
+
+    key: Name
+    amount: int = 1
+    ttl: Ttl = None
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        tx.increment(self.agent_id, self.key, self.amount, ttl=self.ttl)
+
+
+class Delete(_Operation, tag="delete"):
+    """Delete a key. Its earlier versions stay in history."""
+
+    key: Name
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        tx.delete(self.agent_id, self.key)
+
+
+class SetAttributes(_Operation, tag="set_attributes"):
+    """Replace the attributes by which `agents/find` finds the agent."""
+
+    attributes: dict[str, str | list[str]]
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        tx.set_attributes(self.agent_id, self.attributes)
+
+
+class Label(_Operation, tag="label"):
+    """Name a commit in the agent's history: `at`, or by default this one."""
+
+    name: Name
+    at: Count | None = None
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        tx.label(self.agent_id, self.name, self.at)
+
+
+class Precondition(Body):
+    """A condition on a key before the commit. Version 0 means that it was never written."""
+
+    agent_id: Name
+    key: Name
+    version: Count | None = None
+    absent: bool = False
+    unchanged_since: Count | None = None
+
+
+class ReadSet(Body):
+    """The receipts of an optimistic transaction's reads, none of which may have changed."""
+
+    keys: list[Receipt] = msgspec.field(default_factory=list)
+    ranges: list[RangeReceipt] = msgspec.field(default_factory=list)
+
+
+class CommitRequest(Write):
+    """`reads` and `read_set` both appear in `explain` and `impact`. Only `read_set` is checked."""
+
+    operations: list[Put | Create | Append | Increment | Delete | SetAttributes | Label]
+    preconditions: list[Precondition] = msgspec.field(default_factory=list)
+    reads: list[Receipt] = msgspec.field(default_factory=list)
+    read_set: ReadSet = msgspec.field(default_factory=ReadSet)
+
+
+class CommitResponse(msgspec.Struct):
+    """`versions` and `results` have one entry for each operation.
+
+    `duplicate` means that an earlier request with this idempotency key made the commit.
+    """
+
+    commit_ts: int
+    committed_at: datetime
+    versions: list[int]
+    results: list[str | int | bool | None]
+    duplicate: bool
+
+
+async def commit(caller: Caller, request: CommitRequest) -> CommitResponse:
+    """Apply operations atomically, if all preconditions hold.
+
+    For a serializable transaction, make every read `at` the `served_at` of the first, pass their
+    receipts in `read_set`, and start again after a `Conflict`.
+    """
+    async with caller.client.begin_transaction(
+        idempotency_key=caller.idempotency_key, **request.commit_metadata()
+    ) as tx:
+        for condition in request.preconditions:
+            tx.require(**msgspec.structs.asdict(condition))
+        for read in request.read_set.keys:
+            tx._require_read(read.namespace, read.agent_id, read.record())
+        for key_range in request.read_set.ranges:
+            tx._require_range(**msgspec.structs.asdict(key_range))
+        receipts.observe(tx, request.reads)
+        for operation in request.operations:
+            operation.add_to(tx)
+    committed_at = datetime_of_us(tx.committed_at_us or 0)
+    return CommitResponse(tx.commit_ts, committed_at, tx.versions, tx.results, tx.is_duplicate)
+
+
+CALLS = [Call("commit", commit, writes=True)]

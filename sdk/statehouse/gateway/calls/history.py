@@ -1,0 +1,231 @@
+"""`history/*`: what happened, what led to a value, and who was affected by it."""
+
+from contextlib import aclosing
+from typing import Annotated, Any, Final, NotRequired, TypedDict, cast
+
+import msgspec
+
+from statehouse import conversations
+from statehouse.conversations import Conversation, Message, Step
+from statehouse.gateway import encoding
+from statehouse.gateway.call import Body, Call, Caller, Count, Name
+from statehouse.gateway.fields import Limit, Point, point
+from statehouse.gateway.shapes import Event, EventOperation, Metadata, PastRecord, Read, ReadRange
+from statehouse.models.diff import ChangeKind
+
+_PAGE_BYTES: Final = 4 * 1024 * 1024
+"""A page of events ends with the one that exceeds this size."""
+
+PreviewBytes = Annotated[
+    Annotated[int, msgspec.Meta(ge=0, lt=2**32)] | None,
+    msgspec.Meta(description="Cut off values that are longer than this."),
+]
+Version = Annotated[int, msgspec.Meta(ge=1, le=2**53 - 1)] | None
+
+
+class ReplayRequest(Body):
+    """Without `agent_id`, the whole namespace. For the next page, pass `next` as `start_ts`."""
+
+    agent_id: str = ""
+    start_ts: Point = None
+    end_ts: Point = None
+    limit: Limit = 100
+    prefix: str = ""
+    run_id: str = ""
+    caused_by: Count | None = None
+    with_reads: bool = False
+    with_before: bool = False
+    preview_bytes: PreviewBytes = None
+
+
+class ReplayResponse(msgspec.Struct):
+    """`next` is null on the last page."""
+
+    events: list[Event]
+    next: int | None
+
+
+async def replay(caller: Caller, request: ReplayRequest) -> ReplayResponse:
+    """Read commits in order, from `start_ts` to `end_ts` inclusive."""
+    options = msgspec.structs.asdict(request) | {
+        "start_ts": point(request.start_ts),
+        "end_ts": point(request.end_ts),
+        "limit": request.limit + 1,
+    }
+    page: list[Event] = []
+    size_bytes = 0
+    async with aclosing(cast("Any", caller.client.replay(**options))) as events:
+        async for event in events:
+            if len(page) == request.limit or size_bytes > _PAGE_BYTES:
+                return ReplayResponse(page, event.commit_ts)
+            page.append(event.to_dict())
+            size_bytes += len(encoding.encode(page[-1]))
+    return ReplayResponse(page, None)
+
+
+class DiffRequest(Body):
+    """The state of `agent_id` at `a`, and that of `other` or the same agent at `b`. Null is now."""
+
+    agent_id: Name
+    a: Point = None
+    b: Point = None
+    other: Name | None = None
+    prefix: str = ""
+    preview_bytes: PreviewBytes = None
+
+
+class FieldChange(TypedDict):
+    """A difference within a value, at a path such as `plan.steps[2]`."""
+
+    path: str
+    kind: ChangeKind
+    before: NotRequired[Any]
+    after: NotRequired[Any]
+
+
+class KeyChange(TypedDict):
+    key: str
+    kind: ChangeKind
+    before: PastRecord | None
+    after: PastRecord | None
+    fields: NotRequired[list[FieldChange]]
+
+
+class Diff(TypedDict):
+    """The keys that differ between the states at commits `a` and `b`."""
+
+    namespace: str
+    agent_id: str
+    other: str
+    a: int
+    b: int
+    keys: list[KeyChange]
+
+
+async def diff(caller: Caller, request: DiffRequest) -> Diff:
+    """Compare an agent's state at two points, or the states of two agents."""
+    options = msgspec.structs.asdict(request) | {"a": point(request.a), "b": point(request.b)}
+    return cast("Diff", (await caller.client.diff(**options)).to_dict())
+
+
+class ExplainRequest(Body):
+    """A key, and either a point or one of its versions. `limit` counts commits."""
+
+    agent_id: Name
+    key: Name
+    at: Point = None
+    version: Version = None
+    limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
+
+
+class ExplainedCommit(TypedDict):
+    """A commit that is `distance` steps from the value.
+
+    Its causes are the `commit_ts` of its `reads`, its `linked`, and its `metadata.caused_by`.
+    """
+
+    commit_ts: int
+    committed_at: str
+    txn_id: str
+    metadata: Metadata
+    operations: list[EventOperation]
+    reads: list[Read]
+    ranges: list[ReadRange]
+    linked: list[int]
+    distance: int
+    trimmed: bool
+
+
+class Explanation(TypedDict):
+    """The commits that led to a value, nearest first. `truncated` is whether `limit` cut any."""
+
+    namespace: str
+    agent_id: str
+    key: str
+    commits: list[ExplainedCommit]
+    truncated: bool
+    served_at: int
+
+
+async def explain(caller: Caller, request: ExplainRequest) -> Explanation:
+    """Trace a value to the commit that wrote it, what that commit read, and so on."""
+    options = msgspec.structs.asdict(request) | {"at": point(request.at)}
+    return cast("Explanation", (await caller.client.explain(**options)).to_dict())
+
+
+class ImpactRequest(Body):
+    """`version` defaults to the latest. For the next page, pass it, and `next` as `after`.
+
+    `with_repeats` includes adjacent versions that wrote the same value again.
+    """
+
+    agent_id: Name
+    key: Name
+    version: Version = None
+    limit: Limit = 100
+    after: Count = 0
+    with_repeats: bool = False
+
+
+class Reader(TypedDict):
+    """A commit that read the version, with its steps and the answer that followed, if any."""
+
+    namespace: str
+    agent_id: str
+    commit_ts: int
+    committed_at: str
+    metadata: Metadata
+    keys: list[str]
+    steps: list[Step]
+    read: Read | None
+    answer: Message | None
+
+
+class Impact(TypedDict):
+    """The readers of a version, oldest first. `corrections` read it only to replace or undo it.
+
+    `trimmed` is whether retention has removed history, so that readers may be missing.
+    """
+
+    namespace: str
+    agent_id: str
+    key: str
+    version: int
+    commit_ts: int
+    readers: list[Reader]
+    corrections: list[Reader]
+    next: int | None
+    trimmed: bool
+    served_at: int
+
+
+async def impact(caller: Caller, request: ImpactRequest) -> Impact:
+    """Find the threads and steps that read a version of a key: the reverse of `explain`."""
+    page = await conversations.impact(caller.client, **msgspec.structs.asdict(request))
+    return cast("Impact", page.to_dict())
+
+
+class ConversationRequest(Body):
+    """`limit` counts the latest steps. For earlier ones, pass `earlier` as `before`, and `at`."""
+
+    agent_id: Name
+    at: Point = None
+    path: str | None = None
+    limit: Limit | None = None
+    before: str | None = None
+
+
+async def conversation(caller: Caller, request: ConversationRequest) -> Conversation:
+    """Read a thread, session or chat as messages and steps, whichever framework wrote it."""
+    options = msgspec.structs.asdict(request) | {"at": point(request.at)}
+    result: Conversation = await conversations.read(caller.client, **options)
+    return result
+
+
+CALLS = [
+    Call("history/replay", replay),
+    Call("history/diff", diff),
+    Call("history/explain", explain),
+    Call("history/impact", impact),
+    Call("history/conversation", conversation),
+]

@@ -1,0 +1,238 @@
+"""`state/*`: reads of an agent's keys, now or in the past."""
+
+from datetime import datetime
+from typing import Annotated, Any, Final, Self
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from statehouse import AsyncStatehouse, Preview, StateResult, TooLargeError
+from statehouse.gateway.call import Body, Call, Caller, Count, Name
+from statehouse.gateway.fields import Limit, Point, point
+from statehouse.gateway.receipts import RangeReceipt, Receipt
+from statehouse.limits import GET_MANY_KEYS_MAX, VALUE_BYTES_MAX
+
+_SMALL_BYTES_MAX: Final = 64 * 1024
+"""Longer values are read in a second step, once their sizes are known to fit in a response."""
+
+
+class Record(msgspec.Struct):
+    """A key as it was read. A binary value is in `value_base64`, and `value` is then null."""
+
+    key: str
+    exists: bool
+    value: Any
+    version: int
+    commit_ts: int
+    committed_at: datetime | None
+    erased: bool
+    trimmed: bool
+    receipt: Receipt
+    value_base64: bytes | UnsetType = UNSET
+
+    @classmethod
+    def of(cls, namespace: str, agent_id: str, result: StateResult, rank: int = 0) -> Self:
+        is_binary = isinstance(result.value, bytes)
+        return cls(
+            result.key,
+            result.exists,
+            None if is_binary else result.value,
+            result.version,
+            result.commit_ts,
+            result.committed_at,
+            result.erased,
+            result.trimmed,
+            Receipt.of(namespace, agent_id, result, rank),
+            result.value if is_binary else UNSET,
+        )
+
+
+class StateGetRequest(Body):
+    """A key, and either a point or one of its versions."""
+
+    agent_id: Name
+    key: Name
+    at: Point = None
+    version: Count | None = None
+
+
+async def get(caller: Caller, request: StateGetRequest) -> Record:
+    """Read a key.
+
+    A missing key is not an error: `exists` is false.
+    """
+    client, agent_id = caller.client, request.agent_id
+    result = await client.get_state(
+        agent_id, request.key, at=point(request.at), version=request.version
+    )
+    return Record.of(client.namespace, agent_id, result)
+
+
+class GetManyRequest(Body):
+    agent_id: Name
+    keys: Annotated[list[Name], msgspec.Meta(min_length=1, max_length=GET_MANY_KEYS_MAX)]
+    at: Point = None
+
+
+class GetManyResponse(msgspec.Struct):
+    records: list[Record]
+    served_at: int
+
+
+async def get_many(caller: Caller, request: GetManyRequest) -> GetManyResponse:
+    """Read several keys from one snapshot.
+
+    There is one record for each distinct key, in order, including missing ones.
+    """
+    client, agent_id = caller.client, request.agent_id
+    results = await client.get_many(
+        agent_id, request.keys, at=point(request.at), preview_bytes=_SMALL_BYTES_MAX
+    )
+    records = await _complete(client, agent_id, list(results.values()))
+    if len(records) < len(results):
+        raise TooLargeError(f"the values exceed {VALUE_BYTES_MAX} bytes; read fewer keys at once")
+    return GetManyResponse(records, records[0].receipt.served_at)
+
+
+async def _complete(
+    client: AsyncStatehouse, agent_id: str, results: list[StateResult]
+) -> list[Record]:
+    """Replace previews by their values, and end the list before those exceed one largest value."""
+    size_bytes, large_keys = 0, []
+    for index, result in enumerate(results):
+        if isinstance(result.value, Preview):
+            size_bytes += result.value.size_bytes
+            if size_bytes > VALUE_BYTES_MAX:
+                results = results[:index]
+                break
+            large_keys.append(result.key)
+    if large_keys:
+        large = await client.get_many(agent_id, large_keys, at=results[0].served_at)
+        results = [large.get(result.key, result) for result in results]
+    return [Record.of(client.namespace, agent_id, result) for result in results]
+
+
+class RangeRequest(Body):
+    """A page of keys. For the next page, pass `next` as `after` and `served_at` as `at`."""
+
+    agent_id: Name
+    prefix: str = ""
+    at: Point = None
+    limit: Limit = 100
+    reverse: bool = False
+    after: str = ""
+
+    def receipt(self, namespace: str, last: str | None, served_at: int) -> RangeReceipt:
+        bounds = self.prefix, self.after, last or "", self.reverse
+        return RangeReceipt(namespace, self.agent_id, *bounds, served_at)
+
+
+class ScanResponse(msgspec.Struct):
+    """`next` is null on the last page, which may be empty."""
+
+    records: list[Record]
+    next: str | None
+    served_at: int
+    range: RangeReceipt
+
+
+async def scan(caller: Caller, request: RangeRequest) -> ScanResponse:
+    """Read the keys with a prefix and their values, in bytewise order.
+
+    A page of large values may have fewer than `limit` records, though more follow.
+    """
+    client, agent_id = caller.client, request.agent_id
+    served_at = await _commit_ts(client, agent_id, request.at)
+    results = await client.scan_prefix(
+        agent_id,
+        request.prefix,
+        at=served_at,
+        limit=request.limit,
+        reverse=request.reverse,
+        after=request.after,
+        preview_bytes=_SMALL_BYTES_MAX,
+    )
+    records = await _complete(client, agent_id, results)
+    has_more = len(results) == request.limit or len(records) < len(results)
+    last = records[-1].key if has_more else None
+    records = [record for record in records if record.exists]  # Unless just erased.
+    return ScanResponse(
+        records, last, served_at, request.receipt(client.namespace, last, served_at)
+    )
+
+
+class KeysResponse(msgspec.Struct):
+    """`next` is null on the last page, which may be empty."""
+
+    keys: list[str]
+    next: str | None
+    served_at: int
+    range: RangeReceipt
+
+
+async def keys(caller: Caller, request: RangeRequest) -> KeysResponse:
+    """List the keys with a prefix that have a value, in bytewise order."""
+    client = caller.client
+    served_at = await _commit_ts(client, request.agent_id, request.at)
+    names = await client.list_keys(
+        request.agent_id,
+        prefix=request.prefix,
+        at=served_at,
+        limit=request.limit,
+        reverse=request.reverse,
+        after=request.after,
+    )
+    last = names[-1] if len(names) == request.limit else None
+    return KeysResponse(names, last, served_at, request.receipt(client.namespace, last, served_at))
+
+
+async def _commit_ts(client: AsyncStatehouse, agent_id: str, at: int | str | None) -> int:
+    """Resolve a point, which even an empty result must report."""
+    return at if isinstance(at, int) else int((await client.as_of(point(at), agent_id)).commit_ts)
+
+
+class StateSearchRequest(Body):
+    """For the next page, raise `offset`, and pass `served_at` as `at`."""
+
+    agent_id: Name
+    query: str
+    prefix: str = ""
+    at: Point = None
+    limit: Limit = 10
+    offset: Annotated[int, msgspec.Meta(ge=0, le=10_000)] = 0
+
+
+class Hit(msgspec.Struct):
+    """A record that a search found. A higher score is better."""
+
+    record: Record
+    score: float
+
+
+class StateSearchResponse(msgspec.Struct):
+    hits: list[Hit]
+    served_at: int
+
+
+async def search(caller: Caller, request: StateSearchRequest) -> StateSearchResponse:
+    """Find the records of an agent that best match keywords, best first."""
+    client, agent_id = caller.client, request.agent_id
+    served_at = await _commit_ts(client, agent_id, request.at)
+    limit = request.offset + request.limit
+    found = await client.search(
+        agent_id, request.query, prefix=request.prefix, at=served_at, limit=limit
+    )
+    hits = [
+        Hit(Record.of(client.namespace, agent_id, hit.record, rank), hit.score)
+        for rank, hit in enumerate(found, 1)
+    ]
+    return StateSearchResponse(hits[request.offset :], served_at)
+
+
+CALLS = [
+    Call("state/get", get),
+    Call("state/get_many", get_many),
+    Call("state/scan", scan),
+    Call("state/keys", keys),
+    Call("state/search", search),
+]
