@@ -101,7 +101,7 @@ def test_filters_match_sqlite_and_what_only_postgres_supports(stores, report_con
         return [outcome(search, store) for store in stores]
 
     operators = ["$eq", "$ne", "$gt", "$gte", "$lt", "$lte"]
-    filters = [{"field": value} for value in [*scalars, [1, 2], {}, {"a": 1}, {"$in": [1]}]]
+    filters = [{"field": value} for value in [*scalars, [1, 2], {}, {"a": 1}, {"$like": 1}]]
     filters += [{"field": {name: value}} for name, value in product(operators, scalars[1:])]
     filters += [{"field": {"$ne": None}}, {"field.a": 1}, {"field.a": {"$gt": 2}}]
     for filter in filters:

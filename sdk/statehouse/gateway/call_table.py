@@ -7,6 +7,7 @@ from statehouse.gateway.calls import (
     agents,
     commit,
     history,
+    langgraph_store,
     state,
 )
 
@@ -17,6 +18,7 @@ CALLS: Final[dict[str, Call]] = {
         commit,
         history,
         agents,
+        langgraph_store,
     )
     for call in area.CALLS
 }

@@ -1,8 +1,8 @@
 """Attributes the store's reads and writes to the graph step that is calling it."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 from langchain_core.runnables.config import var_child_runnable_config
 
@@ -13,17 +13,25 @@ from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs, Ta
 from statehouse.integrations.langgraph.store_layout import WRITER_NAME_CHARS_MAX
 
 
+class StepName(NamedTuple):
+    """How a store write names the step that made it. Each part is None if it is unknown."""
+
+    thread_id: object = None
+    node: object = None
+    step: object = None
+
+
 @dataclass(frozen=True, slots=True)
 class CallingStep:
     """The step that is calling the store. Outside a graph, it records nothing.
 
     Attributes:
-        config: The step's `RunnableConfig`.
+        name: Its thread, node and number.
         namespace: The store's namespace.
         recorder: The saver's inputs and the task, if the saver is ours and in the store's cluster.
     """
 
-    config: Mapping[str, Any] = field(default_factory=dict)
+    name: StepName
     namespace: str = ""
     recorder: tuple[StepInputs, Task] | None = None
 
@@ -51,12 +59,7 @@ class CallingStep:
 
     def names(self) -> dict[str, str]:
         """Return the `extra` metadata that names the thread and step."""
-        metadata = self.config.get("metadata", {})
-        names = {
-            "thread_id": self.config.get("configurable", {}).get("thread_id"),
-            "node": metadata.get("langgraph_node"),
-            "step": metadata.get("langgraph_step"),
-        }
+        names = self.name._asdict()
         if self.recorder is not None and (task := self.recorder[1]).has_returned:
             innermost_first = sorted(task.checkpoints, key=len, reverse=True)
             names[BACKGROUND_TASKS] = " ".join(map(task.id_in, innermost_first))
@@ -83,21 +86,24 @@ class CallingStep:
                 tx.link(graph.thread, graph.checkpoint(checkpoint_id), namespace=namespace)
         if task.has_returned:
             # No commit of the thread will record what the background work read.
-            Inputs(inputs.reads_of(task)).add_to(tx, task.graph.thread)
+            Inputs(inputs.peek(task).reads).add_to(tx, task.graph.thread)
 
 
 def calling_step(client: AsyncStatehouse) -> CallingStep:
     """Return the step of the current context. The client must have made a call already."""
     config: Any = var_child_runnable_config.get() or {}
-    settings = config.get("configurable", {})
+    settings, metadata = config.get("configurable", {}), config.get("metadata", {})
+    name = StepName(
+        settings.get("thread_id"), metadata.get("langgraph_node"), metadata.get("langgraph_step")
+    )
     inputs = getattr(settings.get("__pregel_checkpointer"), "step_inputs", None)
     cluster_id, namespace = location_of(client)
     # Versions and commit numbers mean nothing in another cluster.
     location = inputs.location if isinstance(inputs, StepInputs) else None
     if inputs is None or location is None or location.cluster_id != cluster_id:
-        return CallingStep(config)
+        return CallingStep(name)
     task = _task_of(settings)
-    return CallingStep(config, namespace, None if task is None else (inputs, task))
+    return CallingStep(name, namespace, None if task is None else (inputs, task))
 
 
 def _task_of(settings: Mapping[str, Any]) -> Task | None:

@@ -145,11 +145,11 @@ class StepInputs:
             if pending := self._threads.get(task.graph.thread, {}).get(task.id):
                 pending.writes = [*pending.writes, commit_ts][-WRITES_MAX:]
 
-    def reads_of(self, task: Task) -> Reads:
-        """Return the reads of a task that no commit of its thread has recorded."""
+    def peek(self, task: Task) -> Inputs:
+        """Return the reads and writes of a task that no commit of its thread has recorded."""
         with self._lock:
             pending = self._threads.get(task.graph.thread, {}).get(task.id)
-            return dict(pending.reads) if pending else {}
+            return Inputs(dict(pending.reads), [], list(pending.writes)) if pending else Inputs()
 
     def resume(self, thread: str, checkpoint_id: str) -> None:
         """Record that tasks of a checkpoint have already run, perhaps in another process."""

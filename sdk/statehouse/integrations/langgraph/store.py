@@ -27,7 +27,7 @@ from statehouse.integrations._base.awaitables import AwaitableInt, FinishedFutur
 from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.integrations._base.clients import ClientOrUrl, Clients
 from statehouse.integrations.langgraph import store_reader, store_search, store_writer
-from statehouse.integrations.langgraph.provenance import calling_step
+from statehouse.integrations.langgraph.provenance import CallingStep, calling_step
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.store_index import StoreIndex
 from statehouse.integrations.langgraph.store_items import StoredItem, copy_result
@@ -193,7 +193,14 @@ class StatehouseStore(SqlReplacement, BaseStore):
                 on_progress(progress)
         return progress
 
-    async def _batch(self, client: AsyncStatehouse, ops: list[Any], is_blocking: bool) -> list[Any]:
+    async def _batch(
+        self,
+        client: AsyncStatehouse,
+        ops: list[Any],
+        is_blocking: bool,
+        step_of: Callable[[AsyncStatehouse], CallingStep] = calling_step,
+        attempt: store_writer.Attempt | None = None,
+    ) -> list[Any]:
         """Do the reads of all operations, then commit the writes."""
         for op in ops:
             validate_op_namespace(op)
@@ -206,12 +213,11 @@ class StatehouseStore(SqlReplacement, BaseStore):
             op_results = await self._read_admitted(client, ops)
         else:
             op_results = [await self._read_coalesced(client, ops[0])]
-        step = calling_step(client)
+        step = step_of(client)
         for op, (items, result, hits) in zip(ops, op_results, strict=True):
             results.append(result)
             if isinstance(op, PutOp):
-                old = next((item for item in items if item.row.exists), None)
-                changes.append(store_writer.change_of(op, old))
+                changes.append(store_writer.change_of(op, items[0]))
                 continue
             # Record misses too: the step may depend on an item's absence.
             rows = (
@@ -232,7 +238,8 @@ class StatehouseStore(SqlReplacement, BaseStore):
         if changes or to_refresh:
             async with nullcontext() if is_blocking else self._calls.admitted():
                 await store_writer.refresh(client, to_refresh)
-                await store_writer.write(client, changes, self._erase_on_delete, step)
+                writer = store_writer.Writer(client, step, attempt or store_writer.Attempt())
+                await writer.write(changes, self._erase_on_delete)
         return results
 
     async def _read_all(self, client: AsyncStatehouse, ops: list[Any]) -> list[_OpResult]:

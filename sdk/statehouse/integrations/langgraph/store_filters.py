@@ -1,7 +1,8 @@
 """The store's filters and namespace patterns.
 
 They give the results of LangGraph's SQLite store, and also accept what only its PostgreSQL store
-supports: any field name, and `$eq` or `$ne` with a list or an object.
+supports: any field name, and `$eq` or `$ne` with a list or an object. `$in` and `$nin` are from
+LangGraph.js.
 """
 
 import json
@@ -24,7 +25,8 @@ _COMPARISONS: Final = {
     "$lt": operator.lt,
     "$lte": operator.le,
 }
-_OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS)
+_LIST_OPERATORS: Final = ("$in", "$nin")
+_OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *_LIST_OPERATORS)
 _LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 
 
@@ -32,14 +34,16 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
     """Return a function that tests an item's value.
 
     Raises:
-        InvalidRequestError: An operator is unknown.
+        InvalidRequestError: An operator is unknown, or lacks its list.
     """
     conditions = [
         (field, name, operand if isinstance(operand, float) else to_json(operand))
         for field, clause in (filter or {}).items()
         for name, operand in (clause if isinstance(clause, dict) else {"$eq": clause}).items()
     ]
-    for field, name, _ in conditions:
+    for field, name, operand in conditions:
+        if name in _LIST_OPERATORS and not isinstance(operand, list):
+            raise InvalidRequestError(f"{name} needs a list, got {operand!r:.60}")
         if name not in _OPERATORS:
             raise InvalidRequestError(
                 f"Unsupported operator: {name}. Use one of {', '.join(_OPERATORS)}, or"
@@ -73,6 +77,10 @@ def _evaluate_operator(value: Any, name: str, operand: Any) -> bool:
         return bool(value == operand)
     if name == "$ne":
         return value is not None and bool(value != operand)
+    if name == "$in":
+        return value in operand
+    if name == "$nin":
+        return value is not None and value not in operand
     if value is None or operand is None:
         return False
     if isinstance(operand, int | float):

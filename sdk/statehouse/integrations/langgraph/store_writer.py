@@ -2,12 +2,22 @@
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from langgraph.store.base import PutOp
 
-from statehouse import AsyncStatehouse, Attached, Embedding, PermissionDeniedError, StateResult
+from statehouse import (
+    AsyncStatehouse,
+    AsyncTransaction,
+    Embedding,
+    Get,
+    IdempotencyKeyError,
+    PermissionDeniedError,
+    StateResult,
+)
 from statehouse._values import codec
+from statehouse._values.names import fit_name
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations.langgraph.provenance import CallingStep
@@ -24,31 +34,39 @@ ACTOR: Final = "langgraph"
 
 
 class Change(NamedTuple):
-    """A put or a delete, with the item that it replaces."""
+    """A put or a delete, with the item that it replaces, which may not exist."""
 
     op: PutOp
-    old: StoredItem | None
+    old: StoredItem
     value: dict[str, Any] | None
     """None for a delete."""
     details: dict[str, Any]
     embedding: Embedding | None = None
 
-
-class _Write(NamedTuple):
-    """A change, as it is stored."""
-
-    address: tuple[str, str]
-    value: Attached | None
-    ttl_minutes: float | None
+    @property
+    def address(self) -> tuple[str, str]:
+        """The item's agent id and key."""
+        return item_address(self.op.namespace, self.op.key)
 
 
-def change_of(op: PutOp, old: StoredItem | None) -> Change:
+@dataclass(slots=True)
+class Attempt:
+    """One attempt at a batch.
+
+    Attributes:
+        idempotency_key: The same in all attempts, if the batch may be repeated.
+        has_written: Whether a commit has succeeded, even if the attempt failed later.
+    """
+
+    idempotency_key: str | None = None
+    has_written: bool = False
+
+
+def change_of(op: PutOp, old: StoredItem) -> Change:
     """Prepare a put. Raises TypeError if its value is not JSON serializable."""
     if op.value is None:
         return Change(op, old, None, {})
     details: dict[str, Any] = {}
-    if old is not None:
-        details["created_at"] = old.created_at.isoformat()
     if op.ttl is not None:
         details["has_ttl"] = True
     if op.index is not None:
@@ -56,36 +74,80 @@ def change_of(op: PutOp, old: StoredItem | None) -> Change:
     return Change(op, old, to_json(dict(op.value)), details)
 
 
-async def write(
-    client: AsyncStatehouse, changes: Sequence[Change], erase: bool, step: CallingStep
-) -> None:
-    """Commit the last change of each item. Large batches take several commits.
+@dataclass(frozen=True, slots=True)
+class Writer:
+    """Commits the changes of one batch, on behalf of a step."""
 
-    With `erase`, deleted items are erased first, even if the batch writes them again.
-    """
-    last_change_by_key = {
-        item_address(change.op.namespace, change.op.key): change for change in changes
-    }
-    pending = [
-        _Write(address, _stored_value(change), change.op.ttl)
-        for address, change in last_change_by_key.items()
-        if change.value is not None or (change.old and not erase)
-    ]
-    # This rejects a value that is too large before anything is erased or written.
-    split_writes = list(batches(pending, _size_bytes))
-    for change in changes if erase else ():
-        if change.value is None:
-            agent_id, key = item_address(change.op.namespace, change.op.key)
-            await erase_values(client, agent_id, keys=[key], actor=ACTOR, reason="store")
-    for batch in split_writes:
-        async with client.begin_transaction(actor=ACTOR, reason="store", extra=step.names()) as tx:
-            step.link(tx)
-            for address, value, ttl_minutes in batch:
-                if value is None:
-                    tx.delete(*address)
-                else:
-                    tx.put(*address, value, ttl=server_ttl(ttl_minutes))
-        step.wrote(tx.commit_ts)
+    client: AsyncStatehouse
+    step: CallingStep
+    attempt: Attempt
+
+    async def write(self, changes: Sequence[Change], erase: bool) -> None:
+        """Commit the last change of each item. Large batches take several commits.
+
+        With `erase`, deleted items are erased first, even if the batch writes them again.
+        """
+        last_changes = {change.address: change for change in changes}
+        # This rejects a value that is too large before anything is erased or written.
+        parts = list(batches(last_changes.values(), _size_bytes))
+        for number, change in enumerate(changes if erase else ()):
+            if change.value is None:
+                is_rewritten = last_changes[change.address].value is not None
+                await self._erase(change, f"erase {number}", is_rewritten)
+        for number, part in enumerate(parts):
+            if needed := [
+                change
+                for change in part
+                if change.value is not None or (change.old.row.exists and not erase)
+            ]:
+                await self._commit(needed, f"write {number}")
+
+    async def _erase(self, change: Change, name: str, is_rewritten: bool) -> None:
+        before = 0
+        if self.attempt.idempotency_key is not None:
+            if change.old.row.committed_at is None and not is_rewritten:
+                return
+            # An erasure has no idempotency key. A deletion that has one sets its bound, so that a
+            # repeat spares the values that were written since.
+            before = await self._commit([change], name)
+        agent_id, key = change.address
+        await erase_values(
+            self.client, agent_id, keys=[key], before=before, actor=ACTOR, reason="store"
+        )
+        self.attempt.has_written = True
+
+    async def _commit(self, changes: Sequence[Change], name: str) -> int:
+        """Commit once. `name` identifies this commit of the batch in every attempt."""
+        key = self.attempt.idempotency_key
+        tx = self.client.begin_transaction(
+            actor=ACTOR,
+            reason="store",
+            extra=self.step.names(),
+            idempotency_key=None if key is None else fit_name(f"langgraph/store/{name}/{key}"),
+        )
+        try:
+            async with tx:
+                self.step.link(tx)
+                for change in changes:
+                    _buffer(tx, change)
+                commit_ts = await tx.commit()
+        except IdempotencyKeyError as error:
+            # A repeat finds other items than the first attempt, so its records can differ.
+            commit_ts = error.commit_ts
+            if not await self._were_applied(changes, commit_ts):
+                raise
+        self.attempt.has_written = True
+        self.step.wrote(commit_ts)
+        return commit_ts
+
+    async def _were_applied(self, changes: Sequence[Change], commit_ts: int) -> bool:
+        """Return whether the items had these values after a commit, as far as they are readable."""
+        rows = await self.client.read(*(Get(*change.address, at=commit_ts) for change in changes))
+        items = [StoredItem("", row) for row in rows]
+        return all(
+            item.row.erased or change.value == (item.value if item.row.exists else None)
+            for change, item in zip(changes, items, strict=True)
+        )
 
 
 async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
@@ -116,10 +178,19 @@ async def attach(client: AsyncStatehouse, items: Iterable[tuple[StoredItem, byte
     return written
 
 
-def _stored_value(change: Change) -> Attached | None:
+def _buffer(tx: AsyncTransaction, change: Change) -> None:
+    op, old, value, details, embedding = change
+    if value is None:
+        tx.delete(*change.address)
+        return
+    if old.row.exists:
+        details = {"created_at": old.created_at.isoformat()} | details
+    stored = stored_form(op.namespace, op.key, value, details, embedding)
+    tx.put(*change.address, stored, ttl=server_ttl(op.ttl))
+
+
+def _size_bytes(change: Change) -> int:
+    """This ignores the item that is replaced, so that every attempt splits a batch alike."""
     op, _, value, details, embedding = change
-    return None if value is None else stored_form(op.namespace, op.key, value, details, embedding)
-
-
-def _size_bytes(write: _Write) -> int:
-    return len("".join(write.address).encode()) + codec.encode(write.value).size_bytes
+    stored = None if value is None else stored_form(op.namespace, op.key, value, details, embedding)
+    return len("".join(change.address).encode()) + codec.encode(stored).size_bytes

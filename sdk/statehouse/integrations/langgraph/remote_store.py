@@ -1,0 +1,119 @@
+"""The store for a graph that runs in another process, such as one of LangGraph.js.
+
+It keeps nothing between calls. The caller names its step and supplies the vectors, and carries the
+step's reads and writes to its saver. See docs/design/integrations.md#the-store-of-langgraphjs.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from langchain_core.embeddings import Embeddings
+
+from statehouse import AsyncStatehouse, EmbeddingError, InvalidRequestError, StateResult
+from statehouse.integrations._base.bridge import Location, location_of
+from statehouse.integrations.langgraph.provenance import CallingStep, StepName
+from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs, Task
+from statehouse.integrations.langgraph.store import StatehouseStore
+from statehouse.integrations.langgraph.store_writer import Attempt
+
+
+class RemoteTask(NamedTuple):
+    """A task whose saver records provenance.
+
+    Attributes:
+        task: The task.
+        saver: Where its thread is stored.
+        reads: If it has returned: the namespace, agent, record and rank of each read since.
+    """
+
+    task: Task
+    saver: Location
+    reads: Sequence[tuple[str, str, StateResult, int]] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Vectors:
+    """What the caller's embedding model has computed so far, by text."""
+
+    documents: Mapping[str, list[float]] = field(default_factory=dict)
+    queries: Mapping[str, list[float]] = field(default_factory=dict)
+
+
+class MissingVectorsError(Exception):
+    """The batch needs the vectors of these texts. Nothing was written."""
+
+    def __init__(self, documents: Sequence[str] = (), queries: Sequence[str] = ()) -> None:
+        super().__init__("the caller has not embedded all texts")
+        self.documents, self.queries = list(documents), list(queries)
+
+
+_vectors: ContextVar[Vectors] = ContextVar("vectors")
+
+
+class _SuppliedEmbeddings(Embeddings):
+    """Looks texts up in the vectors of the current call."""
+
+    def embed_documents(self, texts: list[str]) -> list[list[float]]:
+        known, texts = _vectors.get().documents, list(map(_well_formed, texts))
+        if missing := [text for text in dict.fromkeys(texts) if text not in known]:
+            raise MissingVectorsError(documents=missing)
+        return [known[text] for text in texts]
+
+    def embed_query(self, text: str) -> list[float]:
+        known, text = _vectors.get().queries, _well_formed(text)
+        if text not in known:
+            raise MissingVectorsError(queries=[text])
+        return known[text]
+
+
+class RemoteStore(StatehouseStore):
+    """A `StatehouseStore` whose `index` has no "embed"."""
+
+    def __init__(
+        self, client: AsyncStatehouse, index: Mapping[str, Any] | None, erase_on_delete: bool
+    ) -> None:
+        index = None if index is None else {**index, "embed": _SuppliedEmbeddings()}
+        super().__init__(client, index=index, erase_on_delete=erase_on_delete)
+
+    async def run(
+        self,
+        ops: list[Any],
+        name: StepName,
+        remote: RemoteTask | None,
+        vectors: Vectors,
+        attempt: Attempt,
+    ) -> tuple[list[Any], Inputs]:
+        """Run a batch like `abatch`. Return its results, and what the saver must record.
+
+        Raises:
+            MissingVectorsError: Repeat the call with more vectors.
+            InvalidRequestError: An operation or a vector is invalid.
+        """
+        inputs = StepInputs()
+
+        def step_of(client: AsyncStatehouse) -> CallingStep:
+            # Versions and commit numbers mean nothing in another cluster.
+            if remote is None or remote.saver.cluster_id != location_of(client).cluster_id:
+                return CallingStep(name)
+            inputs.location = remote.saver
+            for namespace, agent_id, record, rank in remote.reads:
+                inputs.add(remote.task, namespace, [(agent_id, record, rank)])
+            return CallingStep(name, client.namespace, (inputs, remote.task))
+
+        token = _vectors.set(vectors)
+        try:
+            results = await self._batch(self._client, ops, False, step_of, attempt)
+        except EmbeddingError as error:
+            if isinstance(error.__cause__, MissingVectorsError):
+                raise error.__cause__ from None
+            raise InvalidRequestError(str(error)) from None
+        finally:
+            _vectors.reset(token)
+        return results, Inputs() if remote is None else inputs.peek(remote.task)
+
+
+def _well_formed(text: str) -> str:
+    """Replace unpaired surrogates, which no model accepts."""
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

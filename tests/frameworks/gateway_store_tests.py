@@ -1,0 +1,126 @@
+"""`langgraph/store/batch`, and the inputs that a client carries from it to the saver."""
+
+import json
+from uuid import uuid4
+
+import pytest
+from statehouse.integrations.langgraph import StatehouseStore
+
+from statehouse import Statehouse
+from tests.helpers.gateway import running_gateway
+
+BATCH = "langgraph/store/batch"
+AGENT = "store/u"
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("gateway") / "data"
+    with Statehouse(directory) as client, running_gateway(directory) as gateway:
+        yield client, gateway
+
+
+@pytest.fixture
+def client(served):
+    return served[0].with_options(namespace=f"test-{uuid4()}")
+
+
+@pytest.fixture
+def gateway(served, client):
+    return served[1]._replace(namespace=client.namespace)
+
+
+def put(key, value, **fields):
+    text = None if value is None else json.dumps(value)
+    return {"op": "put", "namespace": ["u"], "key": key, "value": text, **fields}
+
+
+def get(key, namespace="u"):
+    return {"op": "get", "namespace": [namespace], "key": key}
+
+
+def step(cluster_id, namespace, **fields):
+    saver = {"cluster_id": cluster_id, "namespace": namespace}
+    task = {"saver": saver, "id": "task", "path": "node:task", "checkpoints": {"": "1"}}
+    return {"thread_id": "t", "node": "node", "step": 1, "task": task | fields}
+
+
+def send(gateway, key, *operations, **fields):
+    response = gateway.request(BATCH, {"operations": operations, **fields}, idempotency_key=key)
+    assert response.status == 200, response.body
+    return response.body
+
+
+def test_a_repeat_writes_nothing_even_after_other_writes(client, gateway):
+    store = StatehouseStore(client)
+    store.put(("u",), "deleted", {})
+    # These take two commits, and the first attempt changes what the second finds.
+    operations = [put("deleted", None), *(put(str(number), {}) for number in range(1001))]
+    send(gateway, "once", *operations)
+    for key in ("deleted", "0", "1000"):
+        store.put(("u",), key, {"later": True})
+    before = client.scan_prefix(AGENT, "")
+    send(gateway, "once", *operations)
+    after = client.scan_prefix(AGENT, "")
+    assert [(row.key, row.version) for row in after] == [(row.key, row.version) for row in before]
+    assert (len(after), len(list(client.replay(AGENT)))) == (1002, 6)
+
+
+def test_a_key_that_is_reused_for_other_writes_is_rejected(client, gateway):
+    send(gateway, "once", put("a", {"n": 1}))
+    for other in (put("a", {"n": 2}), put("a", None), put("b", {"n": 1})):
+        error = gateway.error(BATCH, {"operations": [other]}, idempotency_key="once")
+        assert error == (422, "IdempotencyKey", "no")
+    assert [row.value for row in client.scan_prefix(AGENT, "")] == [{"n": 1}]
+
+
+def test_a_repeated_erasure_spares_later_values(client, gateway):
+    old = [client.put(AGENT, key, {"secret": 1}) for key in (":a", ":b")]
+    operations = [put(key, None) for key in "abcd"] + [put("b", {"n": 2}), put("c", {"n": 3})]
+    send(gateway, "once", *operations, erase_on_delete=True)
+    client.put(AGENT, ":a", {"n": 1})
+    send(gateway, "once", *operations, erase_on_delete=True)
+    assert [row.value["n"] for row in client.scan_prefix(AGENT, "")] == [1, 2, 3]
+    assert all(client.get_state(AGENT, key, at=old[1]).erased for key in (":a", ":b"))
+    assert client.get_state(AGENT, ":d").version == 0
+
+
+def test_nothing_is_written_until_all_vectors_are_there(client, gateway):
+    search = {"op": "search", "namespace_prefix": ["u"], "query": "q"}
+    operations, index = [put("a", {"text": "d"}), search], {"model": "m", "dims": 2}
+    vectors = {"documents": [], "queries": []}
+    for kind, text in [("queries", "q"), ("documents", '{"text": "d"}')]:
+        response = send(gateway, "once", *operations, index=index, vectors=vectors)
+        assert response["missing_vectors"] == {"documents": [], "queries": [], kind: [text]}
+        assert client.list_agents() == []
+        vectors[kind].append([text, [1, 0]])
+    assert "missing_vectors" not in send(gateway, "once", *operations, index=index, vectors=vectors)
+    assert client.get_state(AGENT, ":a").embedding.model == "m"
+
+
+@pytest.mark.parametrize(
+    "invalid",
+    [
+        put("a", [1]),
+        put("a", {}) | {"value": "{"},
+        put("a", {}) | {"value": '{"a":' * 5000 + "1" + "}" * 5000},
+        put("a", {}) | {"value": '{"a":' * 600 + "1" + "}" * 600},
+        put("a", {}) | {"namespace": []},
+        put("\ud83d", {}),
+        get("a", "a.b"),
+        {"op": "search", "namespace_prefix": [], "filter": '{"a": {"$in": 1}}'},
+        {"op": "search", "namespace_prefix": [], "limit": -1},
+    ],
+)
+def test_an_invalid_operation_stops_the_whole_batch(client, gateway, invalid):
+    status, _, _ = gateway.error(BATCH, {"operations": [put("valid", {}), invalid]})
+    assert (status, client.list_agents()) == (400, [])
+
+
+def test_a_saver_in_another_cluster_gets_no_receipts_and_no_links(client, gateway):
+    client.put(AGENT, ":a", {})
+    operations = [get("a"), put("b", {})]
+    response = send(gateway, "once", *operations, step=step("another", client.namespace))
+    assert (response["reads"], response["store_writes"]) == ([], [])
+    write = client.explain(AGENT, ":b").root
+    assert write.metadata.extra == {"thread_id": "t", "node": "node", "step": "1"}
