@@ -73,10 +73,12 @@ nav:
       - Examples:
           - examples/research-agent.md
           - examples/langgraph-refunds.md
+          - examples/chat-refunds.md
   - Frameworks:
       - integrations/README.md
       - integrations/langgraph.md
       - integrations/fastapi.md
+      - sdk/chat.md
       - integrations/openai-agents.md
       - integrations/google-adk.md
       - integrations/claude.md

@@ -21,6 +21,7 @@ EXTRA_PAGES = {
     "CONTRIBUTING.md": "contributing.md",
     "SECURITY.md": "security.md",
     "examples/agent_research/README.md": "examples/research-agent.md",
+    "examples/chat_refunds/README.md": "examples/chat-refunds.md",
     "examples/langgraph_refunds/README.md": "examples/langgraph-refunds.md",
 }
 ICON = "sdk/statehouse/console/static/icon.svg"

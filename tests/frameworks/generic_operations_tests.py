@@ -16,6 +16,7 @@ from pydantic_ai.messages import ModelRequest, UserPromptPart
 from statehouse.cli.main import cli
 from statehouse.errors import LostValueError
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
+from statehouse.integrations.chat import AsyncChat
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.mcp_server.graph import Graph
@@ -61,6 +62,30 @@ class OpenAI(Driver):
 class OpenAIPop(OpenAI):
     async def delete(self):
         while await self.store().pop_item():
+            pass
+
+
+class Chat(Driver):
+    prefix, items = "chat/", "item/"
+
+    def store(self):
+        return AsyncChat(self.name, self.client, **self.options)
+
+    async def add(self, text):
+        async with self.store().step() as step:
+            await step.get("policy", "limit")
+            step.append({"role": "user", "content": text})
+
+    async def read(self):
+        return [message["content"] for message in await self.store().messages()]
+
+    async def delete(self):
+        await self.store().delete()
+
+
+class ChatPop(Chat):
+    async def delete(self):
+        while await self.store().pop():
             pass
 
 
@@ -184,7 +209,7 @@ class McpGraph(Driver):
         await self.store().delete_entities(await self.read())
 
 
-CONVERSATIONS = [OpenAI, Adk, Claude, ClaudeSubagent, Pydantic]
+CONVERSATIONS = [Chat, OpenAI, Adk, Claude, ClaudeSubagent, Pydantic]
 COLLECTIONS = [AnthropicFiles, McpMemory, McpGraph]
 ALL = [*CONVERSATIONS, *COLLECTIONS]
 
@@ -304,7 +329,7 @@ async def test_an_erased_message_is_skipped_or_a_typed_error(client, kind, erase
         assert await driver.read() == [text for text in "abc" if text != erased]
 
 
-@pytest.mark.parametrize("kind", [*ALL, OpenAIPop])
+@pytest.mark.parametrize("kind", [*ALL, ChatPop, OpenAIPop])
 async def test_erase_on_delete_leaves_no_content_and_keeps_other_data(statehouse, client, kind):
     driver, other = kind(client, "s", erase_on_delete=True), kind(client, "s2")
     await driver.delete()
@@ -321,7 +346,7 @@ async def test_erase_on_delete_leaves_no_content_and_keeps_other_data(statehouse
     assert await driver.read() == ["later"]
 
 
-@pytest.mark.parametrize("kind", [*ALL, OpenAIPop])
+@pytest.mark.parametrize("kind", [*ALL, ChatPop, OpenAIPop])
 async def test_a_plain_delete_keeps_history(client, kind):
     driver, past = kind(client, "s"), kind(client, "past")
     (commit_ts,) = await add_texts(driver, "a")
@@ -330,7 +355,9 @@ async def test_a_plain_delete_keeps_history(client, kind):
     assert (await driver.read(), await past.read()) == ([], ["a"])
 
 
-@pytest.mark.parametrize("kind", [OpenAIPop, ClaudeSubagent, Pydantic, AnthropicFiles, McpGraph])
+@pytest.mark.parametrize(
+    "kind", [ChatPop, OpenAIPop, ClaudeSubagent, Pydantic, AnthropicFiles, McpGraph]
+)
 async def test_the_next_delete_finishes_an_interrupted_erasure(
     statehouse, client, kind, monkeypatch
 ):

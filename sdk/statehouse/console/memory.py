@@ -17,8 +17,9 @@ from statehouse import (
 from statehouse.console import formatting
 from statehouse.console.markdown import excerpt
 from statehouse.console.queries import NamespaceView
-from statehouse.conversations import AgentCommit, Step
+from statehouse.conversations import AgentCommit, Step, is_framework_key
 from statehouse.conversations.causes import question_before, replaced_value
+from statehouse.integrations.chat.layout import HAS_WRITES
 from statehouse.integrations.langgraph import store_layout as store
 from statehouse.integrations.langgraph.layout import STORE_WRITES
 
@@ -81,6 +82,28 @@ async def accesses(view: NamespaceView, agent_id: str, steps: Sequence[Step]) ->
 
 
 async def _writes(view: NamespaceView, step_event: ReplayEvent) -> list[Read]:
+    """Return what a step wrote besides its messages."""
+    if HAS_WRITES in step_event.metadata.extra:
+        return await _joint_writes(view, step_event)
+    return await _store_writes(view, step_event)
+
+
+async def _joint_writes(view: NamespaceView, step_event: ReplayEvent) -> list[Read]:
+    """Return the other keys in a chat's commit, which the replay of one agent leaves out."""
+    at, written = step_event.commit_ts, []
+    with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
+        for own in [item for item in step_event.operations if item.key][:1]:
+            commit = (await view.client.explain(own.agent_id, own.key, at, limit=1)).root
+            # Operations on agents that the user may not read have no key.
+            written += [
+                Read(item.namespace, item.agent_id, item.key, item.version, at)
+                for item in (commit.operations if commit else ())
+                if item.key and not is_framework_key(item.agent_id, item.key)
+            ]
+    return written
+
+
+async def _store_writes(view: NamespaceView, step_event: ReplayEvent) -> list[Read]:
     """Return the store items that a step wrote, if the store is in the same namespace."""
     commit_numbers = step_event.metadata.extra.get(STORE_WRITES, "").split()[-WRITES_MAX:]
     written: list[Read] = []

@@ -73,6 +73,10 @@ async def question_before(client: Client, commit: AgentCommit) -> str:
             )
         )
         messages = [message for earlier in page.steps for message in earlier.messages]
+        if any(item.role != "user" for item in step.messages):
+            # What the user said after the step's own work did not lead to it.
+            while messages and (messages[-1].role, messages[-1].step_id) == ("user", step.id):
+                messages.pop()
         return next((item.text for item in messages[::-1] if item.role == "user" and item.text), "")
     return ""
 

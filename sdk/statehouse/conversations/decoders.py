@@ -17,6 +17,7 @@ _ENTRY_POINT_GROUP: Final = "statehouse.decoders"
 
 _BUILT_IN: Final = (
     "statehouse.integrations.langgraph.decoder.thread:LangGraphDecoder",
+    "statehouse.integrations.chat.decoder:ChatDecoder",
     "statehouse.integrations.openai_agents.decoder:OpenAIAgentsDecoder",
     "statehouse.integrations.google_adk.decoder:GoogleAdkDecoder",
     "statehouse.integrations.claude.decoder:ClaudeDecoder",

@@ -24,6 +24,12 @@ def image_url(block: Any) -> str:
             | {"kind": "image-url", "url": str(url)}  # Pydantic AI
         ):
             return url
+        case {"image": {"format": str(kind), "source": {"bytes": str(data)}}}:  # Bedrock
+            return f"data:image/{kind};base64,{data}"
+        case {"type": "image", "image": str(url)} if ":" in url:  # AI SDK
+            return url
+        case {"type": "file", "mediaType": str(kind), "url": str(url)}:  # AI SDK
+            return url if kind.startswith("image/") else ""
         case {"file_data": {"mime_type": str(kind), "file_uri": str(url)}}:  # Google
             return url if kind.startswith("image/") else ""
         case (
@@ -31,6 +37,8 @@ def image_url(block: Any) -> str:
             | {"mime_type": str(kind), "base64": str(data)}  # LangChain 1
             | {"mime_type": str(kind), "data": str(data)}  # LangChain 0.3
             | {"inline_data": {"mime_type": str(kind), "data": str(data)}}  # Google
+            | {"type": "image", "mediaType": str(kind), "image": str(data)}  # AI SDK
+            | {"type": "image-data" | "media", "mediaType": str(kind), "data": str(data)}  # AI SDK
             | {"kind": "binary", "media_type": str(kind), "data": str(data)}  # Pydantic AI
         ) if kind.startswith("image/"):
             # Pydantic writes bytes in the URL-safe alphabet, which a data URL does not accept.

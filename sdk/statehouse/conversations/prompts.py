@@ -7,23 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from statehouse.conversations import responses
-from statehouse.conversations.content import (
-    as_dict,
-    as_list,
-    as_text,
-    reasoning_of,
-    role_of,
-    text_of,
-    tool_call,
-    tool_calls_of,
-    tool_results_of,
-)
+from statehouse.conversations.content import as_dict, as_list, as_text, text_of
+from statehouse.conversations.formats import messages_of, text_in
 from statehouse.conversations.model import Message
 
 _SYSTEM_FIELDS: Final = ("system", "instructions", "systemInstruction", "system_instruction")
 _MESSAGE_FIELDS: Final = ("messages", "input", "contents", "prompt")
-_MEDIA_PARTS: Final = ("inlineData", "fileData", "executableCode", "codeExecutionResult")
 _ITEM_DONE_EVENT: Final = "response.output_item.done"
 _TEXT_DELTA_FIELDS: Final = ("text", "thinking", "partial_json")
 
@@ -53,7 +42,7 @@ def prompt_of(body: dict[str, Any]) -> Prompt:
     for name in _SYSTEM_FIELDS:
         if content := parameters.pop(name, None):
             parts = as_dict(content).get("parts")
-            messages.append(Message("system", _parts_text(parts) if parts else text_of(content)))
+            messages.append(Message("system", text_in(parts or content)))
     for name in _MESSAGE_FIELDS:
         content = parameters.pop(name, [])
         if isinstance(content, list) and all(isinstance(item, dict | str) for item in content):
@@ -100,63 +89,9 @@ def _messages(items: Iterable[Any]) -> list[Message]:
 def _messages_of(item: Any) -> list[Message]:
     if not isinstance(item, dict):
         return [Message("user", as_text(item))]
-    if "parts" in item:
-        return _google_messages(item)
-    if "role" in item:
-        return _chat_messages(item)
-    # Google's Interactions API.
-    if role := {"user_input": "user", "model_output": "assistant"}.get(as_text(item.get("type"))):
-        return _chat_messages(item | {"role": role})
-    if item.get("type") == "function_result":
-        return [Message("tool", text_of(item.get("result")), name=as_text(item.get("name")))]
     if item.get("type") == "text":
         return [Message("user", as_text(item.get("text")))]
-    return [responses.message_of(item)]
-
-
-def _chat_messages(item: dict[str, Any]) -> list[Message]:
-    """Decode a message of Chat Completions or of Anthropic: its tool results, then the rest."""
-    content = item.get("content")
-    results, calls = tool_results_of(content), tool_calls_of(content)
-    for call in map(as_dict, as_list(item.get("tool_calls"))):
-        function = as_dict(call.get("function") or call.get("custom"))
-        arguments = function.get("arguments", function.get("input"))
-        calls.append(tool_call(call.get("id"), function.get("name"), arguments))
-    message = Message(
-        role_of(item["role"]),
-        text_of(content) or as_text(item.get("refusal")),
-        name=as_text(item.get("name")),
-        tool_calls=tuple(calls),
-        tool_call_id=as_text(item.get("tool_call_id")),
-        reasoning=reasoning_of(content)
-        or as_text(item.get("reasoning_content") or item.get("reasoning")),
-    )
-    return results if results and not message.text else [*results, message]
-
-
-def _google_messages(item: dict[str, Any]) -> list[Message]:
-    parts = [as_dict(part) for part in as_list(item["parts"])]
-    results = [
-        Message("tool", as_text(result.get("response")), name=as_text(result.get("name")))
-        for part in parts
-        if (result := as_dict(part.get("functionResponse")))
-    ]
-    calls = [as_dict(part["functionCall"]) for part in parts if "functionCall" in part]
-    message = Message(
-        role_of(item.get("role", "user")),
-        _parts_text([part for part in parts if not part.get("thought")]),
-        tool_calls=tuple(tool_call(*map(call.get, ("id", "name", "args"))) for call in calls),
-        reasoning=_parts_text([part for part in parts if part.get("thought")]),
-    )
-    return results if results and not message.text else [*results, message]
-
-
-def _parts_text(parts: list[dict[str, Any]]) -> str:
-    texts = (
-        as_text(part.get("text")) or " ".join(f"[{name}]" for name in _MEDIA_PARTS if name in part)
-        for part in parts
-    )
-    return "\n".join(filter(None, texts))
+    return messages_of(item)
 
 
 def _chat_choices(events: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -24,7 +24,7 @@ class Entry(NamedTuple):
 
 
 class SessionDecoder(Decoder):
-    """A `Decoder` for a list of JSON items under a key prefix. Each item is at most one step."""
+    """A `Decoder` for a list of JSON items under a key prefix. Each item is in at most one step."""
 
     @abstractmethod
     def items_prefix(self, path: str) -> str:
@@ -53,6 +53,10 @@ class SessionDecoder(Decoder):
         entries, has_earlier = await self.scan(source, self.items_prefix(path), limit, before)
         return entries, entries[0].row.key if has_earlier else None
 
+    async def combine(self, source: Source, pairs: Sequence[tuple[Entry, Step]]) -> list[Step]:
+        """Return the steps of consecutive entries, given the one that each has by itself."""
+        return [step for _, step in pairs]
+
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
     ) -> Conversation:
@@ -64,7 +68,10 @@ class SessionDecoder(Decoder):
     ) -> Conversation:
         """Read one page of a conversation."""
         entries, earlier_cursor = await self.page(source, path, limit, before)
-        steps = _link_steps([self._step_of(source, path, entry, path) for entry in entries])
+        pairs = [
+            (entry, step) for entry in entries if (step := self._step_of(source, path, entry, path))
+        ]
+        steps = _link_steps(await self.combine(source, pairs))
         conversation = Conversation(
             self.framework,
             source.agent_id,
@@ -94,7 +101,7 @@ class SessionDecoder(Decoder):
             if self.path_of(key) is not None
         ]
         rows = await source.versions([source.key(*item) for item in item_writes])
-        steps: list[Step | None] = []
+        pairs: dict[int, list[tuple[Entry, Step]]] = {}
         for (key, at), row in zip(item_writes, rows, strict=True):
             is_deleted = not isinstance(row, Placeholder) and not row.exists
             if is_deleted:
@@ -107,7 +114,9 @@ class SessionDecoder(Decoder):
             step = self._step_of(source, self.path_of(key) or "", entry, resume_path)
             if step is not None and is_deleted:
                 step = Step(key, at, removed=step.messages, path=step.path)
-            steps.append(step)
+            if step is not None:
+                pairs.setdefault(at, []).append((entry, step))
+        steps = [step for group in pairs.values() for step in await self.combine(source, group)]
         by_commit: dict[int, list[Step]] = {}
         for step in _link_steps(steps):
             by_commit.setdefault(step.commit_ts, []).append(step)
@@ -195,11 +204,11 @@ async def _erased_rows(source: Source, prefix: str, boundary: StateResult | None
     ]
 
 
-def _link_steps(decoded_steps: list[Step | None]) -> list[Step]:
+def _link_steps(decoded_steps: list[Step]) -> list[Step]:
     """Name each tool result after its call, and mark where runs start."""
     steps: list[Step] = []
     tools: dict[str, str] = {}
-    for step in filter(None, decoded_steps):
+    for step in decoded_steps:
         tools |= {call.id: call.name for message in step.messages for call in message.tool_calls}
         messages = tuple(
             replace(message, name=tools.get(message.tool_call_id, ""))

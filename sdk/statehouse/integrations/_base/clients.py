@@ -62,6 +62,11 @@ class Clients:
         self._lock = threading.RLock()
 
     @property
+    def namespace(self) -> str:
+        """The namespace of both clients."""
+        return self._template.namespace
+
+    @property
     def blocking(self) -> Statehouse:
         """The client for synchronous callers."""
         if isinstance(self._caller_client, Statehouse):

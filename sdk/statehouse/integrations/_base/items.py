@@ -1,14 +1,23 @@
 """Reads and appends to the lists of JSON items in which integrations store conversations."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
+from statehouse import AsyncStatehouse, AsyncTransaction, Attached, StateResult
 from statehouse.conversations.content import decoded
 from statehouse.integrations._base.batching import BYTES_MAX, encoded
 
 _APPENDED_BYTES_MAX: Final = 1_000_000
 """`tx.append` takes at most 1 MiB."""
+
+
+class Appended(NamedTuple):
+    """The result of `append_items`."""
+
+    previous_key: str
+    """The last key that was seen before the items; "" if there was none."""
+    keys: list[str]
+    """The items' keys. Empty if the commit assigns them."""
 
 
 def items_of(rows: Iterable[StateResult]) -> list[Any]:
@@ -17,9 +26,14 @@ def items_of(rows: Iterable[StateResult]) -> list[Any]:
 
 
 async def append_items(
-    client: AsyncStatehouse, tx: AsyncTransaction, agent_id: str, prefix: str, items: Sequence[Any]
-) -> None:
-    """Buffer writes of JSON items after the last key with the prefix.
+    client: AsyncStatehouse,
+    tx: AsyncTransaction,
+    agent_id: str,
+    prefix: str,
+    items: Sequence[Any],
+    attachments: Sequence[bytes] | None = None,
+) -> Appended:
+    """Buffer writes of JSON items, and of their attachments, after the last key with the prefix.
 
     Normally the server assigns the keys (`tx.append`), so concurrent writers do not conflict. The
     client assigns them in two cases: the items are too large to be appended, or the last key is
@@ -28,19 +42,24 @@ async def append_items(
     last_key_options: dict[str, Any] = {"limit": 1, "reverse": True}
     last = await client.scan_prefix(agent_id, prefix, preview_bytes=0, **last_key_options)
     is_ahead = last and _position(prefix, last[0].key) > last[0].served_at
-    values = [encoded(item) for item in items]
-    sizes = [len(data) for _, data in values]
+    values, sizes = [], []
+    for item, attachment in zip(items, attachments or [b""] * len(items), strict=True):
+        value, data = encoded(item)
+        values.append(Attached(value, attachment) if attachment else value)
+        sizes.append(len(data) + len(attachment))
+    seen = [row.key for row in last]
     if not is_ahead and sum(sizes) <= BYTES_MAX and max(sizes, default=0) <= _APPENDED_BYTES_MAX:
-        for value, _ in values:
+        for value in values:
             tx.append(agent_id, prefix, value)
-        return
+        return Appended("".join(seen), [])
     # Read again in the transaction, so that concurrent writers conflict.
-    keys = [row.key for row in last]
-    keys += await tx.list_keys(agent_id, prefix=prefix, **last_key_options)
+    previous = await tx.list_keys(agent_id, prefix=prefix, **last_key_options)
     current_commit_ts = (await client.get_state(agent_id, prefix, preview_bytes=0)).served_at
-    position = max([current_commit_ts, *(_position(prefix, key) for key in keys)]) + 1
-    for index, (value, _) in enumerate(values):
-        tx.put(agent_id, f"{prefix}{position:016}-{index:04}", value)
+    position = max([current_commit_ts, *(_position(prefix, key) for key in seen + previous)]) + 1
+    keys = [f"{prefix}{position:016}-{index:04}" for index in range(len(values))]
+    for key, value in zip(keys, values, strict=True):
+        tx.put(agent_id, key, value)
+    return Appended("".join(previous), keys)
 
 
 def _position(prefix: str, key: str) -> int:

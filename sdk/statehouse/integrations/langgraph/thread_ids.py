@@ -4,7 +4,7 @@ from typing import Final
 
 from statehouse import InvalidRequestError
 
-RESERVED_PREFIXES: Final = ("claude/", "google-adk/", "openai-agents/", "store/")
+RESERVED_PREFIXES: Final = ("chat/", "claude/", "google-adk/", "openai-agents/", "store/")
 
 
 def check_thread_id(thread: str) -> None:

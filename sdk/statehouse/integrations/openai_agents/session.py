@@ -1,25 +1,22 @@
-"""Sessions for the OpenAI Agents SDK, with one agent per session.
-
-The agent is named `openai-agents/<session id>`. Its keys are `item/<order>`.
-"""
+"""Sessions for the OpenAI Agents SDK: chats whose agents are named `openai-agents/<session id>`."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
-from statehouse import AsyncTransaction, Ownership, StateResult
+from statehouse import AsyncStatehouse, Ownership
 from statehouse._shared.extras import requires_extra
-from statehouse._values.names import NAMES, fit_name, is_shortened
-from statehouse.conversations import tag_thread
 from statehouse.conversations.content import as_dict, as_text
+from statehouse.conversations.tagging import ThreadStatus
 from statehouse.integrations._base.batching import OPERATIONS_MAX
-from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
-from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
-from statehouse.integrations._base.items import append_items, items_of
+from statehouse.integrations._base.clients import ClientOrUrl, Clients
 from statehouse.integrations._base.locations import one_location
+from statehouse.integrations.chat.aio import AsyncChat
+from statehouse.integrations.chat.layout import ITEMS
+from statehouse.integrations.chat.log import MessageLog
+from statehouse.integrations.chat.messages import from_stored, to_stored
 
 with requires_extra("openai-agents"):
     from agents import TResponseInputItem
@@ -30,15 +27,6 @@ with requires_extra("openai-agents"):
         resolve_session_limit,
     )
 
-Result = TypeVar("Result")
-
-_ACTOR: Final = "openai-agents"
-_ITEM_PREFIX: Final = "item/"
-_OWNERSHIP: Final = Ownership(
-    "OpenAI Agents SDK session",
-    keys=[f"{_ITEM_PREFIX}*"],
-    advice="fork or roll back the whole agent, or use the session's pop_item/add_items",
-)
 _REPLACED_ITEMS_MAX: Final = 500
 """Each item needs a delete and a write, and a transaction allows 1,024 operations."""
 _CALL_ID_FIELDS: Final = {"function_call": "call_id", "mcp_approval_request": "id"}
@@ -60,11 +48,34 @@ class _Snapshot:
     """Replaces the items from an index onwards, unless the session has changed."""
 
 
-class StatehouseSession(ClientOwner):
-    """A `Session` for `Runner.run(..., session=...)`.
+class _SessionLog(MessageLog):
+    framework: ClassVar[str] = "openai-agents"
+    ownership: ClassVar[Ownership] = Ownership(
+        "OpenAI Agents SDK session",
+        keys=[f"{ITEMS}*"],
+        advice="fork or roll back the whole agent, or use the session's pop_item/add_items",
+    )
 
-    Every method can raise the client's errors. If a task is cancelled during a write, the write
-    finishes before the cancellation propagates.
+    async def status_after(
+        self, client: AsyncStatehouse, items: Sequence[Any]
+    ) -> ThreadStatus | None:
+        """A session waits if a call will lack its answer. Calls can be approved one at a time."""
+        calls, answers = _calls_in(items)
+        limit = _RUN_ITEMS_FIRST_READ
+        while answers and not calls:
+            earlier = await self.messages(client, limit)
+            if len(earlier) < limit or any(as_dict(item).get("role") == "user" for item in earlier):
+                calls, _ = _calls_in([*earlier, *items])
+                break
+            limit *= 2
+        return "waiting" if calls else None
+
+
+class StatehouseSession(AsyncChat):
+    """A `Session` for `Runner.run(..., session=...)`. It is an `AsyncChat`, and so has `step`.
+
+    Every method can raise the client's errors. If a task is cancelled during a write of the
+    `Session` interface, the write finishes before the cancellation propagates.
 
     Args:
         session_id: The session. Its agent is `openai-agents/<session id>`.
@@ -95,9 +106,7 @@ class StatehouseSession(ClientOwner):
         self.session_id = session_id
         self.session_settings = coerce_session_settings(session_settings or {})
         self._clients = Clients(one_location(client=client, db_path=db_path), **options)
-        self._agent_id = fit_name(f"openai-agents/{session_id}")
-        self._erase_on_delete = erase_on_delete
-        self._metadata, self._tags = metadata, tags
+        self._log = _SessionLog(str(session_id), erase_on_delete, metadata, tags)
 
     @classmethod
     def from_url(
@@ -133,16 +142,7 @@ class StatehouseSession(ClientOwner):
             The items, oldest first.
         """
         limit = resolve_session_limit(limit, self.session_settings)
-        if limit is None:
-            rows = await self._client.scan_prefix(self._agent_id, _ITEM_PREFIX)
-        elif limit > 0:
-            rows = await self._client.scan_prefix(
-                self._agent_id, _ITEM_PREFIX, limit=limit, reverse=True
-            )
-            rows.reverse()
-        else:
-            rows = []
-        return items_of(rows)
+        return await self.messages(limit) if limit is None or limit > 0 else []
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Append items atomically.
@@ -153,9 +153,7 @@ class StatehouseSession(ClientOwner):
 
         async def add() -> None:
             for start in range(0, len(items), OPERATIONS_MAX):
-                batch = items[start : start + OPERATIONS_MAX]
-                write = partial(self._add, items=batch)
-                await self._client.transact(write, actor=_ACTOR)
+                await self.append(*items[start : start + OPERATIONS_MAX])
 
         await await_session_mutation(add())
 
@@ -165,18 +163,11 @@ class StatehouseSession(ClientOwner):
         Returns:
             The item, or None if the session is empty.
         """
-        return await await_session_mutation(self._delete(self._pop, "item popped"))
+        return await await_session_mutation(self.pop())
 
     async def clear_session(self) -> None:
         """Remove all items in one commit."""
-        removal = delete_agent(
-            self._client,
-            self._agent_id,
-            erase=self._erase_on_delete,
-            actor=_ACTOR,
-            reason="session cleared",
-        )
-        await await_session_mutation(removal)
+        await await_session_mutation(self._log.clear(self._client, "session cleared"))
 
     # Without these two, OpenAIResponsesCompactionSession clears the session before it adds to it.
 
@@ -184,91 +175,20 @@ class StatehouseSession(ClientOwner):
         # A subclass may keep items in another form.
         if limit > _REPLACED_ITEMS_MAX or type(self) is not StatehouseSession:
             return None
-        rows = await self._client.scan_prefix(
-            self._agent_id, _ITEM_PREFIX, limit=limit + 1, reverse=True
-        )
-        last = rows[:limit][::-1]
-        items = items_of(last)
+        rows = await self._log.last_rows(self._client, limit + 1)
+        last = rows[1:] if len(rows) > limit else rows
 
         async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
-            replace = partial(self._replace, rows=last[start:], items=output)
-            return await self._delete(replace, "session compacted")
+            items = list(map(to_stored, output))
+            return await self._log.replace_last(
+                self._client, last[start:], items, "session compacted"
+            )
 
-        return _Snapshot(items, len(rows) <= limit, replace_suffix)
+        return _Snapshot(list(map(from_stored, last)), len(rows) <= limit, replace_suffix)
 
     async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
         snapshot = await self._get_compaction_snapshot(_REPLACED_ITEMS_MAX)
         return bool(snapshot and snapshot.complete and await snapshot.replace_suffix(0, items))
-
-    async def _add(self, tx: AsyncTransaction, items: list[TResponseInputItem]) -> None:
-        await append_items(self._client, tx, self._agent_id, _ITEM_PREFIX, items)
-        tx.own(self._agent_id, _OWNERSHIP)
-        self._tag(tx, is_waiting=await self._waits_after(items))
-
-    async def _waits_after(self, items: list[TResponseInputItem]) -> bool:
-        """Return whether a call will lack its answer. Calls can be approved one at a time."""
-        calls, answers = _calls_in(items)
-        if calls or not answers:
-            return bool(calls)
-        limit = _RUN_ITEMS_FIRST_READ
-        while True:
-            earlier = await StatehouseSession.get_items(self, limit)
-            if len(earlier) < limit or any(as_dict(item).get("role") == "user" for item in earlier):
-                return bool(_calls_in([*earlier, *items])[0])
-            limit *= 2
-
-    def _tag(self, tx: AsyncTransaction, is_waiting: bool) -> None:
-        if is_shortened(self._agent_id):
-            tx.create(self._agent_id, NAMES, {self._agent_id: self.session_id})
-        tag_thread(
-            tx,
-            self._agent_id,
-            _ACTOR,
-            metadata=self._metadata,
-            tags=self._tags,
-            status="waiting" if is_waiting else None,
-        )
-
-    async def _delete(
-        self, change: Callable[[AsyncTransaction], Awaitable[Result]], reason: str
-    ) -> Result:
-        """Commit a transaction that deletes items, then run the erasures that it scheduled."""
-        result = await self._client.transact(change, actor=_ACTOR, reason=reason)
-        if self._erase_on_delete:
-            await finish_erasures(self._client, self._agent_id, actor=_ACTOR, reason=reason)
-        return result
-
-    async def _replace(
-        self,
-        tx: AsyncTransaction,
-        rows: list[StateResult],
-        items: list[TResponseInputItem],
-    ) -> bool:
-        """Replace the items of these rows. Return False if they are no longer the last ones."""
-        last = await tx.scan_prefix(self._agent_id, _ITEM_PREFIX, limit=len(rows), reverse=True)
-        if not rows or _versions(last[::-1]) != _versions(rows):
-            tx.abort()
-            return False
-        await self._delete_last(tx, rows)
-        await self._add(tx, items)
-        return True
-
-    async def _pop(self, tx: AsyncTransaction) -> Any:
-        last = await tx.scan_prefix(self._agent_id, _ITEM_PREFIX, limit=1, reverse=True)
-        if not last:
-            tx.abort()
-            return None
-        (item,) = items_of(last)
-        await self._delete_last(tx, last)
-        self._tag(tx, is_waiting=False)
-        return item
-
-    async def _delete_last(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
-        """Delete the last items of the session."""
-        for row in rows:
-            tx.delete(self._agent_id, row.key)
-        if self._erase_on_delete:
-            schedule_erasure(tx, self._agent_id, keys=[row.key for row in rows])
 
 
 def _calls_in(items: Sequence[Any]) -> tuple[set[str], set[str]]:
@@ -289,7 +209,3 @@ def _calls_in(items: Sequence[Any]) -> tuple[set[str], set[str]]:
                 answers.add(call_id)
             calls.discard(call_id)
     return calls, answers
-
-
-def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:
-    return [(row.key, row.commit_ts) for row in rows]

@@ -1,0 +1,93 @@
+"""The chat for asyncio."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Self, Unpack
+
+from statehouse import SearchHit, StateResult
+from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations.chat.log import ChatCommit, ChatPage, MessageLog, checked_id
+from statehouse.integrations.chat.step import BaseStep
+from statehouse.models.events import WriteFields
+
+
+class AsyncChatStep(BaseStep):
+    """A `ChatStep` for asyncio. Concurrent tasks, such as parallel tool calls, may share one."""
+
+    async def get(
+        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+    ) -> Any:
+        """Read a value, and record its version. See `ChatStep.get`."""
+        record = await self.get_state(agent_id, key, namespace=namespace)
+        return record.value if record.exists else default
+
+    async def get_state(
+        self, agent_id: str, key: str, *, namespace: str | None = None
+    ) -> StateResult:
+        """Read a record, and record its version. See `ChatStep.get_state`."""
+        return await self._get_state(self._clients.aio, agent_id, key, namespace)
+
+    async def search(
+        self, agent_id: str, query: str, *, namespace: str | None = None, **options: Any
+    ) -> list[SearchHit]:
+        """Search an agent, and record the hits. See `ChatStep.search`."""
+        return await self._search(self._clients.aio, agent_id, query, namespace, options)
+
+    async def commit(self) -> ChatCommit:
+        """Commit the step. See `ChatStep.commit`."""
+        return await self._commit(self._clients.aio)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        await self._exit(self._clients.aio, error)
+
+
+class AsyncChat(ClientOwner):
+    """A `Chat` for asyncio, with the same arguments."""
+
+    def __init__(
+        self,
+        chat_id: str,
+        client: ClientOrUrl = None,
+        *,
+        erase_on_delete: bool = False,
+        metadata: Mapping[str, Any] | None = None,
+        tags: Sequence[str] | None = None,
+        **options: Any,
+    ) -> None:
+        self._log = MessageLog(checked_id(chat_id), erase_on_delete, metadata, tags)
+        self._clients = Clients(client, **options)
+
+    @property
+    def agent_id(self) -> str:
+        """The agent that stores the messages."""
+        return self._log.agent_id
+
+    async def messages(self, limit: int | None = None) -> list[Any]:
+        """Read the messages, oldest first. See `Chat.messages`."""
+        return await self._log.messages(self._client, limit)
+
+    async def read(self, limit: int | None = None, *, before: str | None = None) -> ChatPage:
+        """Read messages with their keys. See `Chat.read`."""
+        return await self._log.page(self._client, limit, before)
+
+    async def append(
+        self, *messages: Any, after: str | None = None, **metadata: Unpack[WriteFields]
+    ) -> ChatCommit:
+        """Append messages in one commit. See `Chat.append`."""
+        step = self.step(after=after, **metadata)
+        step.append(*messages)
+        return await step.commit()
+
+    def step(self, *, after: str | None = None, **metadata: Unpack[WriteFields]) -> AsyncChatStep:
+        """Begin a step, for `async with`. See `Chat.step`."""
+        return AsyncChatStep(self._clients, self._log, after, **metadata)
+
+    async def pop(self) -> Any:
+        """Remove the last message, and return it or None. See `Chat.pop`."""
+        return await self._log.pop(self._client)
+
+    async def delete(self) -> None:
+        """Remove the chat. See `Chat.delete`."""
+        await self._log.clear(self._client, "chat deleted")

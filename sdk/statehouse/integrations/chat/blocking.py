@@ -1,0 +1,198 @@
+"""The chat for synchronous code."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Self, Unpack
+
+from statehouse import SearchHit, StateResult
+from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations.chat.log import ChatCommit, ChatPage, MessageLog, checked_id
+from statehouse.integrations.chat.step import BaseStep
+from statehouse.models.events import WriteFields
+
+
+class ChatStep(BaseStep):
+    """Messages, and what was read and written to produce them, which commit atomically.
+
+    Created by `Chat.step`. As a context manager it commits at the end of the block, and stores
+    nothing after an exception. Its reads never cause a conflict, so it may span a model call.
+    """
+
+    def get(
+        self, agent_id: str, key: str, default: Any = None, *, namespace: str | None = None
+    ) -> Any:
+        """Read the current value of a key, and record its version as an input of the step.
+
+        Args:
+            agent_id: The agent.
+            key: The key. Its name is recorded even if it has no value, and cannot be erased.
+            default: Returned if the key has no value.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The value, or `default`. If this step has written the key, its own value.
+        """
+        record = self.get_state(agent_id, key, namespace=namespace)
+        return record.value if record.exists else default
+
+    def get_state(self, agent_id: str, key: str, *, namespace: str | None = None) -> StateResult:
+        """Like `get`, but return the record, whose `version` can be the condition of a `put`.
+
+        Args:
+            agent_id: The agent.
+            key: The key.
+            namespace: Overrides the client's namespace.
+
+        Returns:
+            The record. This step's own writes have version 0.
+        """
+        return self._clients.run(self._get_state, agent_id, key, namespace)
+
+    def search(
+        self, agent_id: str, query: str, *, namespace: str | None = None, **options: Any
+    ) -> list[SearchHit]:
+        """Search an agent, and record each hit with its rank. The step's writes are not searched.
+
+        Args:
+            agent_id: The agent.
+            query: Any text.
+            namespace: Overrides the client's namespace.
+            **options: Arguments of `Statehouse.search`, such as `prefix`, `limit` and `embedder`.
+
+        Returns:
+            The hits, best first.
+        """
+        return self._clients.run(self._search, agent_id, query, namespace, options)
+
+    def commit(self) -> ChatCommit:
+        """Commit the step, and wait until it is durable. The end of a `with` block calls this.
+
+        Returns:
+            The commit, which is also the step's `result`.
+
+        Raises:
+            InvalidRequestError: The step has no message. It stays usable.
+            ConflictError: `after` or the condition of a write failed. Nothing was written.
+            OutcomeUnknownError: It may have committed. Call `commit` again to find out; that never
+                writes twice.
+            TransactionError: As for `Chat.append`.
+        """
+        return self._clients.run(self._commit)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._clients.run(self._exit, error)
+
+
+class Chat(ClientOwner):
+    """The messages of one conversation, in the format of any model provider or framework.
+
+    Every method can raise the client's errors.
+
+    Args:
+        chat_id: The chat: any non-empty text. Its agent is `chat/<id>`.
+        client: A client, a URL or a data directory. A client that you pass in is never closed.
+            Otherwise each chat opens its own connections, so share a client between many chats.
+        erase_on_delete: Whether `delete` and `pop` also erase the messages that they remove from
+            history, and from forks of the chat.
+        metadata: What `find_threads` finds the chat by, such as `{"user_id": "u217"}`. If this or
+            `tags` is given, the next write replaces the stored metadata and tags.
+        tags: Tags to find the chat by.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
+    """
+
+    def __init__(
+        self,
+        chat_id: str,
+        client: ClientOrUrl = None,
+        *,
+        erase_on_delete: bool = False,
+        metadata: Mapping[str, Any] | None = None,
+        tags: Sequence[str] | None = None,
+        **options: Any,
+    ) -> None:
+        self._log = MessageLog(checked_id(chat_id), erase_on_delete, metadata, tags)
+        self._clients = Clients(client, **options)
+
+    @property
+    def agent_id(self) -> str:
+        """The agent that stores the messages."""
+        return self._log.agent_id
+
+    def messages(self, limit: int | None = None) -> list[Any]:
+        """Read the messages.
+
+        Args:
+            limit: Return only this many of the latest. They may begin with a tool result, which
+                providers reject without its call.
+
+        Returns:
+            The messages as they were appended, oldest first. An SDK's objects have become dicts.
+        """
+        return self._clients.run(self._log.messages, limit)
+
+    def read(self, limit: int | None = None, *, before: str | None = None) -> ChatPage:
+        """Read messages with their keys, which `after` and `before` take.
+
+        Args:
+            limit: Return only this many of the latest.
+            before: Read the previous page: pass its `earlier`.
+
+        Returns:
+            The page.
+        """
+        return self._clients.run(self._log.page, limit, before)
+
+    def append(
+        self, *messages: Any, after: str | None = None, **metadata: Unpack[WriteFields]
+    ) -> ChatCommit:
+        """Append messages in one commit.
+
+        Args:
+            *messages: One to 1,000 dicts of JSON data, of at most 64 MiB together. They may contain
+                bytes, and they or their parts may be Pydantic models, such as the messages and
+                content blocks that the SDKs of OpenAI and Anthropic return.
+            after: Append only if this is the key of the last message; "" means that there is none.
+                Without it, concurrent appends all succeed.
+            **metadata: Stored with the commit, such as `run_id`. With `idempotency_key`, a repeat
+                writes nothing and returns the first commit.
+
+        Returns:
+            The commit, and the keys of the messages.
+
+        Raises:
+            InvalidValueError: A message is not JSON data. Nothing was written.
+            TooLargeError: There are too many messages, or they are too large. Nothing was written.
+            ConflictError: The last message is not `after`. Nothing was written.
+            IdempotencyKeyError: The key was used for something else. Nothing was written.
+            AlreadyCommittedError: The key was used, and those messages were erased or trimmed.
+            OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
+        """
+        step = self.step(after=after, **metadata)
+        step.append(*messages)
+        return step.commit()
+
+    def step(self, *, after: str | None = None, **metadata: Unpack[WriteFields]) -> ChatStep:
+        """Begin a step, whose reads and writes are committed with its messages.
+
+        Args:
+            after: As for `append`.
+            **metadata: As for `append`.
+
+        Returns:
+            The step, for a `with` block.
+        """
+        return ChatStep(self._clients, self._log, after, **metadata)
+
+    def pop(self) -> Any:
+        """Remove the last message. What its step wrote to other keys stays.
+
+        Returns:
+            The message, or None if the chat is empty.
+        """
+        return self._clients.run(self._log.pop)
+
+    def delete(self) -> None:
+        """Remove the chat's agent in one commit. What its steps wrote to other agents stays."""
+        self._clients.run(self._log.clear, "chat deleted")

@@ -1,0 +1,149 @@
+"""The decoder for chats."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import groupby, takewhile
+from typing import Any, ClassVar, Final
+
+from statehouse._values.names import NAMES, is_shortened
+from statehouse.conversations.content import as_dict, as_text
+from statehouse.conversations.formats import messages_of
+from statehouse.conversations.model import INPUT, Interrupt, ResumePoint, Step
+from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
+from statehouse.conversations.source import Source
+from statehouse.integrations.chat.layout import FRAMEWORK, ITEMS, Details, batch_of
+
+_LOOKBACK_ITEMS: Final = (2, 16, 256)
+"""How far to look for the call of a tool result, in each attempt."""
+
+_Decoded = tuple[Entry, Step]
+
+
+class ChatDecoder(SessionDecoder):
+    """Decodes a `Chat`.
+
+    Each message is a step, except for those of a step that read or wrote. That was recorded for
+    them together, so attributing it to one of them would be a guess.
+    """
+
+    framework = FRAMEWORK
+    resume_code_parts: ClassVar[dict[str, tuple[str, str]]] = {
+        "": ("chat = Chat(", ", client)\nmessages = chat.messages()"),
+        "typescript": (
+            "const chat = new Chat(",
+            ", client);\nconst messages = await chat.messages();",
+        ),
+    }
+    """By `Details.language`."""
+
+    def owns(self, agent_id: str, key: str) -> bool:
+        return agent_id.startswith(f"{self.framework}/") and key.startswith(ITEMS)
+
+    async def paths(self, source: Source) -> list[str]:
+        if not self.owns(source.agent_id, ITEMS):
+            return []
+        entries, _ = await self.scan(source, ITEMS, 1, None)
+        return [""] if entries else []
+
+    async def thread_id(self, source: Source) -> str:
+        if is_shortened(source.agent_id):
+            (row,) = await source.read(source.key(NAMES))
+            if isinstance(name := as_dict(row.value).get(source.agent_id), str):
+                return name
+        return source.agent_id.removeprefix(f"{self.framework}/")
+
+    def items_prefix(self, path: str) -> str:
+        return ITEMS
+
+    def resume_point(self, agent_id: str, path: str, entry: Entry) -> ResumePoint:
+        language = Details.of(entry.row.attachment).language
+        code = self.resume_code_parts.get(language) or self.resume_code_parts[""]
+        return ResumePoint(entry.row.commit_ts, agent_prefix=f"{self.framework}/", code_parts=code)
+
+    def step(self, item: dict[str, Any], base_step: Step) -> Step:
+        messages = messages_of(item)
+        if message_id := as_text(item.get("id")):
+            own = -1 if messages[0].role == "tool" else 0
+            messages[own] = replace(messages[own], id=message_id)
+        is_input = all(message.role in ("user", "system") for message in messages)
+        name = INPUT if is_input or item.get("type") == "mcp_approval_response" else ""
+        step = replace(base_step, name=name, messages=tuple(messages))
+        if item.get("type") != "mcp_approval_request" or not messages[0].tool_calls:
+            return step
+        interrupt = Interrupt(message_id, messages[0].tool_calls[0].to_dict())
+        return replace(step, status="interrupted", interrupts=(interrupt,))
+
+    async def page(
+        self, source: Source, path: str, limit: int | None, before: str | None
+    ) -> tuple[list[Entry], str | None]:
+        """Extend a page that would begin in the middle of a step."""
+        entries, earlier = await super().page(source, path, limit, before)
+        if earlier is None or not Details.of(entries[0].row.attachment).in_step:
+            return entries, earlier
+        batch = source.prefix(batch_of(earlier), reverse=True, after=earlier)
+        (rows,) = await source.read(batch)
+        if not rows:
+            return entries, earlier
+        return await super().page(source, path, len(entries) + len(rows), before)
+
+    async def combine(self, source: Source, pairs: Sequence[_Decoded]) -> list[Step]:
+        steps: list[Step] = []
+        for _, group in groupby(await _with_tool_names(source, pairs), _step_identity):
+            members = [step for _, step in group]
+            inputs = list(takewhile(lambda step: step.name == INPUT, members[:-1]))
+            steps += [*inputs, _merged(members[len(inputs) :])]
+        return steps
+
+
+def _step_identity(decoded: _Decoded) -> tuple[object, ...]:
+    entry, step = decoded
+    # A load or a rollback writes many steps in one commit, but keeps their keys.
+    is_shared = Details.of(entry.row.attachment).in_step and not step.removed
+    return step.commit_ts, is_shared, batch_of(step.id) if is_shared else step.id
+
+
+def _merged(steps: list[Step]) -> Step:
+    last = steps[-1]
+    interrupts = tuple(interrupt for step in steps for interrupt in step.interrupts)
+    return replace(
+        last,
+        name=steps[0].name,
+        messages=tuple(replace(item, step_id=last.id) for step in steps for item in step.messages),
+        status="interrupted" if interrupts else last.status,
+        interrupts=interrupts,
+    )
+
+
+async def _with_tool_names(source: Source, decoded: Sequence[_Decoded]) -> list[_Decoded]:
+    """Name each tool result after the nearest call with its id, which an earlier commit may have.
+
+    Some providers number the calls of each response from 0, so any other call could be wrong.
+    """
+    named: list[_Decoded] = []
+    tools: dict[str, str] = {}
+    for entry, step in decoded:
+        messages = list(step.messages)
+        for index, message in enumerate(messages):
+            tools |= {call.id: call.name for call in message.tool_calls}
+            if message.role == "tool" and not message.name and (call_id := message.tool_call_id):
+                if call_id not in tools:
+                    tools = {call_id: ""} | await _tools_before(source, step, call_id) | tools
+                messages[index] = replace(message, name=tools[call_id])
+        named.append((entry, replace(step, messages=tuple(messages))))
+    return named
+
+
+async def _tools_before(source: Source, step: Step, call_id: str) -> dict[str, str]:
+    """Return the tools of the calls before a step, by id, far enough back to include this one."""
+    tools: dict[str, str] = {}
+    for limit in _LOOKBACK_ITEMS:
+        query = source.prefix(ITEMS, step.commit_ts, limit=limit, reverse=True, after=step.id)
+        (rows,) = await source.scan([query])
+        if not isinstance(rows, list):
+            break
+        items = (as_dict(read_value(row)) for row in reversed(rows))
+        messages = (message for item in items for message in messages_of(item))
+        tools = {call.id: call.name for message in messages for call in message.tool_calls}
+        if call_id in tools or len(rows) < limit:
+            break
+    return tools

@@ -1,0 +1,222 @@
+"""The reads and transactions of a message log, written once for blocking and asyncio callers."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, TypeVar
+
+from statehouse import (
+    AsyncStatehouse,
+    AsyncTransaction,
+    InvalidRequestError,
+    Ownership,
+    StateResult,
+)
+from statehouse._values.names import NAMES, fit_name, is_shortened
+from statehouse.conversations import tag_thread
+from statehouse.conversations.tagging import ThreadStatus
+from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
+from statehouse.integrations._base.items import append_items
+from statehouse.integrations.chat.layout import FRAMEWORK, ITEMS, Details
+from statehouse.integrations.chat.messages import StoredMessage, from_stored
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True, slots=True)
+class ChatCommit:
+    """The commit of an append or a step.
+
+    Attributes:
+        commit_ts: The commit's sequence number.
+        keys: The key of each message, in the chat's agent.
+        is_duplicate: Whether an earlier call with the idempotency key made this commit.
+    """
+
+    commit_ts: int
+    keys: list[str]
+    is_duplicate: bool = False
+
+    @property
+    def last_key(self) -> str:
+        """The `after` of the next append."""
+        return self.keys[-1]
+
+
+@dataclass(frozen=True, slots=True)
+class ChatPage:
+    """Consecutive messages of a chat.
+
+    Attributes:
+        messages: The messages, oldest first.
+        keys: The key of each message, in the chat's agent.
+        earlier: The `before` that reads the previous page, or None if there is none.
+    """
+
+    messages: list[Any]
+    keys: list[str]
+    earlier: str | None
+
+    @property
+    def last_key(self) -> str:
+        """The `after` of an append that follows this page; "" if the page is empty."""
+        return self.keys[-1] if self.keys else ""
+
+
+@dataclass(frozen=True, slots=True)
+class MessageLog:
+    """One chat. The arguments are those of `AsyncChat`."""
+
+    framework: ClassVar[str] = FRAMEWORK
+    ownership: ClassVar[Ownership] = Ownership(
+        "chat",
+        keys=[f"{ITEMS}*"],
+        advice="fork or roll back the whole agent, or use the chat's pop and append",
+    )
+
+    id: str
+    erase_on_delete: bool = False
+    metadata: Mapping[str, Any] | None = None
+    tags: Sequence[str] | None = None
+    language: str = ""
+
+    def __post_init__(self) -> None:
+        if isinstance(self.tags, str):
+            raise InvalidRequestError(f"tags must be a list of strings, such as [{self.tags!r}]")
+
+    @property
+    def agent_id(self) -> str:
+        """The agent that stores it."""
+        return fit_name(f"{self.framework}/{self.id}")
+
+    async def last_rows(
+        self, client: AsyncStatehouse, limit: int | None, before: str | None = None
+    ) -> list[StateResult]:
+        """Read the last messages before a key, oldest first."""
+        rows = await client.scan_prefix(
+            self.agent_id, ITEMS, limit=limit, reverse=True, after=before or ""
+        )
+        return rows[::-1]
+
+    async def messages(self, client: AsyncStatehouse, limit: int | None) -> list[Any]:
+        """Read the last messages, oldest first."""
+        return list(map(from_stored, await self.last_rows(client, limit)))
+
+    async def page(
+        self,
+        client: AsyncStatehouse,
+        limit: int | None,
+        before: str | None,
+        message_in: Callable[[StateResult], Any] = from_stored,
+    ) -> ChatPage:
+        """Read the last messages before a key, and find out whether there are earlier ones."""
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise InvalidRequestError(f"limit must be at least 1, got {limit!r}")
+        rows = await self.last_rows(client, limit and limit + 1, before)
+        has_earlier = limit is not None and len(rows) > limit
+        rows = rows[1:] if has_earlier else rows
+        keys = [row.key for row in rows]
+        return ChatPage(list(map(message_in, rows)), keys, keys[0] if has_earlier else None)
+
+    async def add(
+        self,
+        client: AsyncStatehouse,
+        tx: AsyncTransaction,
+        messages: Sequence[StoredMessage],
+        *,
+        in_step: bool = False,
+    ) -> list[str]:
+        """Buffer messages. Return their keys, or none if the commit assigns them."""
+        items = [message.data for message in messages]
+        details = [Details(in_step, self.language, message.binary) for message in messages]
+        attachments = [entry.attachment() for entry in details]
+        appended = await append_items(client, tx, self.agent_id, ITEMS, items, attachments)
+        if appended.previous_key:
+            # This leads `explain` from an answer to the earlier step that read a memory.
+            tx.link(self.agent_id, appended.previous_key)
+        tx.own(self.agent_id, self.ownership)
+        self._tag(tx, await self.status_after(client, items))
+        return appended.keys
+
+    async def status_after(
+        self, client: AsyncStatehouse, items: Sequence[Any]
+    ) -> ThreadStatus | None:
+        """Return the thread's status once these are added. A chat's messages do not tell."""
+        return None
+
+    async def pop(self, client: AsyncStatehouse) -> Any:
+        """Remove the last message and return it, or None."""
+
+        async def pop(tx: AsyncTransaction) -> Any:
+            last = await tx.scan_prefix(self.agent_id, ITEMS, limit=1, reverse=True)
+            if not last:
+                tx.abort()
+                return None
+            self._delete_rows(tx, last)
+            self._tag(tx, None)
+            return from_stored(last[0])
+
+        return await self._delete(client, pop, "item popped")
+
+    async def replace_last(
+        self,
+        client: AsyncStatehouse,
+        rows: list[StateResult],
+        messages: Sequence[StoredMessage],
+        reason: str,
+    ) -> bool:
+        """Replace the messages of these rows. Return False if they are no longer the last ones."""
+
+        async def replace(tx: AsyncTransaction) -> bool:
+            last = await tx.scan_prefix(self.agent_id, ITEMS, limit=len(rows), reverse=True)
+            if not rows or _versions(last[::-1]) != _versions(rows):
+                tx.abort()
+                return False
+            self._delete_rows(tx, rows)
+            await self.add(client, tx, messages)
+            return True
+
+        return await self._delete(client, replace, reason)
+
+    async def clear(self, client: AsyncStatehouse, reason: str) -> None:
+        """Remove the agent."""
+        await delete_agent(
+            client, self.agent_id, erase=self.erase_on_delete, actor=self.framework, reason=reason
+        )
+
+    def _tag(self, tx: AsyncTransaction, status: ThreadStatus | None) -> None:
+        agent_id = self.agent_id
+        if is_shortened(agent_id):
+            # A lone surrogate cannot be stored as JSON.
+            tx.create(agent_id, NAMES, {agent_id: self.id.encode(errors="replace").decode()})
+        tag_thread(
+            tx, agent_id, self.framework, metadata=self.metadata, tags=self.tags, status=status
+        )
+
+    async def _delete(
+        self,
+        client: AsyncStatehouse,
+        change: Callable[[AsyncTransaction], Awaitable[Result]],
+        reason: str,
+    ) -> Result:
+        """Commit a transaction that deletes messages, then run the erasures that it scheduled."""
+        result = await client.transact(change, actor=self.framework, reason=reason)
+        if self.erase_on_delete:
+            await finish_erasures(client, self.agent_id, actor=self.framework, reason=reason)
+        return result
+
+    def _delete_rows(self, tx: AsyncTransaction, rows: list[StateResult]) -> None:
+        for row in rows:
+            tx.delete(self.agent_id, row.key)
+        if self.erase_on_delete:
+            schedule_erasure(tx, self.agent_id, keys=[row.key for row in rows])
+
+
+def checked_id(chat_id: object) -> str:
+    """Raise InvalidRequestError for an id such as None, which many customers would share."""
+    if not isinstance(chat_id, str) or not chat_id:
+        raise InvalidRequestError(f"a chat's id must be a non-empty string, got {chat_id!r:.60}")
+    return chat_id
+
+
+def _versions(rows: list[StateResult]) -> list[tuple[str, int]]:
+    return [(row.key, row.commit_ts) for row in rows]

@@ -1,0 +1,291 @@
+"""A step: messages, with what was read and written to produce them, in one commit.
+
+A step lasts as long as a model call, so its reads are observations, not preconditions. It buffers
+everything, and builds its transaction only to commit.
+"""
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Unpack
+
+from statehouse import (
+    AlreadyCommittedError,
+    AsyncStatehouse,
+    AsyncTransaction,
+    Attached,
+    ConflictError,
+    IdempotencyKeyError,
+    InvalidRequestError,
+    OutcomeUnknownError,
+    SearchHit,
+    StateResult,
+    TransactionFinishedError,
+)
+from statehouse._values import codec
+from statehouse.integrations._base.batching import encoded
+from statehouse.integrations._base.clients import Clients
+from statehouse.integrations._base.conflicts import retry_conflicts
+from statehouse.integrations.chat.layout import HAS_WRITES, ITEMS
+from statehouse.integrations.chat.log import ChatCommit, MessageLog
+from statehouse.integrations.chat.messages import StoredMessage, to_stored
+from statehouse.models.diff import same
+from statehouse.models.events import WriteFields
+
+_Action = Callable[[AsyncTransaction], object]
+
+
+class BaseStep:
+    """The part of a step that does not depend on whether its caller blocks or awaits."""
+
+    # Any rather than None, so that callers need no None check after the block.
+    result: ChatCommit | Any = None
+    """The `ChatCommit`. None until the step has committed, and for an empty step."""
+
+    def __init__(
+        self, clients: Clients, log: MessageLog, after: str | None, **fields: Unpack[WriteFields]
+    ) -> None:
+        if unknown := fields.keys() - WriteFields.__optional_keys__:
+            raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+        self._clients, self._log, self._after, self._fields = clients, log, after, fields
+        self._messages: list[StoredMessage] = []
+        self._reads: list[_Action] = []
+        self._writes: list[_Action] = []
+        self._written: dict[tuple[str, str, str], codec.Encoded | None] = {}
+        self._tx: AsyncTransaction | None = None
+        self._keys: list[str] = []
+        self._is_open = True
+
+    def append(self, *messages: Any) -> None:
+        """Buffer messages. They are copied now, so changing them later has no effect.
+
+        Args:
+            *messages: As for the chat's `append`.
+
+        Raises:
+            InvalidValueError: A message cannot be stored. None of them was buffered.
+            TransactionFinishedError: The step has ended.
+        """
+        self._check_open()
+        self._messages += [to_stored(message) for message in messages]
+
+    def put(
+        self,
+        agent_id: str,
+        key: str,
+        value: Any,
+        *,
+        ttl: float | timedelta | None = None,
+        if_version: int | None = None,
+        if_absent: bool = False,
+        if_unchanged_since: int | None = None,
+        namespace: str | None = None,
+    ) -> None:
+        """Buffer a write, as `Transaction.put` does. Others see it once the step has committed.
+
+        Args:
+            agent_id: The agent that owns the key.
+            key: The key.
+            value: The value. It is copied now.
+            ttl: Delete the value this long after the commit.
+            if_version: Commit only if the key has this version; 0 means never written.
+            if_absent: Commit only if the key has no value.
+            if_unchanged_since: Commit only if the key has not changed after this commit_ts.
+            namespace: Overrides the client's namespace.
+
+        Raises:
+            InvalidValueError: The value cannot be stored. The step stays usable.
+            TransactionFinishedError: The step has ended.
+        """
+        self._check_open()
+        stored = self._written[self._address(agent_id, key, namespace)] = codec.encode(value)
+        self._writes.append(
+            lambda tx: tx.put(
+                agent_id,
+                key,
+                Attached(stored.decoded(), stored.attachment),
+                ttl=ttl,
+                if_version=if_version,
+                if_absent=if_absent,
+                if_unchanged_since=if_unchanged_since,
+                namespace=namespace,
+            )
+        )
+
+    def delete(
+        self,
+        agent_id: str,
+        key: str,
+        *,
+        if_version: int | None = None,
+        if_unchanged_since: int | None = None,
+        namespace: str | None = None,
+    ) -> None:
+        """Buffer a delete, as `Transaction.delete` does.
+
+        Args:
+            agent_id: The agent that owns the key.
+            key: The key.
+            if_version: Commit only if the key has this version.
+            if_unchanged_since: Commit only if the key has not changed after this commit_ts.
+            namespace: Overrides the client's namespace.
+
+        Raises:
+            TransactionFinishedError: The step has ended.
+        """
+        self._check_open()
+        self._written[self._address(agent_id, key, namespace)] = None
+        self._writes.append(
+            lambda tx: tx.delete(
+                agent_id,
+                key,
+                if_version=if_version,
+                if_unchanged_since=if_unchanged_since,
+                namespace=namespace,
+            )
+        )
+
+    def observe(
+        self, agent_id: str, record: StateResult, *, namespace: str | None = None, rank: int = 0
+    ) -> None:
+        """Record a version that was read in another way, as `Transaction.observe` does.
+
+        Args:
+            agent_id: The agent that was read.
+            record: The result of the read. It must come from the same cluster.
+            namespace: The agent's namespace, if it is not the client's.
+            rank: Its position in the results of a search, from 1.
+
+        Raises:
+            TransactionFinishedError: The step has ended.
+        """
+        self._check_open()
+        self._reads.append(lambda tx: tx.observe(agent_id, record, namespace=namespace, rank=rank))
+
+    def _address(self, agent_id: str, key: str, namespace: str | None) -> tuple[str, str, str]:
+        return self._clients.namespace if namespace is None else namespace, agent_id, key
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise TransactionFinishedError("this step has ended; begin a new one")
+
+    async def _get_state(
+        self, client: AsyncStatehouse, agent_id: str, key: str, namespace: str | None
+    ) -> StateResult:
+        self._check_open()
+        if (address := self._address(agent_id, key, namespace)) in self._written:
+            if (own := self._written[address]) is None:
+                return StateResult(None, 0, 0, False, key)
+            return StateResult(own.decoded(), 0, 0, True, key, attachment=own.attachment)
+        record = await client.get_state(agent_id, key, namespace)
+        self.observe(agent_id, record, namespace=namespace)
+        return record
+
+    async def _search(
+        self,
+        client: AsyncStatehouse,
+        agent_id: str,
+        query: str,
+        namespace: str | None,
+        options: dict[str, Any],
+    ) -> list[SearchHit]:
+        self._check_open()
+        if namespace is not None:
+            client = client.with_options(namespace=namespace)
+        hits = await client.search(agent_id, query, **options)
+        for rank, hit in enumerate(hits, 1):
+            self.observe(agent_id, hit.record, namespace=namespace, rank=rank)
+        return hits
+
+    async def _exit(self, client: AsyncStatehouse, error: object) -> None:
+        if error is None and self._is_open and (self._messages or self._reads or self._writes):
+            await self._commit(client)
+        self._is_open = False
+
+    async def _commit(self, client: AsyncStatehouse) -> ChatCommit:
+        if self._tx is None:
+            self._check_open()
+            if not self._messages:
+                raise InvalidRequestError(
+                    "there is no message to append; nothing was written. A step stores its reads"
+                    " and writes with its messages, so append at least one"
+                )
+        self._is_open = False
+        try:
+            outcome = await retry_conflicts(client, lambda: self._attempt(client))
+        except AlreadyCommittedError as error:
+            outcome = await self._first_commit(client, error)
+        if isinstance(outcome, ConflictError):
+            raise outcome
+        self.result = outcome
+        return outcome
+
+    async def _attempt(self, client: AsyncStatehouse) -> ChatCommit | ConflictError:
+        """Commit. Raise a conflict over the next key, and return one that a retry cannot solve."""
+        try:
+            if self._tx is not None:  # The transaction knows whether a repeat is safe.
+                tx = self._tx
+                await tx.commit()
+            else:
+                async with self._begin(client) as tx:
+                    if conflict := await self._check_after(tx):
+                        tx.abort()
+                        return conflict
+                    self._keys, self._tx = await self._fill(client, tx), tx
+        except OutcomeUnknownError as error:
+            error.transaction = self
+            raise
+        except ConflictError as error:
+            chat = client.namespace, self._log.agent_id
+            if all(
+                (conflict.namespace, conflict.agent_id) == chat and conflict.key.startswith(ITEMS)
+                for conflict in error.conflicts
+            ):
+                self._tx = None
+                raise
+            return error
+        keys = self._keys or tx.results[: len(self._messages)]
+        return ChatCommit(tx.commit_ts, keys, tx.is_duplicate)
+
+    def _begin(self, client: AsyncStatehouse) -> AsyncTransaction:
+        fields = self._fields.copy()
+        fields["actor"] = fields.get("actor") or self._log.framework
+        if self._writes:
+            fields["extra"] = {**(fields.get("extra") or {}), HAS_WRITES: "true"}
+        return client.begin_transaction(**fields)
+
+    async def _check_after(self, tx: AsyncTransaction) -> ConflictError | None:
+        if self._after is None:
+            return None
+        last = await tx.list_keys(self._log.agent_id, prefix=ITEMS, limit=1, reverse=True)
+        if (last_key := "".join(last)) == self._after:
+            return None
+        return ConflictError(
+            f"the last message of {self._log.agent_id!r} is {last_key!r}, not {self._after!r};"
+            " nothing was written: read the chat again"
+        )
+
+    async def _fill(self, client: AsyncStatehouse, tx: AsyncTransaction) -> list[str]:
+        """Buffer the step. The messages come first, so their keys are the first results."""
+        actions = [*self._reads, *self._writes]
+        keys = await self._log.add(client, tx, self._messages, in_step=bool(actions))
+        for action in actions:
+            action(tx)
+        return keys
+
+    async def _first_commit(
+        self, client: AsyncStatehouse, repeat: AlreadyCommittedError
+    ) -> ChatCommit:
+        """Answer a repeat that read the chat's last key, which the node does not compare."""
+        at = repeat.commit_ts
+        events = [event async for event in client.replay(self._log.agent_id, at, at, prefix=ITEMS)]
+        items = [item for event in events for item in event.operations if item.key]
+        if any(item.erased or item.trimmed for item in items):
+            raise repeat
+        stored = [item.value for item in items]
+        if not same(stored, [encoded(message.data)[0] for message in self._messages]):
+            raise IdempotencyKeyError(
+                f"this idempotency key already committed at commit_ts {at}, with different"
+                " messages; this call wrote nothing: use a new key for a new request",
+                at,
+            ) from None
+        return ChatCommit(at, [item.key for item in items], is_duplicate=True)

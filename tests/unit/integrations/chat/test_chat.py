@@ -1,0 +1,255 @@
+"""A chat stores messages as given, and a step's messages, reads and writes together or not at all.
+
+tests/frameworks/generic_operations_tests.py has its forks, erasure and owned keys.
+"""
+
+import asyncio
+import math
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from statehouse._calls.commit import PendingCommit
+from statehouse.conversations.causes import question_before
+from statehouse.conversations.text_search import TextQuery, search_conversation
+from statehouse.integrations.chat import AsyncChat, Chat
+
+from statehouse import (
+    AlreadyCommittedError,
+    AsyncStatehouse,
+    ConflictError,
+    IdempotencyKeyError,
+    InvalidRequestError,
+    InvalidValueError,
+    OutcomeUnknownError,
+    TooLargeError,
+    TransactionFinishedError,
+    conversations,
+)
+from tests.helpers.chat_messages import FORMATS
+
+LARGE = "large" * 220_000
+
+
+def user(text):
+    return {"role": "user", "content": text}
+
+
+def assistant(text):
+    return {"role": "assistant", "content": text}
+
+
+def call(name, call_id="0"):
+    return {"role": "assistant", "tool_calls": [{"id": call_id, "function": {"name": name}}]}
+
+
+def result(call_id="0"):
+    return {"role": "tool", "tool_call_id": call_id, "content": "ok"}
+
+
+@pytest.fixture
+def chat(statehouse):
+    return Chat("ben", statehouse)
+
+
+def test_every_format_reads_back_unchanged_and_names_its_results(statehouse):
+    for name, messages in FORMATS.items():
+        chat = Chat(name, statehouse)
+        chat.append(*messages)
+        assert chat.messages() == messages
+        decoded = conversations.read(statehouse, chat.agent_id)
+        assert [item.name for item in decoded.messages if item.role == "tool"] == [
+            "refund",
+            "notify",
+        ]
+        assert (decoded.framework, len(decoded.runs)) == ("chat", 1)
+
+
+def test_bytes_and_what_json_lacks_read_back_unchanged(statehouse, chat):
+    photo = {"image": {"format": "png", "source": {"bytes": b"\x89PNG"}}}
+    messages = [user([photo]), user("half an emoji: \ud83d") | {"x": math.inf, "y": b""}]
+    chat.append(*messages)
+    chat.append(user(LARGE) | {"file": b"\xff"})
+    assert chat.pop() == user(LARGE) | {"file": b"\xff"}
+    assert chat.messages() == messages
+    first = conversations.read(statehouse, chat.agent_id).messages[0]
+    assert first.images == ("data:image/png;base64,iVBORw==",)
+
+
+def test_what_cannot_be_stored_is_rejected_before_anything_is_written(statehouse, chat):
+    cycle = user([])
+    cycle["content"].append(cycle)
+    for message in ("text", [user("a")], user({1: 2}), user({"a"}), cycle):
+        with pytest.raises(InvalidValueError, match="nothing was written"):
+            chat.append(user("fine"), message)
+    with pytest.raises(TooLargeError):
+        chat.append(*[user("a")] * 1025)
+    with pytest.raises(InvalidRequestError, match="no message"), chat.step() as step:
+        step.put("policy", "limit", 1)
+    with pytest.raises(InvalidRequestError, match="non-empty string"):
+        Chat(None, statehouse)
+    with pytest.raises(KeyError), chat.step() as step:  # noqa: PT012
+        step.put("policy", "limit", 1)
+        step.append(user("a"))
+        raise KeyError
+    with pytest.raises(TransactionFinishedError):
+        step.commit()
+    with chat.step() as step:
+        pass
+    assert (step.result, list(statehouse.replay())) == (None, [])
+
+
+def test_a_step_is_one_commit_whose_reads_cause_no_conflict(statehouse, chat):
+    statehouse.put("policy", "limit", 100)
+    statehouse.put("faq", "returns", "espresso machines can be returned")
+    with chat.step(run_id="r") as step:
+        assert step.get("policy", "limit") == 100
+        assert [hit.key for hit in step.search("faq", "espresso")] == ["returns"]
+        changed_at = statehouse.put("policy", "limit", 5)
+        order, reply = {"refunded": 80}, assistant("done")
+        step.put("orders", "1", order)
+        step.delete("faq", "returns")
+        step.append(reply)
+        order.clear()
+        reply.clear()
+        assert (step.get("orders", "1"), step.get("faq", "returns", 0)) == ({"refunded": 80}, 0)
+    (event,) = statehouse.replay(start_ts=changed_at + 1, with_reads=True)
+    assert (event.commit_ts, event.metadata.run_id) == (step.result.commit_ts, "r")
+    assert [(item.key, item.value) for item in event.operations if item.key] == [
+        (step.result.last_key, assistant("done")),
+        ("1", {"refunded": 80}),
+        ("returns", None),
+    ]
+    assert {(read.key, read.version, read.rank) for read in event.reads} == {
+        ("limit", 1, 0),
+        ("returns", 1, 1),
+    }
+
+
+def test_a_failed_condition_stores_nothing(statehouse, chat):
+    step = chat.step()
+    step.put("policy", "limit", 1, if_version=step.get_state("policy", "limit").version)
+    step.append(assistant("saved"))
+    statehouse.put("policy", "limit", 2)
+    with pytest.raises(ConflictError) as raised:
+        step.commit()
+    assert [conflict.key for conflict in raised.value.conflicts] == ["limit"]
+    assert (chat.messages(), statehouse.get("policy", "limit")) == ([], 2)
+
+
+@pytest.mark.parametrize("text", ["small", LARGE], ids=["small", "large"])
+def test_of_concurrent_appends_all_succeed_unless_they_follow_the_same_key(chat, text):
+    def append(**options):
+        try:
+            return chat.append(user(text), **options).keys
+        except ConflictError:
+            return []
+
+    with ThreadPoolExecutor(3) as pool:
+        first = [key for keys in pool.map(lambda _: append(after=""), range(3)) for key in keys]
+        assert len(first) == 1
+        later = [key for keys in pool.map(lambda _: append(), range(3)) for key in keys]
+    page = chat.read()
+    assert (len(later), page.keys) == (3, first + sorted(later))
+    assert append(after=first[0]) == []
+    assert append(after=page.last_key) == [chat.read(1).last_key]
+
+
+@pytest.mark.parametrize(
+    ("text", "after"), [("a", None), ("a", ""), (LARGE, None)], ids=["plain", "after", "large"]
+)
+def test_a_repeated_idempotency_key_returns_the_first_commit(statehouse, chat, text, after):
+    first = chat.append(user(text), assistant("b"), after=after, idempotency_key="k")
+    repeat = chat.append(user(text), assistant("b"), after=after, idempotency_key="k")
+    assert (repeat.commit_ts, repeat.keys) == (first.commit_ts, first.keys)
+    assert (first.is_duplicate, repeat.is_duplicate) == (False, True)
+    with pytest.raises(IdempotencyKeyError):
+        chat.append(user(text), assistant("c"), after=after, idempotency_key="k")
+    assert chat.read().keys == first.keys
+    Chat("ben", statehouse, erase_on_delete=True).delete()
+    try:
+        assert chat.append(
+            user(text), assistant("b"), after=after, idempotency_key="k"
+        ).is_duplicate
+    except AlreadyCommittedError as error:
+        assert error.commit_ts == first.commit_ts  # noqa: PT017
+    assert chat.messages() == []
+
+
+def test_a_commit_whose_response_was_lost_can_be_repeated(chat, monkeypatch):
+    send = PendingCommit.send
+
+    async def lose_response(pending, **options):
+        await send(pending, **options)
+        pending.uncertain = True
+        raise OutcomeUnknownError("lost")
+
+    with monkeypatch.context() as patch, pytest.raises(OutcomeUnknownError) as raised:  # noqa: PT012
+        patch.setattr(PendingCommit, "send", lose_response)
+        chat.append(user("a"))
+    assert raised.value.transaction.commit().keys == chat.read().keys
+    assert chat.messages() == [user("a")]
+
+
+def test_pages(chat):
+    keys = chat.append(*(user(str(number)) for number in range(4))).keys
+    last = chat.read(2)
+    first = chat.read(2, before=last.earlier)
+    assert (first.keys + last.keys, first.earlier) == (keys, None)
+    assert (chat.messages(1), chat.messages(0)) == ([user("3")], [])
+
+
+def test_a_chat_is_found_by_its_metadata_and_text(statehouse):
+    long_id = "é" * 600
+    Chat(long_id, statehouse, metadata={"user_id": "u1"}, tags=["vip"]).append(user("lost parcel"))
+    Chat("other", statehouse, metadata={"user_id": "u2"}).append(user("hi"))
+    (thread,) = conversations.find_threads(statehouse, metadata={"user_id": "u1"}, tags=["vip"])
+    assert (thread.framework, thread.thread_id) == ("chat", long_id)
+    matches = search_conversation(statehouse, thread.agent_id, None, TextQuery("parcel"), 5)
+    assert [hit.text for hit in matches.hits] == ["lost parcel"]
+
+
+def test_a_write_is_attributed_to_all_tools_of_its_step_and_no_others(statehouse, chat):
+    chat.append(user("first"), call("earlier"), result(), user("raise the limit"))
+    # The calls are in earlier commits than their results, and one reuses an id.
+    chat.append(call("set_limit"), *(call("lookup", str(number)) for number in range(1, 4)))
+    with chat.step() as step:
+        step.put("policy", "limit", 1000)
+        step.append(result(), result("1"), assistant("saved"), user("thanks"))
+    writer = conversations.written_by(statehouse, "policy", "limit")
+    assert (writer.agent_id, [step.tools for step in writer.steps]) == (
+        "chat/ben",
+        [("set_limit", "lookup")],
+    )
+    assert question_before(statehouse, writer) == "raise the limit"
+    page = conversations.read(statehouse, "chat/ben", limit=2)
+    assert page.steps[-1].messages == writer.steps[0].messages
+    earlier = conversations.read(statehouse, "chat/ben", before=page.earlier)
+    assert len(earlier.messages) == 8
+
+
+def test_explain_leads_from_the_answer_to_a_read_and_impact_leads_back(statehouse):
+    async def answer():
+        async with AsyncStatehouse() as client:
+            chat = AsyncChat("ben", client)
+            async with chat.step() as step:
+                await asyncio.gather(step.get("policy", "limit"), step.search("policy", "limit"))
+                step.append(user("refund"), call("refund"), result())
+            return await chat.append(assistant("refunded"))
+
+    written_at = statehouse.put("policy", "limit", 1000)
+    last_key = asyncio.run(answer()).last_key
+    Chat("ben", statehouse).append(user("bye"), assistant("bye"))
+    assert written_at in statehouse.explain("chat/ben", last_key).commits
+    (reader,) = conversations.impact(statehouse, "policy", "limit").readers
+    assert [step.name for step in reader.steps] == ["input", ""]
+    assert (reader.steps[-1].tools, reader.answer.text) == (("refund",), "refunded")
+
+
+def test_the_code_of_a_fork_continues_it(statehouse, chat):
+    chat.append(user("a"))
+    chat.append(assistant("b"))
+    point = conversations.read(statehouse, "chat/ben").steps[0].resume
+    statehouse.fork("chat/ben", point.agent_id("retry"), point.commit_ts)
+    names = {"Chat": Chat, "client": statehouse}
+    exec(point.code("retry"), names)
+    assert names["messages"] == [user("a")]
