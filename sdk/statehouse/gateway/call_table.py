@@ -5,6 +5,7 @@ from typing import Final
 from statehouse.gateway.call import Call
 from statehouse.gateway.calls import (
     agents,
+    chats,
     commit,
     history,
     langgraph_store,
@@ -19,6 +20,7 @@ CALLS: Final[dict[str, Call]] = {
         history,
         agents,
         langgraph_store,
+        chats,
     )
     for call in area.CALLS
 }

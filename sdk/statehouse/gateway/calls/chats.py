@@ -1,0 +1,131 @@
+"""`chats/*`: a message log whose steps record what they read and wrote."""
+
+from functools import partial
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from statehouse import AsyncTransaction
+from statehouse.gateway.call import Body, Call, Caller
+from statehouse.gateway.calls.commit import Delete, Precondition, Put
+from statehouse.gateway.fields import Limit, Write
+from statehouse.gateway.receipts import Receipt
+from statehouse.integrations._base.clients import Clients
+from statehouse.integrations.chat.log import MessageLog
+from statehouse.integrations.chat.messages import data_in
+from statehouse.integrations.chat.step import BaseStep
+
+ChatId = Annotated[str, msgspec.Meta(min_length=1, description="Its agent is `chat/<chat_id>`.")]
+
+
+class ChatAppendRequest(Write):
+    """`after` is the key that the last message must have; "" means that there must be none.
+
+    If `metadata` or `tags` is given, both replace those by which the chat is found. `language` is
+    that of the code which the console shows to resume a fork.
+    """
+
+    chat_id: ChatId
+    messages: Annotated[list[dict[str, Any]], msgspec.Meta(min_length=1, max_length=1000)]
+    reads: list[Receipt] = msgspec.field(default_factory=list)
+    writes: list[Put | Delete] = msgspec.field(default_factory=list)
+    preconditions: list[Precondition] = msgspec.field(default_factory=list)
+    after: str | None = None
+    metadata: dict[str, str | int | float | bool] | None = None
+    tags: list[str] | None = None
+    language: Literal["python", "typescript"] = "python"
+
+
+class ChatAppendResponse(msgspec.Struct):
+    """`keys` has the key of each message. `duplicate` is as for `commit`."""
+
+    commit_ts: int
+    keys: list[str]
+    duplicate: bool
+
+
+class ChatReadRequest(Body):
+    """`before` is the `earlier` of the page that was read last."""
+
+    chat_id: ChatId
+    limit: Limit = 100
+    before: str | None = None
+
+
+class ChatReadResponse(msgspec.Struct):
+    """Messages and their keys, oldest first. `earlier` is null if there are none before them."""
+
+    messages: list[dict[str, Any]]
+    keys: list[str]
+    earlier: str | None
+
+
+class ChatDeleteRequest(Body):
+    """With `erase`, the messages are also erased from history, and forks of the chat removed."""
+
+    chat_id: ChatId
+    erase: bool = False
+
+
+class ChatDeleteResponse(msgspec.Struct):
+    """The chat no longer exists."""
+
+
+class _RequestedStep(BaseStep):
+    """A step that another process has already run."""
+
+    async def commit(self, request: ChatAppendRequest) -> ChatAppendResponse:
+        self.append(*request.messages)
+        for read in request.reads:
+            self.observe(read.agent_id, read.record(), namespace=read.namespace, rank=read.rank)
+        self._writes += [operation.add_to for operation in request.writes]
+        self._writes += [partial(_require, condition) for condition in request.preconditions]
+        result = await self._commit(self._clients.aio)
+        return ChatAppendResponse(result.commit_ts, result.keys, result.is_duplicate)
+
+
+def _require(condition: Precondition, tx: AsyncTransaction) -> None:
+    tx.require(**msgspec.structs.asdict(condition))
+
+
+async def append(caller: Caller, request: ChatAppendRequest) -> ChatAppendResponse:
+    """Append messages, in one commit with what was read and written to produce them.
+
+    Messages are stored as given. `reads` appear in `explain` and `impact`, and never conflict.
+    """
+    language = "" if request.language == "python" else request.language
+    log = MessageLog(
+        request.chat_id, metadata=request.metadata, tags=request.tags, language=language
+    )
+    step = _RequestedStep(
+        Clients(caller.client),
+        log,
+        request.after,
+        idempotency_key=caller.idempotency_key,
+        **request.commit_metadata(),
+    )
+    return await step.commit(request)
+
+
+async def read(caller: Caller, request: ChatReadRequest) -> ChatReadResponse:
+    """Read the last messages of a chat.
+
+    If Python stored bytes in a message, they are base64 text. NaN and infinity are null.
+    """
+    client, log = Clients(caller.client).aio, MessageLog(request.chat_id)
+    message_in = partial(data_in, parse_constant=lambda _: None)
+    page = await log.page(client, request.limit, request.before, message_in)
+    return ChatReadResponse(page.messages, page.keys, page.earlier)
+
+
+async def delete(caller: Caller, request: ChatDeleteRequest) -> ChatDeleteResponse:
+    """Remove a chat, if it exists. What its steps wrote to other agents stays."""
+    await MessageLog(request.chat_id, request.erase).clear(caller.client, "chat deleted")
+    return ChatDeleteResponse()
+
+
+CALLS = [
+    Call("chats/append", append, writes=True),
+    Call("chats/read", read),
+    Call("chats/delete", delete, writes=True, idempotent=True),
+]

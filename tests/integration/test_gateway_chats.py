@@ -1,0 +1,94 @@
+"""`chats/*` over HTTP writes the same chats as the Python class."""
+
+import math
+from uuid import uuid4
+
+import pytest
+from statehouse.integrations.chat import Chat
+
+from statehouse import conversations
+from tests.helpers.chat_messages import FORMATS
+from tests.helpers.gateway import put, running_gateway
+
+HI = {"role": "user", "content": "hi"}
+
+
+@pytest.fixture(scope="module")
+def server(statehouse_server):
+    with running_gateway(statehouse_server.url) as gateway:
+        yield gateway
+
+
+@pytest.fixture
+def gateway(server, statehouse):
+    return server._replace(namespace=statehouse.namespace)
+
+
+def test_a_step_is_attributed_and_can_be_repeated(gateway, statehouse):
+    statehouse.put("policy", "limit", 100)
+    request = {
+        "chat_id": "ben",
+        "messages": FORMATS["ai-sdk"],
+        "reads": [gateway.call("state/get", agent_id="policy", key="limit")["receipt"]],
+        "writes": [put("orders", "1", 80)],
+        "after": "",
+        "metadata": {"user_id": 7},
+        "run_id": "r",
+        "language": "typescript",
+    }
+    key = uuid4().hex
+    first, repeat = (
+        gateway.request("chats/append", request, idempotency_key=key).body for _ in range(2)
+    )
+    assert (first["duplicate"], repeat) == (False, first | {"duplicate": True})
+    assert gateway.error("chats/append", request) == (409, "Conflict", "no")
+
+    assert Chat("ben", statehouse).messages() == FORMATS["ai-sdk"]
+    (reader,) = conversations.impact(statehouse, "policy", "limit").readers
+    assert (reader.metadata.run_id, reader.answer.text) == ("r", "Done.")
+    step = conversations.written_by(statehouse, "orders", "1").steps[-1]
+    assert step.tools == ("refund", "notify")
+    assert step.resume.code("retry").startswith('const chat = new Chat("retry", client);')
+    (thread,) = conversations.find_threads(statehouse, metadata={"user_id": 7})
+    assert thread.thread_id == "ben"
+
+
+def test_a_rejected_step_stores_nothing(gateway, statehouse):
+    request = {"chat_id": "ben", "messages": [HI], "writes": [put("orders", "1", 80)]}
+    for change, status in [
+        ({"preconditions": [{"agent_id": "orders", "key": "1", "version": 3}]}, 409),
+        ({"writes": [put("orders", "1", "\ud83d")]}, 400),
+        ({"messages": []}, 400),
+        ({"messages": ["hi"]}, 400),
+    ]:
+        assert gateway.error("chats/append", request | change)[::2] == (status, "no")
+    assert list(statehouse.replay()) == []
+
+
+def test_half_an_emoji_survives_and_pages_join_up(gateway, statehouse):
+    chat_id, cut = "ben \ud83d", {"role": "user", "content": "cut \ud83d", "\udc00": 2**70}
+    fields = {"chat_id": chat_id, "metadata": {"name": "\ud83d"}, "tags": ["\ud83d"]}
+    keys = gateway.call("chats/append", messages=[HI, cut], **fields)["keys"]
+    keys += Chat(chat_id, statehouse).append(cut | {"file": b"\xff", "score": math.inf}).keys
+    last = gateway.call("chats/read", chat_id=chat_id, limit=2)
+    assert last["messages"] == [cut, cut | {"file": "/w==", "score": None}]
+    first = gateway.call("chats/read", chat_id=chat_id, before=last["earlier"])
+    assert (first, last["keys"]) == (
+        {"messages": [HI], "keys": keys[:1], "earlier": None},
+        keys[1:],
+    )
+    assert gateway.call("history/conversation", agent_id=Chat(chat_id, statehouse).agent_id)
+
+
+def test_a_key_that_is_not_a_message_is_a_typed_error(gateway, statehouse):
+    statehouse.put("chat/ben", "item/1", b"\xff")
+    assert gateway.error("chats/read", {"chat_id": "ben"})[1] == "TypeMismatch"
+
+
+@pytest.mark.parametrize("erase", [False, True])
+def test_delete(gateway, statehouse, erase):
+    gateway.call("chats/append", chat_id="ben", messages=[HI | {"content": "secret"}])
+    for _ in range(2):
+        gateway.call("chats/delete", chat_id="ben", erase=erase)
+    assert gateway.call("chats/read", chat_id="ben")["messages"] == []
+    assert ("secret" in str([event.to_dict() for event in statehouse.replay()])) is not erase
