@@ -5,7 +5,8 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/*.md")])
+PAGES.append(ROOT / "sdk/typescript/README.md")
 DIRECTORIES = (
     "cluster/",
     "docs/",
@@ -76,7 +77,7 @@ def test_design_pages_are_listed_and_rank_low_in_search():
 
 
 def test_pages_mentioned_in_source_code_exist():
-    directories = ("cluster", "sdk", "statehouse")
+    directories = ("cluster", "sdk/statehouse", "sdk/statehouse_platform", "statehouse")
     files = [file for directory in directories for file in (ROOT / directory).rglob("*.py")]
     mentions = {mention for file in files for mention in PAGE.findall(file.read_text("utf-8"))}
     assert mentions

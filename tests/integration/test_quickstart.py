@@ -19,7 +19,9 @@ TIME_MAX_S = 280
 def test_quickstart_succeeds_on_a_fresh_checkout_and_cleans_up(tmp_path):
     checkout = tmp_path / "statehouse"  # the name that git clone uses
     shutil.copytree(
-        ROOT, checkout, ignore=shutil.ignore_patterns(".*", "*.egg-info", "__pycache__", "build")
+        ROOT,
+        checkout,
+        ignore=shutil.ignore_patterns(".*", "*.egg-info", "__pycache__", "build", "node_modules"),
     )
     # A failed first attempt on Debian without python3-venv leaves such an environment.
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", checkout / ".venv"], check=True)

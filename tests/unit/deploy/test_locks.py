@@ -1,5 +1,6 @@
 """The lock files satisfy both pyproject.toml files, agree with each other, and name no index."""
 
+import json
 import re
 import tomllib
 from pathlib import Path
@@ -14,6 +15,8 @@ CLIENT = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())
 DEPLOYMENT_LOCK = (ROOT / "deploy/requirements.lock").read_text()
 DEVELOPMENT_LOCK = (ROOT / "requirements-dev.lock").read_text()
 FRAMEWORKS = (ROOT / "tests/frameworks/requirements.txt").read_text()
+NPM_PACKAGE = json.loads((ROOT / "sdk/typescript/package.json").read_text())
+NPM_LOCK = json.loads((ROOT / "sdk/typescript/package-lock.json").read_text("utf-8"))
 EXTRAS = CLIENT["project"]["optional-dependencies"]
 
 RUNTIME = [
@@ -66,3 +69,15 @@ def test_locks_name_neither_an_index_nor_our_distributions():
 def test_every_deployed_package_has_a_hash():
     hashed = re.findall(r"^([\w.-]+)==.*\n +--hash=sha256:", DEPLOYMENT_LOCK, re.MULTILINE)
     assert set(hashed) == set(pins(DEPLOYMENT_LOCK))
+
+
+def test_the_npm_lock_has_hashes_and_names_no_registry():
+    packages = {path: entry for path, entry in NPM_LOCK["packages"].items() if path}
+    assert packages
+    assert [path for path, entry in packages.items() if "resolved" in entry] == []
+    assert [path for path, entry in packages.items() if "integrity" not in entry] == []
+
+
+def test_the_npm_package_has_no_dependencies():
+    assert "dependencies" not in NPM_PACKAGE
+    assert NPM_PACKAGE["devDependencies"] == NPM_LOCK["packages"][""]["devDependencies"]

@@ -1,0 +1,46 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+/**
+ * The TypeScript client of Statehouse. LangGraph.js is in `@statehouse/client/langgraph`.
+ *
+ * @packageDocumentation
+ */
+export { type Commit, type GetOptions, type KeyWriteOptions, Statehouse } from "./client.js";
+export {
+  ConflictError,
+  InvalidRequestError,
+  InvalidValueError,
+  NotFoundError,
+  OutcomeUnknownError,
+  PermissionDeniedError,
+  StatehouseError,
+  UnavailableError,
+  type Written,
+} from "./errors.js";
+export type { Json } from "./json.js";
+export type { Listing } from "./listing.js";
+export type {
+  At,
+  Entry,
+  KeyRange,
+  Metadata,
+  ReadOptions,
+  Receipt,
+  SearchHit,
+  SearchRange,
+  StateRecord,
+  Value,
+  ValueOptions,
+  Version,
+  WriteOptions,
+} from "./records.js";
+export type { Transaction, TransactOptions } from "./transaction.js";
+export type {
+  CallName,
+  CallOptions,
+  ClientOptions,
+  RequestOf,
+  ResponseOf,
+  Target,
+  Transport,
+  WriteCallOptions,
+} from "./transport.js";

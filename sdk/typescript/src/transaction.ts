@@ -1,0 +1,212 @@
+/** Serializable transactions, by optimistic concurrency control. */
+import { ConflictError, invalidRequest } from "./errors.js";
+import { checkedLimit, rangePages } from "./listing.js";
+import {
+  type Entry,
+  hitOf,
+  type KeyRange,
+  metadataOf,
+  type Receipt,
+  recordOf,
+  type SearchHit,
+  type SearchRange,
+  type StateRecord,
+  type Value,
+  type ValueOptions,
+  type WriteOptions,
+} from "./records.js";
+import type { CallOptions, Schemas, Transport } from "./transport.js";
+import { backoffMs, sleep } from "./waiting.js";
+import { compareKeys, deleteOf, putOf, WriteBuffer } from "./writes.js";
+
+/**
+ * Reads and writes that commit atomically.
+ *
+ * Writes are buffered. Reads see them on top of one snapshot, which the first read chooses.
+ */
+export interface Transaction {
+  /** Return a key's value, or undefined if it has none. */
+  get<T = Value>(agentId: string, key: string): Promise<T | undefined>;
+  /** Return a key's value with its version. */
+  getState<T = Value>(agentId: string, key: string): Promise<StateRecord<T>>;
+  /** Return one record for each of the keys, in their order. */
+  getMany<T = Value>(agentId: string, keys: readonly string[]): Promise<StateRecord<T>[]>;
+  /** Return the records in a range. Another's write to that range, even of a new key, conflicts. */
+  scan<T = Value>(agentId: string, range?: KeyRange): Promise<Entry<T>[]>;
+  /** Return the keys in a range, which is checked as for `scan`. */
+  keys(agentId: string, range?: KeyRange): Promise<string[]>;
+  /** Search the snapshot, without this transaction's writes. Hits are recorded but not checked. */
+  search<T = Value>(agentId: string, query: string, range?: SearchRange): Promise<SearchHit<T>[]>;
+  /** Write a value when the transaction commits. */
+  put(agentId: string, key: string, value: unknown, options?: ValueOptions): void;
+  /** Delete a key when the transaction commits. */
+  delete(agentId: string, key: string): void;
+}
+
+/** The options of `transact`. No new attempt starts after `timeoutMs`. */
+export interface TransactOptions extends WriteOptions {
+  /** The maximum number of times to run the function. Defaults to 100. */
+  attempts?: number | undefined;
+}
+
+export async function transact<Result>(
+  transport: Transport,
+  run: (tx: Transaction) => Result | Promise<Result>,
+  options: TransactOptions,
+): Promise<Result> {
+  const { attempts = 100, timeoutMs = transport.timeoutMs } = options;
+  if (!(attempts >= 1)) throw invalidRequest(`attempts must be at least 1, not ${attempts}`);
+  const deadline = performance.now() + timeoutMs;
+  for (let attempt = 1; ; attempt++) {
+    const tx = new Attempt(transport, options);
+    let result: Result;
+    try {
+      result = await run(tx);
+    } finally {
+      tx.finish();
+    }
+    try {
+      await tx.commit(options);
+      return result;
+    } catch (error) {
+      const pauseMs = backoffMs(attempt - 1) * Math.random();
+      const mayRetry = attempt < attempts && performance.now() + pauseMs < deadline;
+      if (!(error instanceof ConflictError && mayRetry)) throw error;
+      await sleep(pauseMs, options.signal);
+    }
+  }
+}
+
+class Attempt implements Transaction {
+  readonly #transport: Transport;
+  readonly #options: CallOptions;
+  readonly #writes = new WriteBuffer();
+  readonly #keys = new Map<string, Receipt>();
+  readonly #ranges = new Map<string, Schemas["RangeReceipt"]>();
+  readonly #hits: Receipt[] = [];
+  #snapshot: number | undefined;
+  #choosing: Promise<unknown> | undefined;
+  #isFinished = false;
+
+  constructor(transport: Transport, { signal, timeoutMs }: CallOptions) {
+    this.#transport = transport;
+    this.#options = { signal, timeoutMs };
+  }
+
+  async get<T>(agentId: string, key: string): Promise<T | undefined> {
+    return (await this.getState<T>(agentId, key)).value;
+  }
+
+  async getState<T>(agentId: string, key: string): Promise<StateRecord<T>> {
+    return (await this.getMany<T>(agentId, [key]))[0] as StateRecord<T>;
+  }
+
+  async getMany<T>(agentId: string, keys: readonly string[]): Promise<StateRecord<T>[]> {
+    this.#checkOpen();
+    const records = new Map(keys.map((key) => [key, this.#writes.record<T>(agentId, key)]));
+    const unwritten = [...records.keys()].filter((key) => !records.get(key));
+    if (unwritten.length > 0) {
+      const response = await this.#read((at) => {
+        const request = { agent_id: agentId, keys: unwritten, at };
+        return this.#transport.call("state/get_many", request, this.#options);
+      });
+      for (const record of response.records) {
+        this.#keys.set(JSON.stringify([agentId, record.key]), record.receipt);
+        records.set(record.key, recordOf(record));
+      }
+    }
+    return keys.map((key) => records.get(key) as StateRecord<T>);
+  }
+
+  scan<T>(agentId: string, range: KeyRange = {}): Promise<Entry<T>[]> {
+    return this.#range("state/scan", agentId, range) as Promise<Entry<T>[]>;
+  }
+
+  async keys(agentId: string, range: KeyRange = {}): Promise<string[]> {
+    return (await this.#range("state/keys", agentId, range)).map(({ key }) => key);
+  }
+
+  async search<T>(agentId: string, query: string, { prefix, limit, offset }: SearchRange = {}) {
+    const { hits } = await this.#read((at) => {
+      const request = { agent_id: agentId, query, prefix, limit, offset, at };
+      return this.#transport.call("state/search", request, this.#options);
+    });
+    this.#hits.push(...hits.map(({ record }) => record.receipt));
+    return hits.map(hitOf<T>);
+  }
+
+  put(agentId: string, key: string, value: unknown, options: ValueOptions = {}): void {
+    this.#checkOpen();
+    this.#writes.add(putOf(agentId, key, value, options));
+  }
+
+  delete(agentId: string, key: string): void {
+    this.#checkOpen();
+    this.#writes.add(deleteOf(agentId, key));
+  }
+
+  finish(): void {
+    this.#isFinished = true;
+  }
+
+  async commit(options: WriteOptions): Promise<void> {
+    const { operations } = this.#writes;
+    // Reads from one snapshot are serializable as they are.
+    if (operations.length === 0) return;
+    const read_set = { keys: [...this.#keys.values()], ranges: [...this.#ranges.values()] };
+    const request = { operations, read_set, reads: this.#hits, ...metadataOf(options) };
+    await this.#transport.call("commit", request, options);
+  }
+
+  async #range(name: "state/scan" | "state/keys", agentId: string, range: KeyRange) {
+    this.#checkOpen();
+    const limit = checkedLimit(range.limit);
+    if (limit === 0) return [];
+    const written = this.#writes.within(agentId, range);
+    const found = new Map<string, { key: string }>();
+    const receipt = await this.#read(async (at) => {
+      // Each buffered delete may hide one stored key.
+      const deletes = written.filter(({ exists }) => !exists).length;
+      const options = { ...range, ...this.#options, at, limit: limit + deletes };
+      let covered: Schemas["RangeReceipt"] | undefined;
+      for await (const page of rangePages(this.#transport, name, agentId, options)) {
+        const items =
+          "keys" in page ? page.keys.map((key) => ({ key })) : page.records.map(recordOf);
+        for (const item of items) found.set(item.key, item);
+        covered = { ...(covered ?? page.range), last: page.range.last };
+      }
+      return covered as Schemas["RangeReceipt"];
+    });
+    this.#ranges.set(JSON.stringify(receipt), receipt);
+    for (const record of written) {
+      if (record.exists) found.set(record.key, record);
+      else found.delete(record.key);
+    }
+    return [...found.values()].sort((a, b) => compareKeys(a.key, b.key, range)).slice(0, limit);
+  }
+
+  /** Read from the snapshot. Concurrent reads wait while the first one chooses it. */
+  async #read<Response extends { served_at: number }>(
+    read: (at: number | undefined) => Promise<Response>,
+  ): Promise<Response> {
+    while (this.#choosing) await this.#choosing;
+    this.#checkOpen();
+    if (this.#snapshot !== undefined) return read(this.#snapshot);
+    const response = read(undefined);
+    this.#choosing = response
+      .then(({ served_at }) => {
+        this.#snapshot = served_at;
+      })
+      .catch(() => {}) // Its caller receives the error, and the next read chooses.
+      .finally(() => {
+        this.#choosing = undefined;
+      });
+    return response;
+  }
+
+  #checkOpen(): void {
+    if (this.#isFinished) {
+      throw invalidRequest("the transaction has ended; await its reads inside the function");
+    }
+  }
+}

@@ -1,0 +1,357 @@
+/**
+ * Calls to the gateway, and the package's only retry loop.
+ *
+ * Every attempt at a write carries the same idempotency key, so repeating it is always safe. Once an
+ * attempt may have committed, only a success settles the outcome: a later refusal says nothing
+ * about the earlier attempt, and is reported as an `OutcomeUnknownError`.
+ */
+import { type Endpoint, embeddedGateway, type Gateways, isDirectory } from "./embedded.js";
+import {
+  type ErrorBody,
+  errorOf,
+  invalidRequest,
+  isErrorBody,
+  messageOf,
+  OutcomeUnknownError,
+  StatehouseError,
+  UnavailableError,
+} from "./errors.js";
+import { parse, stringify } from "./json.js";
+import { type components, type paths, WRITES } from "./openapi.js";
+import { EventParser, type ServerSentEvent } from "./server-sent-events.js";
+import { abortable, backoffMs, Cancellation, sleep } from "./waiting.js";
+
+/** A gateway's URL, several of them, or a data directory such as `./agent-data`. */
+export type Target = string | readonly string[];
+
+/** The settings of a client. */
+export interface ClientOptions {
+  /** Defaults to `"default"`. */
+  namespace?: string | undefined;
+  /** The bearer token for a gateway's URL. A directory needs none. */
+  token?: string | undefined;
+  /** The deadline of each call, including its retries. Defaults to 60,000. */
+  timeoutMs?: number | undefined;
+  /** Replaces the global `fetch`, for example to trust a private certificate authority. */
+  fetch?: ((url: string, init: RequestInit) => Promise<Response>) | undefined;
+}
+
+/** The options of every call. */
+export interface CallOptions {
+  /** Ends the call with the signal's reason, or `OutcomeUnknownError` if a write was under way. */
+  signal?: AbortSignal | undefined;
+  /** Overrides the client's deadline. */
+  timeoutMs?: number | undefined;
+}
+
+/** The options of every call that writes. */
+export interface WriteCallOptions extends CallOptions {
+  /** Calls with the same key commit at most once. Defaults to a random key for this call. */
+  idempotencyKey?: string | undefined;
+}
+
+/** The types of the gateway's OpenAPI document, by name. */
+export type Schemas = components["schemas"];
+
+type JsonContent<T> = { content: { "application/json": T } };
+type Operations = {
+  [Path in keyof paths as Path extends `/v1/{namespace}/${infer Name}`
+    ? paths[Path] extends { post: object }
+      ? Name
+      : never
+    : never]: paths[Path]["post"];
+};
+
+/** The name of a call of the HTTP API, such as `state/get`. */
+export type CallName = keyof Operations;
+/** The request body of a call. */
+export type RequestOf<Name extends CallName> = Operations[Name] extends {
+  requestBody?: JsonContent<infer Body>;
+}
+  ? Body
+  : never;
+/** The response body of a call. */
+export type ResponseOf<Name extends CallName> = Operations[Name] extends {
+  responses: { 200: JsonContent<infer Body> };
+}
+  ? Body
+  : never;
+
+/** The gateway writes to an idle stream every 15 seconds. */
+const STREAM_SILENCE_MS_MAX = 45_000;
+
+/** How one attempt failed. */
+class Failure {
+  constructor(
+    readonly error: StatehouseError,
+    readonly isRetryable: boolean,
+    readonly mayHaveWritten: boolean,
+    readonly retryAfterMs = 0,
+  ) {}
+}
+
+interface Exchange<Result> {
+  path: string;
+  body?: string;
+  headers: Record<string, string>;
+  /** Set for a write. */
+  idempotencyKey?: string | undefined;
+  read(response: Response): Promise<Result>;
+}
+
+/** Sends calls to one or more gateways. Use it for calls that `Statehouse` has no method for. */
+export class Transport {
+  readonly namespace: string;
+  readonly timeoutMs: number;
+  readonly #gateways: Gateways;
+  readonly #fetch: NonNullable<ClientOptions["fetch"]>;
+  readonly #pending = new Set<Promise<unknown>>();
+  readonly #streams = new Set<Cancellation>();
+  #closed: Promise<void> | undefined;
+  /** The index of the gateway in use. */
+  #current = 0;
+
+  constructor(target: Target, options: ClientOptions = {}) {
+    this.namespace = options.namespace ?? "default";
+    if (/^\.{0,2}$/.test(this.namespace) || !this.namespace.isWellFormed()) {
+      throw invalidRequest(`${JSON.stringify(this.namespace)} is not a valid namespace`);
+    }
+    this.timeoutMs = checkedTimeout(options.timeoutMs ?? 60_000);
+    const { fetch: custom } = options;
+    this.#fetch = (url, init) => (custom ?? fetch)(url, init);
+    const isEmbedded = typeof target === "string" && isDirectory(target);
+    this.#gateways = isEmbedded ? embeddedGateway(target) : remoteGateways(target, options.token);
+  }
+
+  /**
+   * Make a call, retrying until its deadline.
+   *
+   * @throws OutcomeUnknownError if it may have written. Any other error means that it did not.
+   */
+  async call<Name extends CallName>(
+    name: Name,
+    body: RequestOf<Name>,
+    options: WriteCallOptions = {},
+  ): Promise<ResponseOf<Name>> {
+    const headers: Record<string, string> = { "content-type": "application/json" };
+    const key = WRITES.has(name) ? (options.idempotencyKey ?? crypto.randomUUID()) : undefined;
+    if (key !== undefined) headers["idempotency-key"] = checkedHeader("idempotencyKey", key);
+    const read = async (response: Response) => parse(await response.text()) as ResponseOf<Name>;
+    const exchange = { path: name, body: stringify(body), headers, idempotencyKey: key, read };
+    const result = this.#retry(exchange, options);
+    this.#pending.add(result);
+    try {
+      return await result;
+    } finally {
+      this.#pending.delete(result);
+    }
+  }
+
+  /**
+   * Yield the commits of the gateway's `watch` stream, resuming after the last one if it breaks.
+   *
+   * @throws UnavailableError if no gateway resumes it within the deadline.
+   */
+  async *watch(
+    query: { agent_id: string; prefix: string; after?: number | undefined },
+    options: CallOptions = {},
+  ): AsyncGenerator<Schemas["Event"], never, undefined> {
+    const { agent_id, prefix } = query;
+    let position = query.after?.toString();
+    const cancellation = new Cancellation(options.signal);
+    const { signal } = cancellation;
+    this.#streams.add(cancellation);
+    try {
+      for (let failures = 0; ; failures++) {
+        const parameters = { agent_id, prefix, ...(position && { after: position }) };
+        const path = `watch?${new URLSearchParams(parameters)}`;
+        const exchange = { path, headers: {}, read: eventStream };
+        const stream = await this.#retry(exchange, { ...options, signal });
+        for await (const { id, event, data } of messagesOf(stream, signal)) {
+          signal.throwIfAborted();
+          if (event === "error") {
+            const error = errorOf(0, parse(data ?? "{}") as ErrorBody);
+            if (error instanceof UnavailableError) break;
+            throw error;
+          }
+          position = id ?? position;
+          if (data === undefined) continue;
+          failures = 0;
+          yield parse(data) as Schemas["Event"];
+        }
+        this.#current++;
+        await sleep(backoffMs(failures), signal);
+      }
+    } finally {
+      this.#streams.delete(cancellation);
+      cancellation.release();
+    }
+  }
+
+  /** Reject new calls, end watches, wait for the calls under way, and release the gateway. */
+  close(): Promise<void> {
+    for (const stream of this.#streams) stream.abort(closedError());
+    this.#closed ??= Promise.allSettled(this.#pending).then(() => this.#gateways.release());
+    return this.#closed;
+  }
+
+  async #retry<Result>(exchange: Exchange<Result>, options: CallOptions): Promise<Result> {
+    if (this.#closed) throw closedError();
+    const { signal } = options;
+    const timeoutMs = checkedTimeout(options.timeoutMs ?? this.timeoutMs);
+    const deadline = performance.now() + timeoutMs;
+    let mayHaveWritten = false;
+    try {
+      for (let failures = 0; ; failures++) {
+        signal?.throwIfAborted();
+        const index = this.#current;
+        // A gateway that hangs must leave time for another.
+        const limitMs = this.#gateways.count > 1 ? timeoutMs / 2 : timeoutMs;
+        const attemptMs = Math.min(limitMs, deadline - performance.now());
+        const outcome = await this.#attempt(exchange, index, attemptMs, signal);
+        if (!(outcome instanceof Failure)) return outcome;
+        mayHaveWritten ||= outcome.mayHaveWritten;
+        signal?.throwIfAborted();
+        if (!outcome.isRetryable) throw outcome.error;
+        this.#current = index + 1;
+        const pauseMs = Math.max(backoffMs(failures), outcome.retryAfterMs);
+        if (performance.now() + pauseMs >= deadline) throw outcome.error;
+        await sleep(pauseMs, signal);
+      }
+    } catch (error) {
+      const key = exchange.idempotencyKey;
+      throw mayHaveWritten && key !== undefined ? new OutcomeUnknownError(key, error) : error;
+    }
+  }
+
+  async #attempt<Result>(
+    { path, body, headers, read }: Exchange<Result>,
+    index: number,
+    timeoutMs: number,
+    callerSignal: AbortSignal | undefined,
+  ): Promise<Result | Failure> {
+    const cancellation = new Cancellation(callerSignal);
+    const { signal } = cancellation;
+    cancellation.abortAfter(timeoutMs);
+    let endpoint: Endpoint | undefined;
+    try {
+      endpoint = await abortable(this.#gateways.endpoint(index), signal);
+      const { url, token } = endpoint;
+      const namespace = encodeURIComponent(this.namespace);
+      const response = await this.#fetch(`${url}/v1/${namespace}/${path}`, {
+        method: body === undefined ? "GET" : "POST",
+        headers: token ? { ...headers, authorization: `Bearer ${token}` } : headers,
+        body: body ?? null,
+        redirect: "manual",
+        signal,
+      });
+      return response.ok ? await read(response) : await refusal(url, response);
+    } catch (error) {
+      if (error instanceof StatehouseError) return new Failure(error, false, false);
+      return networkFailure(endpoint, error);
+    } finally {
+      cancellation.release();
+    }
+  }
+}
+
+async function eventStream({ body, headers, url }: Response): Promise<ReadableStream<Uint8Array>> {
+  if (body && headers.get("content-type")?.startsWith("text/event-stream")) return body;
+  await body?.cancel();
+  throw new StatehouseError("Protocol", `${url} did not respond with server-sent events`);
+}
+
+/** Yield messages until the stream ends, breaks or falls silent, or the signal is aborted. */
+async function* messagesOf(
+  stream: ReadableStream<Uint8Array>,
+  signal: AbortSignal,
+): AsyncGenerator<ServerSentEvent> {
+  const reader = stream.getReader();
+  const parser = new EventParser();
+  const cancellation = new Cancellation(signal);
+  const disconnect = () => void reader.cancel().catch(() => {});
+  cancellation.signal.addEventListener("abort", disconnect);
+  try {
+    while (!cancellation.signal.aborted) {
+      cancellation.abortAfter(STREAM_SILENCE_MS_MAX);
+      const chunk = await reader.read().catch(() => undefined);
+      cancellation.stopTimer();
+      if (!chunk?.value) return;
+      yield* parser.push(chunk.value);
+    }
+  } finally {
+    cancellation.release();
+    disconnect();
+  }
+}
+
+async function refusal(url: string, response: Response): Promise<Failure> {
+  const { status } = response;
+  const text = await response.text();
+  // After a 503, another gateway or a new leader may be ready sooner.
+  const retryAfterMs = (status === 429 && 1000 * Number(response.headers.get("retry-after"))) || 0;
+  let body: unknown;
+  try {
+    body = parse(text);
+  } catch {
+    // Reported below, with the text.
+  }
+  if (isErrorBody(body)) {
+    const isRetryable = status === 429 || status === 503;
+    return new Failure(errorOf(status, body), isRetryable, body.written !== "no", retryAfterMs);
+  }
+  // A proxy answered, which may have passed the request on before it gave up.
+  const isTransient = status >= 500 || status === 408 || status === 429;
+  const message = `${url} responded with status ${status}: ${text.slice(0, 200)}`;
+  const error = isTransient
+    ? new UnavailableError("Unavailable", message)
+    : new StatehouseError("Protocol", `${message}; check that it is \`statehousectl serve\``);
+  return new Failure(error, isTransient, isTransient, retryAfterMs);
+}
+
+/** Node's codes for failures that precede the request. Any other may have followed it. */
+const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
+const NOT_TRUSTED = /CERT|^UNABLE_TO_VERIFY_LEAF_SIGNATURE$|^ERR_SSL_WRONG_VERSION_NUMBER$/;
+
+function networkFailure(endpoint: Endpoint | undefined, thrown: unknown): Failure {
+  const cause = (thrown instanceof Error && thrown.cause) || thrown;
+  const code = String((cause as { code?: unknown } | undefined)?.code);
+  const gateway = endpoint?.url ?? "the embedded gateway";
+  const message = `cannot reach ${gateway}: ${messageOf(cause) || code}`;
+  const isUntrusted = NOT_TRUSTED.test(code);
+  const wasSent = endpoint !== undefined && !isUntrusted && !NOT_CONNECTED.test(code);
+  return new Failure(new UnavailableError("Connection", message, { cause }), !isUntrusted, wasSent);
+}
+
+function remoteGateways(target: Target, token: string | undefined): Gateways {
+  const urls = [target].flat().map(checkedUrl);
+  if (urls.length === 0) throw invalidRequest("the list of gateways is empty");
+  if (token) checkedHeader("token", token);
+  return {
+    count: urls.length,
+    endpoint: async (index) => ({ url: urls[index % urls.length] as string, token }),
+    release: async () => {},
+  };
+}
+
+function checkedUrl(url: string): string {
+  if (/^https?:\/\/[^@?#]+$/.test(url) && URL.canParse(url)) return url.replace(/\/+$/, "");
+  throw invalidRequest(
+    "the target must be the URL of `statehousectl serve`, such as https://HOST:PORT, without " +
+      "credentials or a query; or a directory, such as ./agent-data",
+  );
+}
+
+function checkedHeader(name: string, value: string): string {
+  if (/^[!-~]([ -~]*[!-~])?$/.test(value)) return value;
+  throw invalidRequest(`${name} must be printable ASCII, without a space at either end`);
+}
+
+function checkedTimeout(timeoutMs: number): number {
+  if (timeoutMs > 0) return timeoutMs;
+  throw invalidRequest(`timeoutMs must be positive, not ${timeoutMs}`);
+}
+
+function closedError(): StatehouseError {
+  return new StatehouseError("Closed", "the client is closed; create a new one");
+}

@@ -1,0 +1,75 @@
+/** The buffered writes of a transaction or a chat step. */
+import {
+  decodeValue,
+  encodeValue,
+  type KeyRange,
+  type StateRecord,
+  type ValueOptions,
+} from "./records.js";
+import type { Schemas } from "./transport.js";
+
+export type Operation = Schemas["Put"] | Schemas["Delete"];
+
+export function putOf(
+  agentId: string,
+  key: string,
+  value: unknown,
+  { ttlSeconds }: ValueOptions,
+): Operation {
+  return { op: "put", agent_id: agentId, key, ...encodeValue(value), ttl: ttlSeconds };
+}
+
+export function deleteOf(agentId: string, key: string): Operation {
+  return { op: "delete", agent_id: agentId, key };
+}
+
+/** The last operation on each key. */
+export class WriteBuffer {
+  readonly #operations = new Map<string, Operation>();
+
+  get operations(): Operation[] {
+    return [...this.#operations.values()];
+  }
+
+  add(operation: Operation): void {
+    this.#operations.set(JSON.stringify([operation.agent_id, operation.key]), operation);
+  }
+
+  /** Return a key as it will be after the commit, or undefined if it is not written. */
+  record<T>(agentId: string, key: string): StateRecord<T> | undefined {
+    const operation = this.#operations.get(JSON.stringify([agentId, key]));
+    return operation && uncommitted(operation);
+  }
+
+  /** Return the written and deleted keys in a range. */
+  within<T>(agentId: string, range: KeyRange): StateRecord<T>[] {
+    const { prefix = "", after } = range;
+    return this.operations
+      .filter(({ agent_id, key }) => agent_id === agentId && key.startsWith(prefix))
+      .filter(({ key }) => !after || compareKeys(key, after, range) > 0)
+      .map(uncommitted<T>);
+  }
+}
+
+function uncommitted<T>(operation: Operation): StateRecord<T> {
+  return {
+    key: operation.key,
+    exists: operation.op === "put",
+    value: operation.op === "put" ? structuredClone(decodeValue(operation)) : undefined,
+    version: 0,
+    commitTs: 0,
+    committedAt: undefined,
+    servedAt: 0,
+    erased: false,
+    trimmed: false,
+    receipt: undefined,
+  } as StateRecord<T>;
+}
+
+/** Order keys as the node does, by code point. JavaScript's `<` compares UTF-16 code units. */
+export function compareKeys(left: string, right: string, { reverse }: KeyRange): number {
+  let index = 0;
+  while (index < left.length && left[index] === right[index]) index++;
+  const difference = (left.codePointAt(index) ?? -1) - (right.codePointAt(index) ?? -1);
+  return reverse ? -difference : difference;
+}

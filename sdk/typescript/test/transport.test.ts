@@ -1,0 +1,130 @@
+import { once } from "node:events";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { expect, onTestFinished, test } from "vitest";
+import {
+  ConflictError,
+  InvalidRequestError,
+  OutcomeUnknownError,
+  PermissionDeniedError,
+  Statehouse,
+  UnavailableError,
+} from "../src/index.js";
+import { connect, type Fault, gateway, withFaults } from "./helpers.js";
+
+const lostResponse: Fault = async (send) => {
+  await (await send()).text();
+  throw new TypeError("fetch failed");
+};
+const refuse = (status: number, reason: string, written: string): Fault => {
+  return async () => Response.json({ reason, detail: reason, written }, { status });
+};
+
+/** Nothing can listen on port 0. */
+const DEAD_URL = "http://127.0.0.1:0";
+
+test.each<[string, Fault]>([
+  ["a lost response", lostResponse],
+  ["a proxy's error", async (send) => (await send()) && new Response("<html>", { status: 504 })],
+  ["a cut response", async (send) => new Response((await (await send()).text()).slice(0, 9))],
+  ["an election", refuse(503, "NoLeader", "no")],
+  ["overload", refuse(429, "Overloaded", "no")],
+])("a write commits once after %s", async (_, fault) => {
+  const client = connect({ fetch: withFaults(fault, fault) });
+  expect((await client.put("a", "k", 1, { ifVersion: 0 })).version).toBe(1);
+  expect((await client.getState("a", "k")).version).toBe(1);
+});
+
+test.each([
+  [403, "PermissionDenied"],
+  [409, "Conflict"],
+])("status %d after an unknown outcome leaves it unknown", async (status, reason) => {
+  const client = connect({ fetch: withFaults(lostResponse, refuse(status, reason, "no")) });
+  const error = await client.put("a", "k", 1).catch((error) => error);
+  expect(error).toBeInstanceOf(OutcomeUnknownError);
+  expect(error).toMatchObject({ written: "unknown", cause: { reason } });
+  const { idempotencyKey } = error;
+  expect((await client.put("a", "k", 1, { idempotencyKey })).version).toBe(1);
+});
+
+test("the gateway's unknown outcome is passed on", async () => {
+  const client = connect({ fetch: withFaults(refuse(500, "Internal", "unknown")) });
+  await expect(client.put("a", "k", 1)).rejects.toThrow(OutcomeUnknownError);
+});
+
+test("a refusal is typed, and wrote nothing", async () => {
+  const denied = await connect({ token: "wrong" })
+    .put("a", "k", 1)
+    .catch((error) => error);
+  expect(denied).toBeInstanceOf(PermissionDeniedError);
+  expect(denied).toMatchObject({ reason: "NotAuthenticated", written: "no" });
+  await expect(connect().put("a", "k", 1, { ifVersion: 7 })).rejects.toThrow(ConflictError);
+  await expect(connect().put("a", "", 1)).rejects.toThrow(InvalidRequestError);
+});
+
+test("a write that never connected wrote nothing", async () => {
+  const client = new Statehouse(DEAD_URL, { timeoutMs: 60_000 });
+  const stop = new AbortController();
+  let attempts = 0;
+  const counting = new Statehouse(DEAD_URL, {
+    fetch: (url, init) => fetch(url, init).finally(() => ++attempts === 3 && stop.abort("enough")),
+  });
+  await expect(counting.put("a", "k", 1, { signal: stop.signal })).rejects.toBe("enough");
+  await expect(client.get("a", "k", { timeoutMs: 100 })).rejects.toThrow(UnavailableError);
+});
+
+async function silentServer() {
+  const server = createServer().listen(0, "127.0.0.1");
+  await once(server, "listening");
+  onTestFinished(() => void server.close().closeAllConnections());
+  return { server, url: `http://127.0.0.1:${(server.address() as AddressInfo).port}` };
+}
+
+test("calls move on from a dead gateway, and stay with the live one", async () => {
+  const urls: string[] = [];
+  const client = new Statehouse([DEAD_URL, gateway.url], {
+    token: gateway.token,
+    fetch: (url, init) => {
+      urls.push(new URL(url).origin);
+      return fetch(url, init);
+    },
+  });
+  await client.get("a", "k");
+  await client.get("a", "k");
+  expect(urls).toEqual([DEAD_URL, gateway.url, gateway.url]);
+});
+
+test("a gateway that hangs leaves time for the next", async () => {
+  const { url } = await silentServer();
+  const record = { key: "k", exists: true, value: 1, receipt: {} };
+  const client = new Statehouse([url, DEAD_URL], {
+    timeoutMs: 4000,
+    fetch: async (to, init) => (to.startsWith(url) ? fetch(to, init) : Response.json(record)),
+  });
+  expect(await client.get("a", "k")).toBe(1);
+});
+
+test("aborting a write that was sent leaves its outcome unknown", async () => {
+  const { server, url } = await silentServer();
+  const stop = new AbortController();
+  const client = new Statehouse(url);
+  const write = client.put("a", "k", 1, { signal: stop.signal });
+  await once(server, "request");
+  stop.abort("enough");
+  await expect(write).rejects.toMatchObject({ written: "unknown", cause: "enough" });
+  await expect(client.put("a", "k", 1, { signal: stop.signal })).rejects.toBe("enough");
+});
+
+test("close waits for the calls under way, and rejects new ones", async () => {
+  const client = connect();
+  const write = client.put("a", "k", 1);
+  await client.close();
+  expect(await connect({ namespace: client.namespace }).get("a", "k")).toBe(1);
+  expect((await write).version).toBe(1);
+  await expect(client.get("a", "k")).rejects.toMatchObject({ reason: "Closed" });
+});
+
+test.each([["localhost:50051"], ["agent-data"], ["http://ada:secret@host"], [[]]])(
+  "the target %j is rejected",
+  (target) => expect(() => new Statehouse(target)).toThrow(InvalidRequestError),
+);
