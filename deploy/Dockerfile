@@ -1,5 +1,5 @@
 # An image with the server and statehousectl. Build it from the repository root:
-#   docker build -f deploy/Dockerfile -t statehouse:0.2.0 .
+#   docker build -f deploy/Dockerfile -t statehouse:0.3.0 .
 # docs/operations.md#containers explains how to run it.
 FROM python:3.11-slim
 

@@ -1,6 +1,7 @@
 """Identifies this build of the server."""
 
 import os
+from contextlib import suppress
 from functools import cache
 from importlib import metadata
 
@@ -11,11 +12,13 @@ DISTRIBUTION = "statehouse-server"
 
 @cache
 def version() -> str:
-    """The installed version, or that of the checkout if the server is not installed."""
-    try:
-        return metadata.version(DISTRIBUTION)
-    except metadata.PackageNotFoundError:
-        return __version__
+    """The installed version, or that of the checkout if the server runs from one."""
+    with suppress(metadata.PackageNotFoundError):
+        installed = metadata.distribution(DISTRIBUTION)
+        # An editable install has no files, and keeps its version when the checkout is updated.
+        if installed.locate_file("statehouse_server").exists():
+            return installed.version
+    return __version__
 
 
 @cache
