@@ -22,7 +22,9 @@ from statehouse._shared.backup_stream import Location, Pipe
 from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.object_store import ObjectPath
 
-_LINE_START: Final = b'{"kind":"statehouse erasures","format":1,'
+_FORMAT: Final = 1
+_LINE_START: Final = b'{"kind":"statehouse erasures","format":%d,' % _FORMAT
+_ANY_LINE_START: Final = re.compile(rb'\{"kind":"statehouse erasures","format":(\d{1,9}),')
 _OBJECT_NAME: Final = re.compile(r"(\w+)-(\d+)-(\d+)\.json")
 """The cluster, and the export's `after` and `through`."""
 
@@ -99,6 +101,11 @@ def _parse(data: bytes, name: str, warn: Warn) -> Iterator[ErasureExport]:
         try:
             if line.startswith(_LINE_START):
                 yield msgspec.json.decode(line, type=ErasureExport)
+            elif other := _ANY_LINE_START.match(line):
+                raise BackupError(
+                    f"line {number} of {name} has format {int(other[1])}, but this release reads "
+                    f"{_FORMAT}; nothing was changed. Use the release that wrote it, or a later one"
+                )
             elif line.strip():
                 raise ValueError("it is not in the format that `statehousectl erasures` writes")
         except ValueError as error:

@@ -4,6 +4,7 @@ The file maps each key to its value (`value_base64` for bytes), attachment, `ttl
 commit_ts, and to the commit_ts of the snapshot. The empty key, which no agent can have, holds the
 rest:
 
+    format                the version of this format; 1 if it is omitted, as this release does
     ownerships            the declarations of owned keys
     attributes, sort_key  what `find_agents` finds the agent by
     commits               only if a declaration has `history`: for each commit that wrote a key of
@@ -30,6 +31,7 @@ from statehouse.models.state import us_of_datetime, value_to_dict
 if TYPE_CHECKING:
     from statehouse import Statehouse
 
+_FORMAT: Final = 1
 _HEADER: Final = ""
 _MICROSECOND: Final = timedelta(microseconds=1)
 _METADATA_FIELDS: Final = ("actor", "reason", "run_id", "tool_call_id")
@@ -180,6 +182,11 @@ def parse(file: IO[str]) -> Dump:
     if not isinstance(document, dict):
         raise click.ClickException("FILE is not a dump: expected a JSON object")
     header = document.pop(_HEADER, {})
+    if isinstance(header, dict) and header.get("format", _FORMAT) != _FORMAT:
+        raise click.ClickException(
+            f"FILE has format {header['format']!r:.60}, but this release reads {_FORMAT}; nothing "
+            "was written. Use the release that wrote it, or a later one"
+        )
     entries = [_entry(key, record) for key, record in document.items()]
     try:
         ownerships = [Ownership(**fields) for fields in header.get("ownerships", ())]

@@ -138,6 +138,13 @@ def test_invalid_dump_is_rejected_before_writing(ctl, client, ts, text):
     assert client.head().commit_ts == ts(0)
 
 
+def test_dump_of_a_later_format_is_rejected_before_writing(ctl, client, ts):
+    result = ctl("load", "a", "-", stdin='{"": {"format": 2}, "k": {"value": 1}}')
+    assert result.code == 1
+    assert "has format 2, but this release reads 1" in result.err
+    assert client.head().commit_ts == ts(0)
+
+
 def test_load_keeps_large_values_attachments_attributes_and_ownership(ctl, client):
     chat, large = Ownership("chat", ["turn/*"]), os.urandom(1_500_000)
     with client.begin_transaction() as tx:

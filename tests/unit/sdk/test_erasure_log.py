@@ -64,6 +64,18 @@ def test_other_files_are_rejected_unchanged(tmp_path, data):
     assert log.read_bytes() == data
 
 
+@pytest.mark.parametrize("end", [b"\n", b""])
+def test_later_format_is_rejected_and_left_unchanged(tmp_path, end):
+    log = tmp_path / "log"
+    data = erasure_log.encode(export(0, 3, 2)).replace(b'"format":1', b'"format":2').strip() + end
+    log.write_bytes(data)
+    with pytest.raises(BackupError, match="has format 2, but this release reads 1"):
+        erasure_log.read(log, pytest.fail)
+    with pytest.raises(BackupError, match="has format 2, but this release reads 1"):
+        erasure_log.append(log, export(0, 3), pytest.fail)
+    assert log.read_bytes() == data
+
+
 def test_empty_file_is_not_taken_for_no_erasures(tmp_path):
     (tmp_path / "log").touch()
     with pytest.raises(BackupError, match="is empty"):
