@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
+from statehouse._values.layouts import check_layout
 from statehouse._values.names import NAMES, is_shortened
 from statehouse.conversations.content import MALFORMED_ERRORS, decoded, plain, unreadable
 from statehouse.conversations.decoders import Decoder
@@ -182,6 +183,7 @@ async def last_name(source: Source) -> str:
 def read_value(row: StateResult) -> Any:
     """Return the JSON value in a row."""
     try:
+        check_layout(row.key, row.attachment)
         return plain(decoded(row.value))
     except MALFORMED_ERRORS:
         return Placeholder.of("malformed")

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from statehouse import AsyncTransaction
 from statehouse._shared.extras import requires_extra
+from statehouse._values.layouts import check_layout
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
@@ -186,6 +187,7 @@ def _stored_files(rows: list[StateResult]) -> dict[str, tuple[str, str]]:
 
 def _stored_file(row: Any) -> tuple[str, str]:
     """Return a file's path and text. A value in another form, as after an edit, is its text."""
+    check_layout(row.key, row.attachment)
     path, text = row.key, row.value
     if isinstance(text, dict) and "text" in text:
         if isinstance(text.get("path"), str) and text["path"].startswith(f"{_ROOT}/"):

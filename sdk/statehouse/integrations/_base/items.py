@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Attached, StateResult
+from statehouse._values.layouts import check_layout
 from statehouse.conversations.content import decoded
 from statehouse.integrations._base.batching import BYTES_MAX, encoded
 
@@ -22,7 +23,11 @@ class Appended(NamedTuple):
 
 def items_of(rows: Iterable[StateResult]) -> list[Any]:
     """Return the items in rows that were written with `encoded`."""
-    return [decoded(row.value) for row in rows]
+    items = []
+    for row in rows:
+        check_layout(row.key, row.attachment)
+        items.append(decoded(row.value))
+    return items
 
 
 async def append_items(

@@ -18,6 +18,7 @@ from statehouse import AsyncTransaction, Backfill, Embedder, InvalidRequestError
 from statehouse._search.text import text_of
 from statehouse._shared.extras import requires_extra
 from statehouse._values import codec
+from statehouse._values.layouts import check_layout
 from statehouse._values.names import agent_path, fit_name
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
@@ -131,6 +132,8 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
             embedder=self._embedder,
             text=_text_of_row,
         )
+        for hit in hits:
+            check_layout(hit.key, hit.record.attachment)
         return SearchMemoryResponse(memories=[_memory_of(hit.value) for hit in hits])
 
     async def delete_memory(

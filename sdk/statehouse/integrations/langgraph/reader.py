@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, writes_sort_key
 
 from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
+from statehouse._values.layouts import check_layout_field
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph.chunks import (
@@ -70,6 +71,7 @@ def join_channels(
     before: Mapping[str, Layout] | None = None,
 ) -> Iterator[tuple[str, Layout, bytes]]:
     """Yield each channel's name, layout and serialized value. See `join` for `before`."""
+    check_layout_field(record.key, record.value)
     parts = {row.key: row.value for row in rows if row.exists}
     for name, descriptor in record.value["values"].items():
         if names is not None and name not in names:

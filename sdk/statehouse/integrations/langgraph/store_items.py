@@ -14,6 +14,7 @@ from langgraph.store.base import Item
 from statehouse import Attached, Embedding, StateResult
 from statehouse._search.text import text_of
 from statehouse._values import converter
+from statehouse._values.layouts import check_layout
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations.langgraph.store_layout import (
     Namespace,
@@ -44,6 +45,7 @@ class StoredItem:
     @cached_property
     def value(self) -> dict[str, Any]:
         """Its value. Anything but an object, which another writer may store, is put into one."""
+        check_layout(self.row.key, self.row.attachment)
         value = self.row.value
         if isinstance(value, bytes):
             try:

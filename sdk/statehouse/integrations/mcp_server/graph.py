@@ -25,6 +25,7 @@ from statehouse import (
     Scan,
     TooLargeError,
 )
+from statehouse._values.layouts import check_layout
 from statehouse.integrations._base.batching import OPERATIONS_MAX, batches
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure
@@ -89,6 +90,7 @@ class _Snapshot:
         self.records: dict[Identity, Record] = {}
         self.keys: dict[Identity, list[str]] = {}
         for row in sorted(lookup.rows, key=lambda row: row.commit_ts, reverse=True):
+            check_layout(row.key, row.attachment)
             if identity := identity_of(row.value):
                 self.keys.setdefault(identity, []).append(row.key)
                 record: Any = row.value

@@ -30,6 +30,7 @@ from statehouse import (
     StateResult,
 )
 from statehouse._search.text import text_of
+from statehouse._values.layouts import check_layout
 from statehouse.conversations.recency import Updated, newest
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.deletion import PENDING, finish_erasures, schedule_erasure
@@ -247,6 +248,7 @@ class Memory:
 
 def _fact(version: StateResult | Operation) -> dict[str, Any]:
     """Decode one version of a key into its fact's key, value and reason, or {} if it has none."""
+    check_layout(version.key, version.attachment)
     fields = version.to_dict()
     if not version.key or version.erased or version.trimmed or fields.get("deleted"):
         return {}

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from statehouse._values.layouts import check_layout_field
 from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, as_list, as_text, as_time
 from statehouse.conversations.model import Placeholder
 from statehouse.conversations.source import Rows, Source
@@ -386,6 +387,7 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
         return Checkpoint(checkpoint_id, loss=Placeholder.of("trimmed", "deleted checkpoints"))
     try:
         record = msgspec.convert(row.value, _CheckpointRecord)
+        check_layout_field(row.key, row.value)
         _check_descriptors(record)
         return Checkpoint(
             id=checkpoint_id,

@@ -1,0 +1,104 @@
+"""Writes each integration's data for tests/compat/freeze.py, in a namespace named after it."""
+
+import asyncio
+
+from google.adk.memory.memory_entry import MemoryEntry
+from google.genai import types
+from langchain_core.messages import HumanMessage
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.config import get_store
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
+from statehouse.integrations.google_adk import StatehouseMemoryService
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.mcp_server.graph import Graph
+from statehouse.integrations.mcp_server.memory import Memory
+
+from statehouse import AsyncStatehouse, Statehouse
+from tests.frameworks import conversation_data as data
+from tests.helpers.embeddings import DIMS, bag_of_words
+
+INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "model": "bag-of-words"}
+MEMORIES = ("memories", "ada")
+LONG_NAME = "a long name " * 100
+LARGE_MESSAGE = "a pasted document " * 70_000
+
+
+def encrypting_saver(client):
+    return StatehouseSaver(client, serde=EncryptedSerializer(data.ReversingCipher()))
+
+
+def memory_graph(client):
+    """Answers with a memory, and remembers the question."""
+
+    def answer(state):
+        (item,) = get_store().search(MEMORIES, query="hound", limit=1)
+        get_store().put(MEMORIES, "asked", {"question": state["messages"][-1].text}, index=False)
+        return {"messages": [("ai", item.value["text"])]}
+
+    graph = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
+    return graph.compile(StatehouseSaver(client), store=StatehouseStore(client, index=INDEX))
+
+
+def write_langgraph(client):
+    saver = StatehouseSaver(client)
+    for channel in data.CHANNELS:
+        data.refund(saver, f"refund-{channel}", channel)
+        question = {"messages": [HumanMessage("parcel is lost")]}
+        data.refund_graph(saver, channel).invoke(question, data.config(f"waiting-{channel}"))
+    data.chat(saver, "chat-delta", 6, "delta", durability="exit")
+    data.chat(saver, LONG_NAME, 1)
+    data.chat(encrypting_saver(client), "encrypted", 1)
+    data.chat_graph(saver).invoke({"messages": [LARGE_MESSAGE]}, data.config("large"))
+    data.nested(saver, "nested")
+    store = StatehouseStore(client, index=INDEX)
+    store.put(MEMORIES, "pet", {"text": "walks her dog"}, ttl=60 * 24 * 365)
+    store.put(MEMORIES, LONG_NAME, {"text": "allergic to peanuts"})
+    config = data.config("remembering") | {"metadata": {"user_id": "ada"}, "tags": ["support"]}
+    memory_graph(client).invoke({"messages": ["any pets?"]}, config)
+
+
+def write_memory_tool(client):
+    command = {"command": "create", "path": "/memories/trip.md", "file_text": "Water: north"}
+    StatehouseMemoryTool(client).call(command)
+
+
+async def write_google(client):
+    await data.write_google(client)
+    memory = MemoryEntry(content=types.UserContent("walks her dog"))
+    await StatehouseMemoryService(client).add_memory(
+        app_name="shop", user_id="ada", memories=[memory]
+    )
+
+
+async def write_mcp(client):
+    await Memory(client, "facts").remember("user/name", "Ada", reason="she said so")
+    graph = Graph(client, "graph")
+    await graph.create_entities(
+        [{"name": name, "entityType": "person", "observations": ["a customer"]} for name in "AB"]
+    )
+    await graph.create_relations([{"from": "A", "to": "B", "relationType": "knows"}])
+
+
+async def write_async(url):
+    writers = {
+        "claude": data.write_claude,
+        "google_adk": write_google,
+        "mcp_server": write_mcp,
+        "openai_agents": data.write_openai,
+        "pydantic_ai": data.write_pydantic,
+    }
+    for namespace, writer in writers.items():
+        async with AsyncStatehouse(url, namespace) as client:
+            await writer(client)
+
+
+def write(url, now):
+    """`now` is the time to which the clocks were set."""
+    for namespace, writer in (
+        ("langgraph", write_langgraph),
+        ("anthropic_memory", write_memory_tool),
+    ):
+        with Statehouse(url, namespace) as client:
+            writer(client)
+    asyncio.run(write_async(url))
