@@ -510,3 +510,9 @@ def test_unsupported_type_is_rejected_before_the_action(client, agent_id):
     with pytest.raises(InvalidRequestError, match="not supported"):
         client.effect(agent_id, "r", "charge", bank.charge, type="Receipt")
     assert bank.charges == []
+
+
+def test_error_of_an_action_has_no_internal_context(client, agent_id):
+    with pytest.raises(ZeroDivisionError) as raised:
+        client.effect(agent_id, "run", "divide", lambda: 1 / 0)
+    assert raised.value.__context__ is None

@@ -114,8 +114,10 @@ class EffectContext:
     def call(self, function: Callable[..., Any]) -> Any:
         """Call the function, passing this context if it has a required positional parameter."""
         try:
-            first = next(iter(inspect.signature(function).parameters.values()))
-        except (StopIteration, ValueError):  # Some built-in functions have no signature.
+            first = next(iter(inspect.signature(function).parameters.values()), None)
+        except ValueError:  # Some built-in functions have no signature.
+            first = None
+        if first is None:
             return function()
         is_positional = first.kind in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD)
         return function(self) if is_positional and first.default is first.empty else function()
