@@ -8,6 +8,7 @@ from statehouse.gateway.calls import (
     chats,
     commit,
     history,
+    langgraph_saver,
     langgraph_store,
     state,
 )
@@ -19,6 +20,7 @@ CALLS: Final[dict[str, Call]] = {
         commit,
         history,
         agents,
+        langgraph_saver,
         langgraph_store,
         chats,
     )

@@ -8,6 +8,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from statehouse._values.names import SUFFIX_BYTES, fit_name
+from statehouse.integrations.langgraph.layout import MSGPACK_KINDS
 from statehouse.limits import NAME_BYTES_MAX
 
 CHUNK_BYTES_MAX: Final = 960_000
@@ -81,7 +82,7 @@ def split(kind: str, data: bytes, before: Layout | None) -> tuple[Layout, list[b
     if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBER_TYPE_BYTES):
         # Numbers and empty values are inlined. Other values go in chunks, which can be erased.
         return Layout(kind, data, ()), []
-    length_bytes = _HEADER_SIZES.get(data[0], 0) if kind == "msgpack" else 0
+    length_bytes = _HEADER_SIZES.get(data[0], 0) if kind in MSGPACK_KINDS else 0
     offset = length_bytes
     chunks: list[Chunk] = []
     for chunk in () if before is None else before.chunks:

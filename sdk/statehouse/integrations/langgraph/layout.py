@@ -60,6 +60,19 @@ HANDLED_ERROR: Final = "__error_source_node__"
 RUN_TAGS: Final = "run_tags"
 """In a checkpoint's record: the tags of its run, if it has any."""
 
+LANGUAGE: Final = "language"
+"""In a checkpoint's record: the language of the application, unless that is Python."""
+TYPESCRIPT: Final = "typescript"
+
+RUN_METADATA: Final = "run_metadata"
+"""In a checkpoint's record: the metadata fields that come from its run's config, and that
+LangGraph.js does not expect back."""
+
+RECORD_FIELDS: Final = frozenset(
+    {"channel_values", "values", "parent", "metadata", "names", RUN_TAGS, LANGUAGE, RUN_METADATA}
+)
+"""The names that the saver gives a meaning in a checkpoint's record."""
+
 BRANCH: Final = "branch:to:"
 """The prefix of the channels that trigger a node."""
 
@@ -83,9 +96,12 @@ _NS_BYTES_MAX: Final = 924
 
 _CHANNEL_BYTES_MAX: Final = NAME_BYTES_MAX - len("/000000")
 
-# Kinds of imported values that the source did not pass through the application's serializer.
+# Kinds of values that did not pass through the application's serializer as a whole.
 PLAIN_JSON: Final = "statehouse-json"
 SERIALIZED_LIST: Final = "statehouse-list"
+
+MSGPACK_KINDS: Final = ("msgpack", SERIALIZED_LIST)
+"""Their lists are a header followed by the items, so an append leaves the earlier bytes alone."""
 
 _UUID6: Final = re.compile(r"([0-9a-f]{8})-([0-9a-f]{4})-6([0-9a-f]{3})-")
 _UUID_EPOCH: Final = datetime(1582, 10, 15, tzinfo=UTC)
@@ -239,7 +255,7 @@ class Serialized(NamedTuple):
     @classmethod
     def of_list(cls, items: Iterable[Self]) -> Self:
         """A list of values, built without deserializing them."""
-        return cls(SERIALIZED_LIST, msgspec.msgpack.encode([tuple(item) for item in items]))
+        return cls(SERIALIZED_LIST, msgspec.msgpack.encode(list(items)))
 
 
 @dataclass(frozen=True, slots=True)

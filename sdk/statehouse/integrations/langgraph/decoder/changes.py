@@ -17,12 +17,13 @@ from statehouse.integrations.langgraph.decoder.serialization import (
     TRANSCRIPT,
     is_removal,
     loads,
+    loads_item,
     message_of,
     overwrite_of,
     split_items,
     written_items,
 )
-from statehouse.integrations.langgraph.layout import WHOLE_CHECKPOINT, unpack_records
+from statehouse.integrations.langgraph.layout import MSGPACK_KINDS, WHOLE_CHECKPOINT, unpack_records
 
 _REMOVE_ALL: Final = "__remove_all__"
 _ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
@@ -139,7 +140,7 @@ class MessageChannel:
 
     def _is_array(self, checkpoint: Checkpoint) -> bool:
         kind, header, _ = checkpoint.descriptors.get(self.name, ("", "", ()))
-        return bool(kind == "msgpack" and header.startswith(_ARRAY_HEADER_PREFIXES))
+        return bool(kind in MSGPACK_KINDS and header.startswith(_ARRAY_HEADER_PREFIXES))
 
     def _chunk_count(self, checkpoint: Checkpoint) -> int:
         return chunk_count(checkpoint.descriptors[self.name])
@@ -177,11 +178,11 @@ class MessageChannel:
         """Decode chunks that begin between two items, as far as they are readable."""
         readable = list(takewhile(lambda chunk: not isinstance(chunk, Placeholder), chunks))
         placeholder = chunks[len(readable)] if len(readable) < len(chunks) else None
-        messages = []
+        messages, kind = [], checkpoint.descriptors[self.name][0]
         try:
             for item in split_items(b"".join(chunk.value for chunk in readable)):
                 if item not in self._decoded_messages:
-                    self._decoded_messages[item] = message_of(loads("msgpack", item))
+                    self._decoded_messages[item] = message_of(loads_item(kind, item))
                 messages.append(self._decoded_messages[item])
         except IndexError:
             placeholder = placeholder or Placeholder.of("malformed")

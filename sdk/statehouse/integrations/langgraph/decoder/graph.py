@@ -22,6 +22,7 @@ from statehouse.integrations.langgraph.layout import (
     LARGE_METADATA,
     SENDS,
     START,
+    TYPESCRIPT,
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
@@ -61,6 +62,7 @@ class _CheckpointRecord(msgspec.Struct):
     channel_versions: Any = None
     versions_seen: Any = None
     run_tags: Any = None
+    language: Any = None
 
 
 @dataclass(slots=True)
@@ -85,6 +87,8 @@ class Checkpoint:
     next_nodes: list[str] = field(default_factory=list)
     """The nodes that its edges start, once `GraphReader.load_next_nodes` has read them."""
     tags: list[Any] = field(default_factory=list)
+    is_typescript: bool = False
+    """Whether LangGraph.js wrote it."""
 
     @property
     def stored_channels(self) -> list[str]:
@@ -400,6 +404,7 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
             metadata=_metadata_of(record.metadata),
             format=record.v,
             tags=as_list(record.run_tags),
+            is_typescript=record.language == TYPESCRIPT,
         )
     except MALFORMED_ERRORS:
         return Checkpoint(checkpoint_id, row.commit_ts, loss=Placeholder.of("malformed"))

@@ -70,6 +70,12 @@ def loads(kind: str, data: bytes) -> Any:
         return Placeholder.of("malformed")
 
 
+def loads_item(kind: str, item: bytes) -> Any:
+    """Decode one result of `split_items`, given the kind of its list. Never raises."""
+    items = loads(kind, b"\x91" + item)  # The header of a list with one item.
+    return items[0] if isinstance(items, list) else items
+
+
 def _parse(kind: str, data: bytes) -> Any:
     if kind == "msgpack":
         return msgspec.msgpack.decode(data)
@@ -126,8 +132,12 @@ def _object(class_name: str, arguments: Any) -> Any:
 
 
 def _from_json(fields: dict[str, Any]) -> Any:
-    """Unwrap an object in the JSON format that LangGraph used before msgpack."""
+    """Unwrap an object in the JSON format of LangGraph.js, which Python used before msgpack."""
     match fields:
+        case {"lc": 2, "type": "undefined"}:
+            return None
+        case {"lc": 2, "type": "delta_snapshot", "value": value}:
+            return value
         case {"lc": 1 | 2, "type": "constructor", "id": [*_, str(class_name)]}:
             arguments = as_list(fields.get("args"))
             if arguments:

@@ -1,6 +1,5 @@
 """Turns a graph's checkpoints and task results into steps."""
 
-import json
 import re
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
@@ -21,6 +20,7 @@ from statehouse.conversations.model import (
 )
 from statehouse.integrations.langgraph.decoder.changes import Change, Edge, MessageChannel
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
+from statehouse.integrations.langgraph.decoder.resume_code import code_of_fork
 from statehouse.integrations.langgraph.decoder.serialization import message_of
 from statehouse.integrations.langgraph.layout import (
     ERROR,
@@ -372,13 +372,13 @@ class StepBuilder:
         _, sends_header, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
         # The header is in hex, and 0x90 is an empty array in msgpack.
         has_work = self._path or checkpoint.next_nodes or sends_header not in ("", "90")
-        if status == "interrupted":
-            argument = "Command(resume=...)"
-        else:
-            argument = "None" if has_work or status == "failed" else "new_input"
         passes_checkpoint_id = reruns and has_work and not self._path
-        option = f', "checkpoint_id": {json.dumps(checkpoint.id)}' if passes_checkpoint_id else ""
-        code = f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', option + "}})"
+        code = code_of_fork(
+            is_interrupted=status == "interrupted",
+            has_work=bool(has_work or status == "failed"),
+            checkpoint_id=checkpoint.id if passes_checkpoint_id else None,
+            is_typescript=checkpoint.is_typescript,
+        )
         return ResumePoint(commit_ts, checkpoint.id, code_parts=code)
 
 

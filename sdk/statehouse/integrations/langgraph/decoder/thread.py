@@ -22,6 +22,7 @@ from statehouse.conversations.tagging import Labels, ThreadStatus
 from statehouse.integrations.langgraph.decoder import summary
 from statehouse.integrations.langgraph.decoder.changes import Edge, MessageChannel
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader
+from statehouse.integrations.langgraph.decoder.resume_code import code_of_resume
 from statehouse.integrations.langgraph.decoder.serialization import is_message_list
 from statehouse.integrations.langgraph.decoder.steps import (
     StepBuilder,
@@ -91,11 +92,8 @@ class LangGraphDecoder(Decoder):
             if name in thread.metadata and isinstance(value, str | int)
         }:
             config["metadata"] = metadata
-        # With several interrupts, LangGraph requires their ids.
-        answers = ", ".join(f"{question.id!r}: answer" for question in questions)
-        answer = f"{{{answers}}}" if len(questions) > 1 else "answer"
-        argument = f"Command(resume={answer})" if questions else "None"
-        return f"config = {config!r}\ngraph.invoke({argument}, config)"
+        ids = [question.id for question in questions]
+        return code_of_resume(config, ids, is_typescript=bool(latest and latest.is_typescript))
 
     async def labels(self, source: Source) -> Labels:
         """Return the metadata and tags of all checkpoints."""

@@ -1,0 +1,290 @@
+"""The saver for LangGraph.js, whose values arrive and leave serialized.
+
+The gateway calls it, and consecutive calls of one run may reach different gateways. So what it
+remembers only saves reads. See docs/design/integrations.md#langgraphjs.
+"""
+
+import asyncio
+import base64
+import copy
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, get_checkpoint_metadata
+
+from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, InvalidRequestError
+from statehouse._values.cache import Cache
+from statehouse.conversations.content import as_dict
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.batching import to_bytes
+from statehouse.integrations.langgraph import deletion
+from statehouse.integrations.langgraph.decoder import serialization
+from statehouse.integrations.langgraph.layout import (
+    ERROR,
+    INTERRUPT,
+    LANGUAGE,
+    RUN_METADATA,
+    TYPESCRIPT,
+    GraphKeys,
+    Serialized,
+)
+from statehouse.integrations.langgraph.listing import find
+from statehouse.integrations.langgraph.raw_values import (
+    Changes,
+    Cursor,
+    RawCheckpoint,
+    RawValues,
+    TaskWrites,
+    applied,
+    digest_of,
+    size_bytes,
+)
+from statehouse.integrations.langgraph.reader import Match, load_first
+from statehouse.integrations.langgraph.records import Codec
+from statehouse.integrations.langgraph.saver import Config, StatehouseSaver
+
+PAGE_BYTES_MAX: Final = 4_000_000
+"""A page of a listing ends with the checkpoint that takes its values above this size."""
+
+_CACHE_BYTES: Final = 32 * 1024 * 1024
+"""For each of the two caches."""
+_ITEM_OVERHEAD_BYTES: Final = 160
+_GRAPH_OVERHEAD_BYTES: Final = 2048
+
+_STOPPED: Final = "-stopped"
+"""Ends the etag of a checkpoint with an error or an interrupt. A saver that has not seen those
+then reads the checkpoint, and so clears the thread's status when the run continues."""
+
+
+class Loaded(NamedTuple):
+    """A checkpoint, and the etag by which a child refers to its values."""
+
+    checkpoint: RawCheckpoint
+    etag: str
+
+
+class _RawSerializer:
+    """Passes values through. Only metadata is serialized here."""
+
+    def dumps_typed(self, value: Any) -> Serialized:
+        if isinstance(value, list):
+            return Serialized.of_list(value)
+        return value if isinstance(value, Serialized) else Serialized.of_json(value)
+
+    def loads_typed(self, value: tuple[str, bytes]) -> Serialized:
+        if value[0].startswith(("msgpack", "pickle")):
+            raise _python_thread_error()
+        return Serialized(*value)
+
+
+class _RawCodec(Codec):
+    """Decodes the metadata of Python's threads too, because a listing's filter meets them."""
+
+    def metadata(self, plain: dict[str, Any]) -> Any:
+        if plain.keys() != {"serialized"} or plain["serialized"][0] != "msgpack":
+            return super().metadata(plain)
+        return as_dict(serialization.loads("msgpack", base64.b64decode(plain["serialized"][1])))
+
+
+class RawSaver(StatehouseSaver):
+    """A saver whose values are `RawValue`s. Every write is safe to repeat."""
+
+    def __init__(self, client: AsyncStatehouse) -> None:
+        super().__init__(client, serde=_RawSerializer(), cache_bytes=_CACHE_BYTES)
+        self._latest = Cache(_CACHE_BYTES)
+        self._idempotency_key: str | None = None
+
+    @property
+    def codec(self) -> Codec:
+        return _RawCodec(self.serde)
+
+    def _begin(self, client: AsyncStatehouse, thread: str, **metadata: Any) -> AsyncTransaction:
+        return super()._begin(client, thread, idempotency_key=self._idempotency_key, **metadata)
+
+    # -- Reading --------------------------------------------------------------------------------
+
+    async def load(self, config: Config) -> Loaded | None:
+        """Read a checkpoint, by default the latest."""
+        graph, is_latest = GraphKeys.of(config), not get_checkpoint_id(config)
+        if is_latest:
+            self._latest.discard(graph)
+        saved = await self.aget_tuple(config)
+        if saved is None:
+            return None
+        checkpoint = _raw_checkpoint(saved)
+        is_stopped = any(channel in (ERROR, INTERRUPT) for _, channel, _ in checkpoint.writes)
+        loaded = Loaded(checkpoint, digest_of(checkpoint.values) + (_STOPPED if is_stopped else ""))
+        if is_latest:
+            self._remember(loaded)
+        return loaded
+
+    async def page(
+        self,
+        config: Config,
+        filter: dict[str, Any],
+        before_id: str | None,
+        limit: int,
+        cursor: Cursor | None,
+    ) -> tuple[list[RawCheckpoint], Cursor | None]:
+        """List at most `limit` checkpoints, newest first. Only the last page has no cursor."""
+        if cursor is not None:
+            before_id = f"{cursor.checkpoint_id} "  # The next id in the order of the keys.
+        count = limit + (len(cursor.listed) if cursor else 0)
+        before = {"configurable": {"checkpoint_id": before_id}} if before_id else None
+        found = await find(self._client, self.codec, config, filter, before, count)
+        positions = [_position(graph, record.value["id"]) for graph, record in found]
+        listed = {(cursor.checkpoint_id, place) for place in cursor.listed} if cursor else set()
+        matches = [match for match, at in zip(found, positions, strict=True) if at not in listed]
+        if config["configurable"].get("thread_id") is None:
+            matches = [match for match in matches if LANGUAGE in match[1].value]
+        checkpoints, is_full = await self._load_page(matches, limit)
+        if is_full:
+            last = _position(checkpoints[-1].graph, checkpoints[-1].id)
+            positions = positions[: positions.index(last) + 1]
+        elif len(found) < count:
+            return checkpoints, None
+        last_id = positions[-1][0]
+        places = {place for at, place in listed.union(positions) if at == last_id}
+        return checkpoints, Cursor(last_id, sorted(places))
+
+    async def _load_page(
+        self, matches: list[Match], limit: int
+    ) -> tuple[list[RawCheckpoint], bool]:
+        """Load the readable checkpoints that fit in a page, and return whether it is full."""
+        checkpoints, page_bytes = [], 0
+        while matches:
+            batch, matches = await load_first(self._client, self.codec, matches)
+            for checkpoint in map(_raw_checkpoint, batch):
+                checkpoints.append(checkpoint)
+                page_bytes += sum(map(size_bytes, checkpoint.values.values()))
+                page_bytes += sum(size_bytes(value) for *_, value in checkpoint.writes)
+                if page_bytes > PAGE_BYTES_MAX or len(checkpoints) == limit:
+                    return checkpoints, True
+        return checkpoints, False
+
+    # -- Writing --------------------------------------------------------------------------------
+
+    async def resolve(self, config: Config, changes: Changes, parent_etag: str | None) -> RawValues:
+        """Return the values of a child of the checkpoint in `config`. Call this before `store`.
+
+        Raises:
+            ConflictError: The parent does not have the values that `parent_etag` identifies.
+        """
+        graph, parent_id = GraphKeys.of(config), get_checkpoint_id(config)
+        known = self._known(graph)
+        is_known = known and known.checkpoint.id == parent_id and parent_etag in (None, known.etag)
+        if parent_id and not is_known:
+            # The child can reuse only the chunks of a latest checkpoint that this saver has seen.
+            with suppress(LostValueError):  # A branch from an older checkpoint is still possible.
+                await self.load(graph.config(""))
+        parent = await self._parent_values(config, parent_etag) if parent_etag else {}
+        return applied(changes, parent)
+
+    async def store(
+        self,
+        config: Config,
+        fields: dict[str, Any],
+        metadata: dict[str, Any],
+        values: RawValues,
+        tasks: Sequence[TaskWrites] = (),
+    ) -> tuple[str, bool]:
+        """Store a checkpoint, and writes that follow its parent, in one commit if possible.
+
+        Returns the checkpoint's etag, and whether all the tasks' writes were stored too.
+        """
+        graph, parent_id = GraphKeys.of(config), get_checkpoint_id(config)
+        new = RawCheckpoint(graph, fields, values, metadata, parent_id, [])
+        # After a lost response, a second commit would store all values again. If the latest
+        # checkpoint is not the parent, `resolve` has just read it.
+        known = self._known(graph) if parent_id and parent_id != new.id else None
+        if known and known.checkpoint == new:
+            return known.etag, not tasks
+        *results, outcome = await asyncio.gather(
+            *(self.aput_writes(config, task.writes, task.id, task.path) for task in tasks),
+            self._put_raw(config, new),
+            return_exceptions=True,
+        )
+        if isinstance(outcome, BaseException):
+            raise outcome
+        etag = digest_of(values)
+        self._remember(Loaded(new, etag))
+        return etag, not any(isinstance(result, BaseException) for result in results)
+
+    async def store_writes(
+        self, config: Config, task: TaskWrites, idempotency_key: str | None
+    ) -> None:
+        """Store a task's writes."""
+        saver = self
+        # The first result of a task wins, but each error or interrupt is another attempt.
+        if any(channel in (ERROR, INTERRUPT) for channel, _ in task.writes):
+            saver = copy.copy(self)
+            saver._idempotency_key = idempotency_key
+        await saver.aput_writes(config, task.writes, task.id, task.path)
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        await super().adelete_thread(thread_id)
+        thread = GraphKeys(thread_id, "").thread
+        for graph in self._latest.keys():  # noqa: SIM118
+            if graph.thread == thread:
+                self._latest.discard(graph)
+
+    async def erase_deleted(self, thread_id: str) -> None:
+        """Erase the history of a deleted thread, and its copies."""
+        await deletion.erase_thread(self._client, GraphKeys(thread_id, "").thread)
+
+    async def _parent_values(self, config: Config, etag: str) -> RawValues:
+        graph, digest = GraphKeys.of(config), etag.removesuffix(_STOPPED)
+        known = self._known(graph)
+        if known and known.etag.removesuffix(_STOPPED) == digest:
+            return known.checkpoint.values
+        with suppress(LostValueError):
+            loaded = await self.load(config)
+            if loaded and loaded.etag.removesuffix(_STOPPED) == digest:
+                return loaded.checkpoint.values
+        raise ConflictError(
+            f"thread {graph.thread}: the parent checkpoint was deleted, erased or replaced. Nothing"
+            " was written; send the checkpoint again with all its values"
+        )
+
+    async def _put_raw(self, config: Config, new: RawCheckpoint) -> None:
+        content = new.fields | {"channel_values": new.values, LANGUAGE: TYPESCRIPT}
+        if added := get_checkpoint_metadata(config, new.metadata).keys() - new.metadata.keys():
+            content[RUN_METADATA] = sorted(added)
+        await self.aput(config, content, new.metadata, {})
+
+    def _known(self, graph: GraphKeys) -> Loaded | None:
+        """Return what this saver last saw as a graph's latest checkpoint."""
+        known: Loaded | None = self._latest.get(graph)
+        return known
+
+    def _remember(self, latest: Loaded) -> None:
+        checkpoint = latest.checkpoint._replace(writes=[])
+        values = checkpoint.values.values()
+        count = sum(len(value) if isinstance(value, list) else 1 for value in values)
+        size = _GRAPH_OVERHEAD_BYTES + count * _ITEM_OVERHEAD_BYTES + sum(map(size_bytes, values))
+        size += len(to_bytes([checkpoint.fields, checkpoint.metadata]))
+        known = Loaded(checkpoint, latest.etag)
+        self._latest.put(checkpoint.graph, known, size, self._latest.generation)
+
+
+def _raw_checkpoint(saved: CheckpointTuple) -> RawCheckpoint:
+    fields = dict(as_dict(saved.checkpoint))
+    if not fields.pop(LANGUAGE, None):
+        raise _python_thread_error()
+    values, added = fields.pop("channel_values"), fields.pop(RUN_METADATA, ())
+    metadata = {name: value for name, value in saved.metadata.items() if name not in added}
+    parent_id = saved.parent_config and get_checkpoint_id(saved.parent_config)
+    graph = GraphKeys.of(saved.config)
+    return RawCheckpoint(graph, fields, values, metadata, parent_id, saved.pending_writes)
+
+
+def _position(graph: GraphKeys, checkpoint_id: str) -> tuple[str, tuple[str, str]]:
+    return checkpoint_id, (graph.thread, graph.segment)
+
+
+def _python_thread_error() -> InvalidRequestError:
+    return InvalidRequestError(
+        "this thread was written by LangGraph for Python, whose values LangGraph.js cannot read."
+        " Nothing was written; continue it in Python, or use another thread id"
+    )

@@ -1,0 +1,159 @@
+"""The saver calls of the gateway. sdk/typescript/test/langgraph runs real graphs on them."""
+
+import json
+from uuid import uuid4
+
+import pytest
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.base.id import uuid6
+from statehouse.integrations.langgraph import StatehouseSaver
+
+from statehouse import Statehouse
+from tests.helpers.gateway import running_gateway
+
+GET, LIST, PUT, PUT_WRITES = (
+    f"langgraph/checkpoints/{name}" for name in ("get", "list", "put", "put_writes")
+)
+THREAD = {"configurable": {"thread_id": "t"}}
+
+
+@pytest.fixture(scope="module")
+def shared_gateway(statehouse_server):
+    with running_gateway(statehouse_server.url) as gateway:
+        yield gateway
+
+
+@pytest.fixture
+def gateway(shared_gateway):
+    return shared_gateway._replace(namespace=uuid4().hex)
+
+
+@pytest.fixture
+def db(url, gateway):
+    with Statehouse(url, namespace=gateway.namespace) as client:
+        yield client
+
+
+def message(text):
+    path = ["langchain_core", "messages", "HumanMessage"]
+    return json.dumps({"lc": 1, "type": "constructor", "id": path, "kwargs": {"content": text}})
+
+
+def request(parent=None, **fields):
+    """Return a `put` of a child of the checkpoint that `store` returned."""
+    checkpoint = {"v": 4, "id": str(uuid6()), "channel_versions": {}, "versions_seen": {}}
+    body = {"thread_id": "t", "fields": checkpoint, "metadata": '{"source":"loop"}', "values": {}}
+    if parent:
+        body |= {"checkpoint_id": parent["fields"]["id"], "parent_etag": parent["etag"]}
+    return body | fields
+
+
+def store(gateway, parent=None, **fields):
+    body = request(parent, **fields)
+    return body | gateway.call(PUT, **body)
+
+
+def task(channel, text):
+    writes = [{"channel": channel, "value": {"text": text}}]
+    return {"task_id": "a", "task_path": "~__pregel_pull, answer", "writes": writes}
+
+
+def test_python_reads_the_thread_and_an_append_writes_only_the_new_items(gateway, db):
+    long = "x" * 5000
+    first = store(gateway, values={"messages": {"items": [message(long)]}, "n": {"text": "1"}})
+    appended = {"messages": {"kept": 1, "items": [message("Hi")]}}
+    second = store(gateway, first, appended=appended, unchanged=["n"], tasks=[task("n", "1")])
+
+    assert second["has_stored_tasks"]
+    _, commit = db.replay("t")
+    written = [op.key for op in commit.operations if op.key.startswith("langgraph/")]
+    assert [key for key in written if "/channel/" in key] == ["langgraph/channel//messages/000001"]
+    assert any("/write/" in key for key in written)
+    values = StatehouseSaver(db).get(THREAD)["channel_values"]
+    assert ([item.content for item in values["messages"]], values["n"]) == ([long, "Hi"], 1)
+
+
+def test_a_repeated_put_writes_nothing(gateway, db):
+    first = store(gateway, values={"log": {"items": ["1"]}})
+    body = request(first, appended={"log": {"kept": 1, "items": ["2"]}}, run_metadata={"a": "b"})
+    response, head = gateway.call(PUT, **body), db.head()
+
+    assert gateway.call(PUT, **body) == response
+    assert db.head() == head
+
+
+def test_a_repeated_interrupt_is_one_attempt_for_each_idempotency_key(gateway, db):
+    address = {"thread_id": "t", "checkpoint_id": store(gateway)["fields"]["id"]}
+    body = address | {"task": task("__interrupt__", '{"value":"Sure?"}')}
+    for key in ("first", "first", "second"):
+        assert gateway.request(PUT_WRITES, body, idempotency_key=key).status == 200
+
+    assert [row.version for row in db.scan_prefix("t", "langgraph/write/")] == [2]
+
+
+def test_values_of_a_replaced_or_deleted_parent_are_asked_for(gateway):
+    first = store(gateway, values={"n": {"text": "1"}})
+    store(gateway, fields=first["fields"], values={"n": {"text": "2"}})
+    child = request(first, unchanged=["n"])
+
+    assert gateway.error(PUT, child) == (409, "Conflict", "no")
+    gateway.call("langgraph/threads/delete", thread_id="t")
+    assert gateway.error(PUT, child) == (409, "Conflict", "no")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"unchanged": ["missing"]},
+        {"unchanged": ["log"], "parent_etag": None},
+        {"unchanged": ["log"], "values": {"log": {"text": "1"}}},
+        {"appended": {"log": {"kept": 2, "items": []}}},
+        {"values": {"log": {"text": "1", "items": []}}},
+        {"values": {"__statehouse_metadata__": {"text": "1"}}},
+        {"fields": {"id": 1}},
+        {"fields": {"id": "a", "parent": "b"}},
+        {"metadata": "[]"},
+        {"metadata": '{"serialized":1}'},
+        {"metadata": '{"a":NaN}'},
+        {"metadata": '{"counters_since_delta_snapshot":1}'},
+        {"thread_id": "store/ada", "parent_etag": None},
+    ],
+)
+def test_an_invalid_put_writes_nothing(gateway, db, fields):
+    first, head = store(gateway, values={"log": {"items": ["1"]}}), db.head()
+
+    assert gateway.error(PUT, request(first, **fields)) == (400, "InvalidRequest", "no")
+    assert db.head() == head
+
+
+@pytest.mark.parametrize("count", [1, 60_000])
+def test_metadata_may_have_half_a_surrogate_pair(gateway, count):
+    metadata = {"a": "\ud83d" * count}
+    store(gateway, metadata=json.dumps(metadata))
+
+    assert json.loads(gateway.call(GET, thread_id="t")["checkpoint"]["metadata"]) == metadata
+    assert len(gateway.call(LIST, filter=json.dumps(metadata))["checkpoints"]) == 1
+
+
+@pytest.mark.parametrize(("limit", "size"), [(1, 1), (2, 1), (100, 1_500_000)])
+def test_pages_have_each_checkpoint_once_although_copies_share_ids(gateway, db, limit, size):
+    first = store(gateway, values={"text": {"text": json.dumps("x" * size)}})
+    second = store(gateway, first, unchanged=["text"])
+    for copy in ("u", "v"):
+        db.fork("t", copy)
+
+    pages = [gateway.call(LIST, limit=limit)]
+    while pages[-1]["cursor"]:
+        pages.append(gateway.call(LIST, limit=limit, cursor=pages[-1]["cursor"]))
+
+    listed = [(c["fields"]["id"], c["thread_id"]) for page in pages for c in page["checkpoints"]]
+    assert listed == [(item["fields"]["id"], name) for item in (second, first) for name in "vut"]
+    assert len(pages[0]["checkpoints"]) == min(limit, 3)
+
+
+def test_a_python_thread_is_refused_and_left_out_of_listings(gateway, db):
+    checkpoint = empty_checkpoint() | {"channel_values": {"n": [1]}}
+    StatehouseSaver(db).put(THREAD, checkpoint, {"pair": (1, 2)}, {})
+
+    assert "Python" in gateway.request(GET, {"thread_id": "t"}).body["detail"]
+    assert gateway.call(LIST, filter='{"pair":[1]}') == {"checkpoints": [], "cursor": None}
