@@ -2,23 +2,28 @@
 
 import base64
 import json
+import os
+import shutil
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
 import pytest
 from statehouse.gateway.bodies import BODY_BYTES_MAX
 from statehouse.gateway.call_table import CALLS
-from statehouse.gateway.openapi import document
+from statehouse.gateway.openapi import document_text
 from statehouse.gateway.shapes import Event
 from statehouse.limits import JSON_DEPTH_MAX, VALUE_BYTES_MAX
 
 from statehouse import Statehouse
+from tests.helpers import markdown
 from tests.helpers.console import Browser
 from tests.helpers.gateway import Gateway, put, running_gateway
 
+ROOT = Path(__file__).resolve().parents[2]
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 INVALID = (400, "InvalidRequest", "no")
 CONFLICT = (409, "Conflict", "no")
@@ -289,10 +294,18 @@ def test_other_hosts_and_origins_get_nothing(gateway):
     assert not any(name.startswith("access-control") for name in response.headers)
 
 
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
+def test_the_examples_in_the_documentation_run(gateway, tmp_path):
+    page = markdown.snippets("http.md", (ROOT / "docs/http.md").read_text("utf-8"))
+    environment = os.environ | {"TOKEN": gateway.token, "no_proxy": "*"}
+    address = {"localhost:8600": gateway.url}
+    assert markdown.run(page, directory=tmp_path, environment=environment, replacements=address)
+
+
 def test_health_and_openapi_need_no_token(gateway):
     anonymous = gateway._replace(token="")
     assert anonymous.request("/v1/health", host="10.0.0.7").body["status"] == "ok"
-    assert anonymous.request("/v1/openapi.json").body == document()
+    assert anonymous.request("/v1/openapi.json").body == json.loads(document_text())
 
 
 def test_a_read_only_gateway_with_a_given_token_exits_despite_a_watch(directory, shared_gateway):

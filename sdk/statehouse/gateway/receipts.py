@@ -9,7 +9,7 @@ from statehouse import AsyncTransaction, StateResult
 from statehouse.gateway.call import Body, Count, Name
 
 
-class Receipt(Body, frozen=True):
+class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The version of a key that a read returned. Pass it unchanged to a write.
 
     `served_at` is the commit that was read, and `rank` the position in a search's results, from 1.
@@ -31,7 +31,7 @@ class Receipt(Body, frozen=True):
         return StateResult(None, self.version, 0, False, self.key, served_at=self.served_at)
 
 
-class RangeReceipt(Body, frozen=True):
+class RangeReceipt(Body):
     """The keys that one page of a scan covered: those after `after`, up to and including `last`.
 
     An empty bound is the end of the prefix. `served_at` is the commit that was read.

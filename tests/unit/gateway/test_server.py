@@ -18,6 +18,7 @@ SETTINGS = {
     "namespace": "default",
     "timeout_s": 1.0,
 }
+CA = {"STATEHOUSE_CA": "ca.crt"}
 
 
 @pytest.mark.parametrize("url", ["console.example", "ftp://a.example", "https://a.example/path"])
@@ -29,6 +30,24 @@ def test_invalid_public_url_is_rejected(url):
 def test_non_loopback_address_requires_a_public_url():
     with pytest.raises(InvalidRequestError, match="put a TLS proxy"):
         run(Settings(**SETTINGS | {"host": "0.0.0.0"}, public_url=""), {}, print, print)
+
+
+@pytest.mark.parametrize(
+    ("settings", "environment", "message"),
+    [
+        ({"host": "0.0.0.0", "tls_cert": "a.crt"}, {}, "requires a cluster with users"),
+        ({"public_url": "https://a.example"}, {}, "requires a cluster with users"),
+        ({"host": "0.0.0.0", "url": "./data"}, CA, "requires a cluster with users"),
+        ({"host": "0.0.0.0"}, CA, "requires TLS"),
+        ({"host": "0.0.0.0", "public_url": "http://a.example"}, CA, "requires TLS"),
+        ({}, {"STATEHOUSE_SERVE_TOKEN": "short"}, "at least 16"),
+        ({}, CA | {"STATEHOUSE_SERVE_TOKEN": "x" * 16}, "only for a database without users"),
+    ],
+)
+def test_api_refuses_unsafe_settings(settings, environment, message):
+    api = SETTINGS | {"api": True, "console": False} | settings
+    with pytest.raises(InvalidRequestError, match=message):
+        run(Settings(**api), environment, pytest.fail, pytest.fail)
 
 
 def warnings_at_start(**settings):

@@ -23,6 +23,12 @@ PreviewBytes = Annotated[
 Version = Annotated[int, msgspec.Meta(ge=1, le=2**53 - 1)] | None
 
 
+def _arguments(request: Body, *points: str) -> dict[str, Any]:
+    """Return a request's fields as the SDK's keyword arguments, converting the named points."""
+    fields = msgspec.structs.asdict(request)
+    return fields | {name: point(fields[name]) for name in points}
+
+
 class ReplayRequest(Body):
     """Without `agent_id`, the whole namespace. For the next page, pass `next` as `start_ts`."""
 
@@ -47,11 +53,8 @@ class ReplayResponse(msgspec.Struct):
 
 async def replay(caller: Caller, request: ReplayRequest) -> ReplayResponse:
     """Read commits in order, from `start_ts` to `end_ts` inclusive."""
-    options = msgspec.structs.asdict(request) | {
-        "start_ts": point(request.start_ts),
-        "end_ts": point(request.end_ts),
-        "limit": request.limit + 1,
-    }
+    options = _arguments(request, "start_ts", "end_ts")
+    options["limit"] += 1
     page: list[Event] = []
     size_bytes = 0
     async with aclosing(cast("Any", caller.client.replay(**options))) as events:
@@ -104,7 +107,7 @@ class Diff(TypedDict):
 
 async def diff(caller: Caller, request: DiffRequest) -> Diff:
     """Compare an agent's state at two points, or the states of two agents."""
-    options = msgspec.structs.asdict(request) | {"a": point(request.a), "b": point(request.b)}
+    options = _arguments(request, "a", "b")
     return cast("Diff", (await caller.client.diff(**options)).to_dict())
 
 
@@ -149,7 +152,7 @@ class Explanation(TypedDict):
 
 async def explain(caller: Caller, request: ExplainRequest) -> Explanation:
     """Trace a value to the commit that wrote it, what that commit read, and so on."""
-    options = msgspec.structs.asdict(request) | {"at": point(request.at)}
+    options = _arguments(request, "at")
     return cast("Explanation", (await caller.client.explain(**options)).to_dict())
 
 
@@ -201,7 +204,7 @@ class Impact(TypedDict):
 
 async def impact(caller: Caller, request: ImpactRequest) -> Impact:
     """Find the threads and steps that read a version of a key: the reverse of `explain`."""
-    page = await conversations.impact(caller.client, **msgspec.structs.asdict(request))
+    page = await conversations.impact(caller.client, **_arguments(request))
     return cast("Impact", page.to_dict())
 
 
@@ -217,7 +220,7 @@ class ConversationRequest(Body):
 
 async def conversation(caller: Caller, request: ConversationRequest) -> Conversation:
     """Read a thread, session or chat as messages and steps, whichever framework wrote it."""
-    options = msgspec.structs.asdict(request) | {"at": point(request.at)}
+    options = _arguments(request, "at")
     result: Conversation = await conversations.read(caller.client, **options)
     return result
 

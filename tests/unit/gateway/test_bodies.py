@@ -1,0 +1,55 @@
+"""Request bodies are bounded one by one and together."""
+
+import asyncio
+
+import pytest
+from statehouse.gateway import bodies
+from statehouse.gateway.bodies import Budget, Reservation
+from statehouse.gateway.errors import GatewayError
+
+from statehouse import OverloadedError, TooLargeError
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    for name, limit in (
+        ("SMALL_BYTES", 2),
+        ("BODY_BYTES", 8),
+        ("TOTAL_BYTES", 10),
+        ("REQUESTS", 2),
+    ):
+        monkeypatch.setattr(bodies, f"{name}_MAX", limit)
+
+
+def read(reservation, *parts):
+    async def main():
+        messages = asyncio.Queue()
+        for part in parts:
+            messages.put_nowait({"type": "http.request", "body": part, "more_body": bool(part)})
+        return await reservation.read(messages.get, "")
+
+    return asyncio.run(main())
+
+
+def test_a_body_without_a_length_is_limited_as_it_arrives():
+    with Reservation(Budget()) as reservation, pytest.raises(TooLargeError):
+        read(reservation, b"12345", b"6789")
+
+
+def test_large_bodies_share_a_budget_that_does_not_shut_out_small_ones():
+    budget = Budget()
+    with Reservation(budget) as first:
+        assert read(first, b"1234", b"5678", b"") == b"12345678"
+        with Reservation(budget) as second, pytest.raises(OverloadedError, match="large"):
+            read(second, b"123", b"")
+        with Reservation(budget) as second:
+            assert read(second, b"12", b"") == b"12"
+            with pytest.raises(OverloadedError, match="requests open"), Reservation(budget):
+                pass
+    assert (budget.requests, budget.size_bytes) == (0, 0)
+
+
+def test_a_body_that_stalls_times_out(monkeypatch):
+    monkeypatch.setattr(bodies, "READ_TIMEOUT_S", 0)
+    with Reservation(Budget()) as reservation, pytest.raises(GatewayError, match="did not arrive"):
+        read(reservation, b"1")

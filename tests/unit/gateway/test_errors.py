@@ -1,0 +1,33 @@
+"""An error says `written: "no"` only if that is certain."""
+
+import pytest
+from statehouse.gateway.errors import describe
+
+from statehouse import errors
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (errors.ConflictError(), (409, "Conflict", "no")),
+        (errors.TransactionAbortedError("", errors.NoLeaderError()), (503, "NoLeader", "no")),
+        (errors.TransactionAbortedError("", errors.OverloadedError()), (429, "Overloaded", "no")),
+        (
+            errors.OutcomeUnknownError("", errors.OverloadedError()),
+            (503, "OutcomeUnknown", "unknown"),
+        ),
+        (errors.NoLeaderError(), (503, "NoLeader", "unknown")),
+        (errors.ServerError(), (502, "Server", "unknown")),
+        (KeyError("secret"), (500, "Internal", "unknown")),
+    ],
+)
+def test_errors_of_a_write(error, expected):
+    status, body = describe(error, writes=True)
+    assert (status, body.reason, body.written) == expected
+    assert "secret" not in body.detail
+
+
+def test_a_read_writes_nothing_and_a_rejection_does_not_undo_earlier_commits():
+    assert describe(errors.NoLeaderError())[1].written == "no"
+    denied = errors.PermissionDeniedError()
+    assert describe(denied, writes=True, may_have_written=True)[1].written == "unknown"
