@@ -109,6 +109,7 @@ nav:
           - sdk/testing.md
       - recorder.md
       - console.md
+      - http.md
       - other-languages.md
   - Concepts:
       - guarantees.md
@@ -152,6 +153,7 @@ nav:
           - design/requests.md
           - design/security.md
           - design/client.md
+          - design/gateway.md
           - design/integrations.md
           - design/performance.md
       - security.md
