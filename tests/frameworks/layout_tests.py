@@ -6,6 +6,7 @@ import pytest
 from statehouse._values.embedding import fields_of, pack
 from statehouse._values.layouts import FIELD
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
+from statehouse.integrations.chat import AsyncChat
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
@@ -24,6 +25,10 @@ ADK_USER = {"app_name": "shop", "user_id": "ada"}
 FILE = {"path": "/memories/a"}
 
 WRITE_AND_READ = {
+    "chat": (
+        lambda client: AsyncChat("ben", client).append({"role": "user", "content": "hello"}),
+        lambda client: AsyncChat("ben", client).messages(),
+    ),
     "claude": (
         lambda client: StatehouseSessionStore(client).append(CLAUDE_SESSION, [{"type": "user"}]),
         lambda client: StatehouseSessionStore(client).load(CLAUDE_SESSION),

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from statehouse import InvalidValueError, StateResult, TypeMismatchError
+from statehouse._values.layouts import check_layout
 from statehouse.conversations.content import MALFORMED_ERRORS
 from statehouse.integrations.chat.layout import Details
 
@@ -39,6 +40,7 @@ def to_stored(message: Any) -> StoredMessage:
 
 def data_in(row: StateResult, parse_constant: Callable[[str], Any] | None = None) -> dict[str, Any]:
     """Return the message in a row as it is stored. `parse_constant` is as for `json.loads`."""
+    check_layout(row.key, row.attachment)
     data = row.value
     if isinstance(data, bytes):
         with suppress(*MALFORMED_ERRORS):
