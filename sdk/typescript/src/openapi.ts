@@ -295,6 +295,209 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/{namespace}/langgraph/checkpoints/get": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Read a LangGraph.js checkpoint, by default the latest. */
+        post: operations["langgraph_checkpoints_get"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/langgraph/checkpoints/list": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * List LangGraph.js checkpoints, newest first.
+         * @description `filter` has metadata fields that must match, and `before` is a checkpoint id. Checkpoints with
+         *     an erased or trimmed value are left out.
+         */
+        post: operations["langgraph_checkpoints_list"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/langgraph/checkpoints/put": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
+         * @description If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
+         *     all channels in `values`.
+         *
+         *     Repeating this call is safe, so it needs no `Idempotency-Key`.
+         */
+        post: operations["langgraph_checkpoints_put"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/langgraph/checkpoints/put_writes": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Store the pending writes of a LangGraph.js task.
+         * @description The first result of a task wins. Each error or interrupt counts as another attempt of the task,
+         *     unless it repeats an `Idempotency-Key`.
+         */
+        post: operations["langgraph_checkpoints_put_writes"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/langgraph/checkpoints/delta_history": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Read what LangGraph.js needs to rebuild delta channels. */
+        post: operations["langgraph_checkpoints_delta_history"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/langgraph/threads/delete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Delete a LangGraph thread, and remove its agent unless that has other keys.
+         * @description Repeating this call is safe, so it needs no `Idempotency-Key`.
+         */
+        post: operations["langgraph_threads_delete"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/langgraph/store/batch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Run operations of LangGraph's store: first all reads, then the writes.
+         * @description The writes are one commit, unless they exceed 1,000 items or 2 MiB. A repeat with the same
+         *     `Idempotency-Key` writes nothing twice, but reads again.
+         *
+         *     If the response has `missing_vectors`, nothing was written. Embed those texts, add them to
+         *     `vectors`, and repeat the request.
+         */
+        post: operations["langgraph_store_batch"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/chats/append": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Append messages, in one commit with what was read and written to produce them.
+         * @description Messages are stored as given. `reads` appear in `explain` and `impact`, and never conflict.
+         */
+        post: operations["chats_append"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/chats/read": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Read the last messages of a chat.
+         * @description If Python stored bytes in a message, they are base64 text. NaN and infinity are null.
+         */
+        post: operations["chats_read"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/{namespace}/chats/delete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Remove a chat, if it exists. What its steps wrote to other agents stays.
+         * @description Repeating this call is safe, so it needs no `Idempotency-Key`.
+         */
+        post: operations["chats_delete"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/{namespace}/watch": {
         parameters: {
             query?: never;
@@ -1577,6 +1780,513 @@ export interface components {
             removed: boolean;
             advice: string;
         };
+        /**
+         * CheckpointAddress
+         * @description A checkpoint of a thread's outer graph, or of the subgraph `checkpoint_ns`.
+         */
+        CheckpointAddress: {
+            thread_id: string;
+            /** @default  */
+            checkpoint_ns?: string;
+            /** @default null */
+            checkpoint_id?: string | null;
+        };
+        /**
+         * CheckpointGetResponse
+         * @description Both fields are null if there is no such checkpoint.
+         */
+        CheckpointGetResponse: {
+            checkpoint: components["schemas"]["StoredCheckpoint"] | null;
+            etag: string | null;
+        };
+        /**
+         * StoredCheckpoint
+         * @description A checkpoint. `fields` is LangGraph's checkpoint without `channel_values`.
+         */
+        StoredCheckpoint: {
+            thread_id: string;
+            checkpoint_ns: string;
+            parent_id: string | null;
+            fields: Record<string, unknown>;
+            values: {
+                [key: string]: components["schemas"]["SerializedValue"];
+            };
+            /** @description A JSON object, as text. */
+            metadata: string;
+            pending_writes: components["schemas"]["PendingWrite"][];
+        };
+        /**
+         * SerializedValue
+         * @description What the application's serializer produced. The gateway never parses it.
+         *
+         *     It has one of: `text`, which is JSON; `items`, the JSON of each item of a list; or `data` with
+         *     the serializer's `kind`. Send a list that grows as `items`, so that it is stored incrementally.
+         */
+        SerializedValue: {
+            text?: string;
+            items?: string[];
+            data?: string;
+            kind?: string;
+        };
+        /**
+         * PendingWrite
+         * @description A value that a task wrote to a channel.
+         */
+        PendingWrite: {
+            task_id: string;
+            channel: string;
+            value: components["schemas"]["SerializedValue"];
+        };
+        /**
+         * CheckpointListRequest
+         * @description Without `thread_id`, all threads. Without `checkpoint_ns`, all graphs of a thread.
+         */
+        CheckpointListRequest: {
+            /** @default null */
+            thread_id?: string | null;
+            /** @default null */
+            checkpoint_ns?: string | null;
+            /** @default null */
+            checkpoint_id?: string | null;
+            /**
+             * @description A JSON object, as text.
+             * @default {}
+             */
+            filter?: string;
+            /** @default null */
+            before?: string | null;
+            /**
+             * @description The size of a page.
+             * @default 100
+             */
+            limit?: number;
+            /** @default null */
+            cursor?: string | null;
+        };
+        /**
+         * CheckpointPage
+         * @description Pass `cursor` in the next request until it is null. Any page may be short or empty.
+         */
+        CheckpointPage: {
+            checkpoints: components["schemas"]["StoredCheckpoint"][];
+            cursor: string | null;
+        };
+        /**
+         * CheckpointPutRequest
+         * @description A new checkpoint. `checkpoint_id` names its parent.
+         *
+         *     Each channel is in one of `values`, `appended` and `unchanged`. The last two refer to the
+         *     parent, and need the `parent_etag` that `get` or `put` returned for it. `tasks` are writes that
+         *     follow the parent. The thread can be found by `run_metadata` and `run_tags`.
+         */
+        CheckpointPutRequest: {
+            fields: Record<string, unknown>;
+            /** @description A JSON object, as text. */
+            metadata: string;
+            values: {
+                [key: string]: components["schemas"]["SerializedValue"];
+            };
+            /** @default {} */
+            appended?: {
+                [key: string]: components["schemas"]["ListChange"];
+            };
+            /** @default [] */
+            unchanged?: string[];
+            /** @default null */
+            parent_etag?: string | null;
+            /** @default [] */
+            tasks?: components["schemas"]["TaskResult"][];
+            /** @default {} */
+            run_metadata?: {
+                [key: string]: string | number | boolean;
+            };
+            /** @default [] */
+            run_tags?: string[];
+            thread_id: string;
+            /** @default  */
+            checkpoint_ns?: string;
+            /** @default null */
+            checkpoint_id?: string | null;
+        };
+        /**
+         * ListChange
+         * @description A list that has the first `kept` items of the parent's list, and then `items`.
+         */
+        ListChange: {
+            kept: number;
+            items: string[];
+        };
+        /**
+         * TaskResult
+         * @description What one task wrote.
+         */
+        TaskResult: {
+            task_id: string;
+            writes: components["schemas"]["ChannelWrite"][];
+            /** @default  */
+            task_path?: string;
+        };
+        /**
+         * ChannelWrite
+         * @description A value for a channel.
+         */
+        ChannelWrite: {
+            channel: string;
+            value: components["schemas"]["SerializedValue"];
+        };
+        /**
+         * CheckpointPutResponse
+         * @description Unless `has_stored_tasks`, send each task to `put_writes`, which reports what is wrong.
+         */
+        CheckpointPutResponse: {
+            etag: string;
+            has_stored_tasks: boolean;
+        };
+        /**
+         * PutWritesRequest
+         * @description The writes of a task that the checkpoint started.
+         */
+        PutWritesRequest: {
+            thread_id: string;
+            /** @default  */
+            checkpoint_ns?: string;
+            checkpoint_id: string;
+            task: components["schemas"]["TaskResult"];
+        };
+        /**
+         * Done
+         * @description The call has taken effect.
+         */
+        Done: Record<string, unknown>;
+        /**
+         * DeltaHistoryRequest
+         * @description The delta channels of a checkpoint, by default the latest.
+         */
+        DeltaHistoryRequest: {
+            channels: string[];
+            thread_id: string;
+            /** @default  */
+            checkpoint_ns?: string;
+            /** @default null */
+            checkpoint_id?: string | null;
+        };
+        /**
+         * DeltaHistoryResponse
+         * @description The history of each channel.
+         */
+        DeltaHistoryResponse: {
+            channels: {
+                [key: string]: components["schemas"]["DeltaHistory"];
+            };
+        };
+        /**
+         * DeltaHistory
+         * @description A channel's last stored value, if it has one, and the writes since, oldest first.
+         */
+        DeltaHistory: {
+            seed: components["schemas"]["SerializedValue"] | null;
+            writes: components["schemas"]["PendingWrite"][];
+        };
+        /**
+         * ThreadDeleteRequest
+         * @description With `erase`, the thread's history and its copies are erased too.
+         */
+        ThreadDeleteRequest: {
+            thread_id: string;
+            /** @default false */
+            erase?: boolean;
+        };
+        /**
+         * StoreBatchRequest
+         * @description With `erase_on_delete`, a deletion also erases the item's past values from history.
+         */
+        StoreBatchRequest: {
+            operations: (components["schemas"]["StoreGet"] | components["schemas"]["StorePut"] | components["schemas"]["StoreSearch"] | components["schemas"]["StoreListNamespaces"])[];
+            /** @default null */
+            step?: components["schemas"]["StoreStep"] | null;
+            /** @default null */
+            index?: components["schemas"]["StoreIndex"] | null;
+            vectors?: components["schemas"]["StoreVectors"];
+            /** @default false */
+            erase_on_delete?: boolean;
+        };
+        /**
+         * StoreGet
+         * @description Read an item. `refresh_ttl` restarts its TTL, if it has one.
+         */
+        StoreGet: {
+            /** @enum {unknown} */
+            op: "get";
+            namespace: string[];
+            key: string;
+            /** @default true */
+            refresh_ttl?: boolean;
+        };
+        /**
+         * StorePut
+         * @description Write an item, or delete it if `value` is null.
+         *
+         *     `index` replaces the index's `fields` for this item; with an empty list, nothing is embedded.
+         */
+        StorePut: {
+            /** @enum {unknown} */
+            op: "put";
+            namespace: string[];
+            key: string;
+            value: string | null;
+            /** @default null */
+            index?: string[] | null;
+            /** @default null */
+            ttl_minutes?: number | null;
+        };
+        /**
+         * StoreSearch
+         * @description Find items in or below a namespace: the best for `query`, or else the last updated.
+         */
+        StoreSearch: {
+            /** @enum {unknown} */
+            op: "search";
+            namespace_prefix: string[];
+            /** @default null */
+            filter?: string | null;
+            /** @default null */
+            query?: string | null;
+            /** @default 10 */
+            limit?: number;
+            /** @default 0 */
+            offset?: number;
+            /** @default true */
+            refresh_ttl?: boolean;
+        };
+        /**
+         * StoreListNamespaces
+         * @description List the namespaces that have items, cut to `max_depth` labels.
+         */
+        StoreListNamespaces: {
+            /** @enum {unknown} */
+            op: "list_namespaces";
+            /** @default [] */
+            match_conditions?: components["schemas"]["NamespacePattern"][];
+            /** @default null */
+            max_depth?: number | null;
+            /** @default 100 */
+            limit?: number;
+            /** @default 0 */
+            offset?: number;
+        };
+        /**
+         * NamespacePattern
+         * @description Labels that a namespace begins or ends with. "*" is any one label.
+         */
+        NamespacePattern: {
+            /** @enum {unknown} */
+            match_type: "prefix" | "suffix";
+            path: string[];
+        };
+        /**
+         * StoreStep
+         * @description The step that calls the store. Its writes are named after it, and linked to its `task`.
+         */
+        StoreStep: {
+            thread_id: string;
+            /** @default null */
+            node?: string | null;
+            /** @default null */
+            step?: number | null;
+            /** @default null */
+            task?: components["schemas"]["StoreTask"] | null;
+        };
+        /**
+         * StoreTask
+         * @description A running task of a thread that `langgraph/checkpoints/put` stores.
+         *
+         *     `path` is the task's `checkpoint_ns`. `checkpoints` has the checkpoint id of its graph and of
+         *     each enclosing one, by `checkpoint_ns`. If it `has_returned`, the caller is background work, and
+         *     its writes record the `reads` that it has made.
+         */
+        StoreTask: {
+            saver: components["schemas"]["SaverLocation"];
+            id: string;
+            path: string;
+            checkpoints: {
+                [key: string]: string;
+            };
+            /** @default false */
+            has_returned?: boolean;
+            /** @default [] */
+            reads?: components["schemas"]["Receipt"][];
+        };
+        /**
+         * SaverLocation
+         * @description Where a thread is stored. A store in another cluster records no provenance.
+         */
+        SaverLocation: {
+            cluster_id: string;
+            namespace: string;
+        };
+        /**
+         * StoreIndex
+         * @description The caller's embedding model, and the `fields` that it embeds: by default the whole item.
+         */
+        StoreIndex: {
+            model: string;
+            dims: number;
+            /** @default [] */
+            fields?: string[];
+            /**
+             * @default semantic
+             * @enum {unknown}
+             */
+            mode?: "hybrid" | "semantic";
+        };
+        /**
+         * StoreVectors
+         * @description Pairs of a text and its vector.
+         */
+        StoreVectors: {
+            /** @default [] */
+            documents?: [
+                string,
+                number[]
+            ][];
+            /** @default [] */
+            queries?: [
+                string,
+                number[]
+            ][];
+        };
+        /**
+         * StoreBatchResponse
+         * @description One result per operation. Pass `reads` and `store_writes` on in the task's `inputs`.
+         */
+        StoreBatchResponse: {
+            results: components["schemas"]["StoreResult"][];
+            reads: components["schemas"]["Receipt"][];
+            store_writes: number[];
+            missing_vectors?: components["schemas"]["StoreTexts"];
+        };
+        /**
+         * StoreResult
+         * @description The `items` that a get or a search found, or the `namespaces` of a listing.
+         */
+        StoreResult: {
+            items: components["schemas"]["StoreItem"][];
+            namespaces: string[][];
+        };
+        /**
+         * StoreItem
+         * @description An item. It has a `score` if a query ranked it.
+         */
+        StoreItem: {
+            namespace: string[];
+            key: string;
+            /** @description A JSON object, as text. */
+            value: string;
+            created_at: string;
+            updated_at: string;
+            score?: number;
+        };
+        /**
+         * StoreTexts
+         * @description Texts to embed. A model may embed queries differently from documents.
+         */
+        StoreTexts: {
+            documents: string[];
+            queries: string[];
+        };
+        /**
+         * ChatAppendRequest
+         * @description `after` is the key that the last message must have; "" means that there must be none.
+         *
+         *     If `metadata` or `tags` is given, both replace those by which the chat is found. `language` is
+         *     that of the code which the console shows to resume a fork.
+         */
+        ChatAppendRequest: {
+            /** @description Its agent is `chat/<chat_id>`. */
+            chat_id: string;
+            messages: Record<string, unknown>[];
+            /** @default [] */
+            reads?: components["schemas"]["Receipt"][];
+            /** @default [] */
+            writes?: (components["schemas"]["Put"] | components["schemas"]["Delete"])[];
+            /** @default [] */
+            preconditions?: components["schemas"]["Precondition"][];
+            /** @default null */
+            after?: string | null;
+            /** @default null */
+            metadata?: {
+                [key: string]: string | number | boolean;
+            } | null;
+            /** @default null */
+            tags?: string[] | null;
+            /**
+             * @default python
+             * @enum {unknown}
+             */
+            language?: "python" | "typescript";
+            /** @default  */
+            actor?: string;
+            /** @default  */
+            reason?: string;
+            /** @default  */
+            run_id?: string;
+            /** @default  */
+            tool_call_id?: string;
+            /** @default [] */
+            caused_by?: number[];
+            /** @default {} */
+            extra?: {
+                [key: string]: string;
+            };
+        };
+        /**
+         * ChatAppendResponse
+         * @description `keys` has the key of each message. `duplicate` is as for `commit`.
+         */
+        ChatAppendResponse: {
+            commit_ts: number;
+            keys: string[];
+            duplicate: boolean;
+        };
+        /**
+         * ChatReadRequest
+         * @description `before` is the `earlier` of the page that was read last.
+         */
+        ChatReadRequest: {
+            /** @description Its agent is `chat/<chat_id>`. */
+            chat_id: string;
+            /**
+             * @description The size of a page.
+             * @default 100
+             */
+            limit?: number;
+            /** @default null */
+            before?: string | null;
+        };
+        /**
+         * ChatReadResponse
+         * @description Messages and their keys, oldest first. `earlier` is null if there are none before them.
+         */
+        ChatReadResponse: {
+            messages: Record<string, unknown>[];
+            keys: string[];
+            earlier: string | null;
+        };
+        /**
+         * ChatDeleteRequest
+         * @description With `erase`, the messages are also erased from history, and forks of the chat removed.
+         */
+        ChatDeleteRequest: {
+            /** @description Its agent is `chat/<chat_id>`. */
+            chat_id: string;
+            /** @default false */
+            erase?: boolean;
+        };
+        /**
+         * ChatDeleteResponse
+         * @description The chat no longer exists.
+         */
+        ChatDeleteResponse: Record<string, unknown>;
     };
     responses: {
         /** @description An error. */
@@ -2060,6 +2770,310 @@ export interface operations {
             default: components["responses"]["Error"];
         };
     };
+    langgraph_checkpoints_get: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["CheckpointAddress"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CheckpointGetResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    langgraph_checkpoints_list: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["CheckpointListRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CheckpointPage"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    langgraph_checkpoints_put: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description The span to store with commits. */
+                traceparent?: string;
+            };
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["CheckpointPutRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CheckpointPutResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    langgraph_checkpoints_put_writes: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description The span to store with commits. */
+                traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. */
+                "Idempotency-Key"?: string;
+            };
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PutWritesRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Done"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    langgraph_checkpoints_delta_history: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DeltaHistoryRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DeltaHistoryResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    langgraph_threads_delete: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description The span to store with commits. */
+                traceparent?: string;
+            };
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ThreadDeleteRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Done"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    langgraph_store_batch: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description The span to store with commits. */
+                traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. */
+                "Idempotency-Key"?: string;
+            };
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["StoreBatchRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StoreBatchResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    chats_append: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description The span to store with commits. */
+                traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. */
+                "Idempotency-Key"?: string;
+            };
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ChatAppendRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ChatAppendResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    chats_read: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ChatReadRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ChatReadResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    chats_delete: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description The span to store with commits. */
+                traceparent?: string;
+            };
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ChatDeleteRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ChatDeleteResponse"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
     watch: {
         parameters: {
             query?: {
@@ -2123,4 +3137,10 @@ export const WRITES: ReadonlySet<string> = new Set([
   "agents/fork",
   "agents/merge",
   "agents/erase",
+  "langgraph/checkpoints/put",
+  "langgraph/checkpoints/put_writes",
+  "langgraph/threads/delete",
+  "langgraph/store/batch",
+  "chats/append",
+  "chats/delete",
 ]);

@@ -1,0 +1,6 @@
+/**
+ * LangGraph.js persistence.
+ *
+ * @packageDocumentation
+ */
+export { type SaverOptions, StatehouseSaver } from "./saver.js";

@@ -1,0 +1,328 @@
+/** The LangGraph.js checkpointer. The gateway stores its threads in the layout of Python's. */
+import type { RunnableConfig } from "@langchain/core/runnables";
+import {
+  BaseCheckpointSaver,
+  type ChannelVersions,
+  type Checkpoint,
+  type CheckpointListOptions,
+  type CheckpointMetadata,
+  type CheckpointPendingWrite,
+  type CheckpointTuple,
+  type DeltaChannelHistory,
+  getCheckpointId,
+  maxChannelVersion,
+  type PendingWrite,
+  type SerializerProtocol,
+  TASKS,
+  WRITES_IDX_MAP,
+} from "@langchain/langgraph-checkpoint";
+import { clientOf, type Statehouse } from "../client.js";
+import { ConflictError, invalidRequest } from "../errors.js";
+import type { ClientOptions, RequestOf, Schemas, Target } from "../transport.js";
+import { sleep } from "../waiting.js";
+import { GroupCommit } from "./group-commit.js";
+import { type Parent, Parents } from "./parents.js";
+import { Codec, changesOf, type Values } from "./values.js";
+
+/** The settings of a saver. Those of a client apply only if the saver is given a target. */
+export interface SaverOptions extends ClientOptions {
+  /** The serializer of values. Defaults to LangGraph's. Metadata is always stored as JSON. */
+  serde?: SerializerProtocol | undefined;
+  /** Whether `deleteThread` also erases the thread's history and its copies. */
+  eraseOnDelete?: boolean | undefined;
+  /** The memory for recent checkpoints, with which only changes are sent. Defaults to 64 MiB. */
+  cacheBytes?: number | undefined;
+}
+
+/** A graph of a thread, and optionally one of its checkpoints. */
+interface Address {
+  thread_id: string;
+  checkpoint_ns: string;
+  checkpoint_id: string | undefined;
+}
+
+type PutRequest = Omit<RequestOf<"langgraph/checkpoints/put">, "values">;
+
+const PAGE_SIZE = 100;
+/** The largest offset between two hosts' clocks that is waited out. */
+const CLOCK_WAIT_MS_MAX = 5000;
+/** From the epoch of UUIDs, in 1582, to that of Unix. */
+const UUID_EPOCH_OFFSET_MS = 12_219_292_800_000;
+
+/**
+ * A checkpointer for `graph.compile({ checkpointer })`. Create one and share it.
+ *
+ * Every write is durable when it resolves, and is retried if a gateway or the leader fails.
+ */
+export class StatehouseSaver extends BaseCheckpointSaver {
+  readonly client: Statehouse;
+  readonly #ownsClient: boolean;
+  readonly #eraseOnDelete: boolean;
+  readonly #defaultSerde = this.serde;
+  readonly #parents: Parents;
+  readonly #groupCommit = new GroupCommit();
+
+  /** @param target A client, a gateway's URL, several of them, or a data directory. */
+  constructor(target: Statehouse | Target, options: SaverOptions = {}) {
+    super();
+    const { serde, eraseOnDelete = false, cacheBytes = 64 * 2 ** 20, ...clientOptions } = options;
+    if (!(cacheBytes >= 0)) throw invalidRequest(`cacheBytes is ${cacheBytes}; use at least 0`);
+    this.serde = serde ?? this.serde;
+    this.client = clientOf(target, clientOptions);
+    this.#ownsClient = this.client !== target;
+    this.#eraseOnDelete = eraseOnDelete;
+    this.#parents = new Parents(cacheBytes);
+  }
+
+  /**
+   * Read a checkpoint with its pending writes: by default, the thread's latest.
+   *
+   * @throws StatehouseError with the reason `LostValue` if a value was erased or trimmed.
+   */
+  async getTuple(config: RunnableConfig): Promise<CheckpointTuple | undefined> {
+    if (config.configurable?.thread_id == null) return undefined;
+    const address = addressOf(config);
+    const graph = graphOf(address);
+    await this.#groupCommit.waitForWrites(address.thread_id, graph);
+    const { transport } = this.client;
+    const { checkpoint, etag } = await transport.call("langgraph/checkpoints/get", address);
+    if (!checkpoint || !etag) return undefined;
+    const id = String(checkpoint.fields.id);
+    const values = new Map(Object.entries(checkpoint.values));
+    this.#parents.set(graph, { threadId: address.thread_id, id, etag, values });
+    await waitForClock(id);
+    return this.#tupleOf(checkpoint);
+  }
+
+  /**
+   * List checkpoints, newest first, skipping those with an erased or trimmed value.
+   *
+   * Without a `thread_id`, this lists all threads. As in PostgreSQL, a list or an object in `filter`
+   * matches any that contains it.
+   */
+  async *list(
+    config: RunnableConfig,
+    { limit = Infinity, before, filter = {} }: CheckpointListOptions = {},
+  ): AsyncGenerator<CheckpointTuple> {
+    const { thread_id, checkpoint_ns } = config.configurable ?? {};
+    const query = {
+      thread_id: thread_id == null ? undefined : String(thread_id),
+      checkpoint_ns,
+      checkpoint_id: getCheckpointId(config) || undefined,
+      before: (before && getCheckpointId(before)) || undefined,
+      filter: JSON.stringify(filter),
+    };
+    let cursor: string | null | undefined;
+    for (let remaining = limit; remaining > 0 && cursor !== null; ) {
+      const request = { ...query, cursor, limit: Math.min(remaining, PAGE_SIZE) };
+      const page = await this.client.transport.call("langgraph/checkpoints/list", request);
+      for (const checkpoint of page.checkpoints) yield await this.#tupleOf(checkpoint);
+      remaining -= page.checkpoints.length;
+      cursor = page.cursor;
+    }
+  }
+
+  /**
+   * Store a checkpoint atomically, and return its config.
+   *
+   * @throws InvalidRequestError if the thread id is reserved for another integration, or the
+   *   checkpoint's id is older than its parent's.
+   */
+  async put(
+    config: RunnableConfig,
+    checkpoint: Checkpoint,
+    metadata: CheckpointMetadata,
+    newVersions: ChannelVersions,
+  ): Promise<RunnableConfig> {
+    const address = addressOf(config);
+    const { thread_id: threadId, checkpoint_ns, checkpoint_id: parentId } = address;
+    const graph = graphOf(address);
+    const { channel_values: _, ...fields } = checkpoint;
+    await this.#groupCommit.putting(threadId, graph, async () => {
+      const parent = this.#parents.get(graph, parentId);
+      const isFirst = !parentId && metadata.source === "input";
+      const [values, { text = "{}" }] = await Promise.all([
+        this.#codec.dumpChannels(channelsOf(checkpoint, isFirst ? newVersions : undefined)),
+        new Codec(this.#defaultSerde, true).dump(metadata),
+      ]);
+      const request = { ...address, ...labelsOf(config), fields, metadata: text };
+      const { etag } = await this.#groupCommit.withResults(graph, parentId, (tasks) =>
+        this.#send({ ...request, tasks }, values, parent),
+      );
+      this.#parents.set(graph, { threadId, id: checkpoint.id, etag, values });
+    });
+    return configOf(threadId, checkpoint_ns, checkpoint.id);
+  }
+
+  /** Store a task's pending writes atomically. They may share the commit of a concurrent `put`. */
+  async putWrites(
+    config: RunnableConfig,
+    writes: PendingWrite[],
+    taskId: string,
+    taskPath = "",
+  ): Promise<void> {
+    const address = addressOf(config);
+    const call = this.#putWrites(address, writes, taskId, taskPath);
+    await this.#groupCommit.writing(graphOf(address), call);
+  }
+
+  /** Delete a thread, and remove its agent unless that has other keys. */
+  async deleteThread(threadId: string): Promise<void> {
+    const request = { thread_id: String(threadId), erase: this.#eraseOnDelete };
+    this.#parents.deleteThread(request.thread_id);
+    await this.client.transport.call("langgraph/threads/delete", request);
+  }
+
+  /** Read what is needed to rebuild delta channels, in one request. LangGraph calls this. */
+  override async getDeltaChannelHistory(options: {
+    config: RunnableConfig;
+    channels: string[];
+  }): Promise<Record<string, DeltaChannelHistory>> {
+    if (options.channels.length === 0) return {};
+    const request = { ...addressOf(options.config), channels: options.channels };
+    const stored = await this.client.transport.call("langgraph/checkpoints/delta_history", request);
+    return mapValues(stored.channels, async ({ seed, writes }) => ({
+      ...(seed && { seed: await this.#codec.load(seed) }),
+      writes: await this.#loadWrites(writes),
+    }));
+  }
+
+  /** Close the client, unless it was passed in. */
+  async close(): Promise<void> {
+    if (this.#ownsClient) await this.client.close();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  /** The codec for the current `serde`, which is public and may be replaced. */
+  get #codec(): Codec {
+    return new Codec(this.serde, this.serde === this.#defaultSerde);
+  }
+
+  /** Send what differs from the parent, or everything if the gateway no longer has that. */
+  async #send(request: PutRequest, values: Values, parent: Parent | undefined) {
+    const { transport } = this.client;
+    if (parent) {
+      const changes = { ...changesOf(values, parent.values), parent_etag: parent.etag };
+      try {
+        return await transport.call("langgraph/checkpoints/put", { ...request, ...changes });
+      } catch (error) {
+        // After an attempt with an unknown outcome, the conflict is the error's cause.
+        const cause = error instanceof Error && error.cause;
+        if (!(error instanceof ConflictError || cause instanceof ConflictError)) throw error;
+      }
+    }
+    const whole = { ...request, values: Object.fromEntries(values) };
+    return transport.call("langgraph/checkpoints/put", whole);
+  }
+
+  async #putWrites(address: Address, writes: PendingWrite[], taskId: string, taskPath: string) {
+    const { thread_id: threadId, checkpoint_id } = address;
+    if (!checkpoint_id) throw invalidRequest("putWrites needs config.configurable.checkpoint_id");
+    const codec = this.#codec;
+    const dumped = writes.map(async ([channel, value]) => ({
+      channel,
+      value: await codec.dump(value),
+    }));
+    const task = { task_id: taskId, task_path: taskPath, writes: await Promise.all(dumped) };
+    // The conversation view tells a task's attempts apart by their commits.
+    const isResult = !writes.some(([channel]) => Object.hasOwn(WRITES_IDX_MAP, channel));
+    const offered = isResult ? task : undefined;
+    if (await this.#groupCommit.offer(threadId, graphOf(address), checkpoint_id, offered)) return;
+    const request = { ...address, checkpoint_id, task };
+    await this.client.transport.call("langgraph/checkpoints/put_writes", request);
+  }
+
+  async #tupleOf(stored: Schemas["StoredCheckpoint"]): Promise<CheckpointTuple> {
+    const { thread_id, checkpoint_ns, parent_id } = stored;
+    const channel_values = await mapValues(stored.values, (value) => this.#codec.load(value));
+    const checkpoint = { ...stored.fields, channel_values } as Checkpoint;
+    const parentConfig = parent_id ? configOf(thread_id, checkpoint_ns, parent_id) : undefined;
+    if (checkpoint.v < 4 && parentConfig) await this.#addSends(checkpoint, parentConfig);
+    return {
+      config: configOf(thread_id, checkpoint_ns, checkpoint.id),
+      checkpoint,
+      metadata: await this.#defaultSerde.loadsTyped("json", stored.metadata),
+      ...(parentConfig && { parentConfig }),
+      pendingWrites: await this.#loadWrites(stored.pending_writes),
+    };
+  }
+
+  /** Before format 4, a checkpoint's `Send`s were only in the pending writes of its parent. */
+  async #addSends(checkpoint: Checkpoint, parentConfig: RunnableConfig): Promise<void> {
+    const { transport } = this.client;
+    const parent = await transport.call("langgraph/checkpoints/get", addressOf(parentConfig));
+    const sends = parent.checkpoint?.pending_writes.filter(({ channel }) => channel === TASKS);
+    const versions = Object.values(checkpoint.channel_versions);
+    checkpoint.channel_values[TASKS] = (await this.#loadWrites(sends ?? [])).map((send) => send[2]);
+    checkpoint.channel_versions[TASKS] = versions.length ? maxChannelVersion(...versions) : 1;
+  }
+
+  #loadWrites(writes: Schemas["PendingWrite"][]): Promise<CheckpointPendingWrite[]> {
+    const codec = this.#codec;
+    return Promise.all(
+      writes.map(async ({ task_id, channel, value }): Promise<CheckpointPendingWrite> => {
+        return [task_id, channel, await codec.load(value)];
+      }),
+    );
+  }
+}
+
+function addressOf(config: RunnableConfig): Address {
+  const { thread_id, checkpoint_ns } = config.configurable ?? {};
+  if (thread_id == null) {
+    throw invalidRequest('the config has no thread id; pass { configurable: { thread_id: "…" } }');
+  }
+  const checkpoint_id = getCheckpointId(config) || undefined;
+  return { thread_id: String(thread_id), checkpoint_ns: checkpoint_ns ?? "", checkpoint_id };
+}
+
+function graphOf({ thread_id, checkpoint_ns }: Address): string {
+  return JSON.stringify([thread_id, checkpoint_ns]);
+}
+
+function configOf(thread_id: string, checkpoint_ns: string, checkpoint_id: string): RunnableConfig {
+  return { configurable: { thread_id, checkpoint_ns, checkpoint_id } };
+}
+
+/**
+ * Return the channels to store.
+ *
+ * LangGraph's contract is that a thread's first checkpoint has only the channels in `newVersions`.
+ * In a real run, those are all that have a version.
+ */
+function channelsOf(checkpoint: Checkpoint, newVersions?: ChannelVersions): [string, unknown][] {
+  const channels = Object.entries(checkpoint.channel_values);
+  if (!newVersions) return channels;
+  return channels.filter(([name]) => name in newVersions || !(name in checkpoint.channel_versions));
+}
+
+/** Return what the thread can be found by: the scalar metadata and the tags of its run. */
+function labelsOf({ metadata = {}, tags = [] }: RunnableConfig) {
+  const scalars = Object.entries(metadata).flatMap(([name, value]) => {
+    const label = typeof value === "string" ? value.toWellFormed() : value;
+    const isScalar = /^(string|boolean)$/.test(typeof label) || Number.isFinite(label);
+    return isScalar ? [[name.toWellFormed(), label as string | number | boolean] as const] : [];
+  });
+  const run_tags = tags.map((tag) => String(tag).toWellFormed());
+  return { run_metadata: Object.fromEntries(scalars), run_tags };
+}
+
+/** Wait until this host generates higher ids. Otherwise the next checkpoint would be rejected. */
+async function waitForClock(checkpointId: string): Promise<void> {
+  const digits = /^([0-9a-f]{8})-([0-9a-f]{4})-6([0-9a-f]{3})-/.exec(checkpointId)?.slice(1);
+  if (!digits) return;
+  const createdMs = Number(BigInt(`0x${digits.join("")}`) / 10_000n) - UUID_EPOCH_OFFSET_MS;
+  const aheadMs = createdMs - Date.now();
+  if (aheadMs >= 0 && aheadMs <= CLOCK_WAIT_MS_MAX) await sleep(aheadMs + 2);
+}
+
+async function mapValues<From, To>(
+  record: Record<string, From>,
+  convert: (value: From) => Promise<To>,
+): Promise<Record<string, To>> {
+  const entries = Object.entries(record).map(async ([name, value]) => [name, await convert(value)]);
+  return Object.fromEntries(await Promise.all(entries));
+}
