@@ -77,6 +77,7 @@ nav:
   - Frameworks:
       - integrations/README.md
       - integrations/langgraph.md
+      - integrations/langgraph-js.md
       - integrations/fastapi.md
       - sdk/chat.md
       - integrations/openai-agents.md
