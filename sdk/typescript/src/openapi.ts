@@ -367,8 +367,8 @@ export interface paths {
         put?: never;
         /**
          * Store the pending writes of a LangGraph.js task.
-         * @description The first result of a task wins. Each error or interrupt counts as another attempt of the task,
-         *     unless it repeats an `Idempotency-Key`.
+         * @description The first result of a task wins. Each error or interrupt, and each call with `inputs`, counts as
+         *     another attempt of the task, unless it repeats an `Idempotency-Key`.
          */
         post: operations["langgraph_checkpoints_put_writes"];
         delete?: never;
@@ -1793,11 +1793,12 @@ export interface components {
         };
         /**
          * CheckpointGetResponse
-         * @description Both fields are null if there is no such checkpoint.
+         * @description `checkpoint` and `etag` are null if there is none. `langgraph/store/batch` needs `saver`.
          */
         CheckpointGetResponse: {
             checkpoint: components["schemas"]["StoredCheckpoint"] | null;
             etag: string | null;
+            saver: components["schemas"]["SaverLocation"];
         };
         /**
          * StoredCheckpoint
@@ -1836,6 +1837,14 @@ export interface components {
             task_id: string;
             channel: string;
             value: components["schemas"]["SerializedValue"];
+        };
+        /**
+         * SaverLocation
+         * @description Where a thread is stored. A store in another cluster records no provenance.
+         */
+        SaverLocation: {
+            cluster_id: string;
+            namespace: string;
         };
         /**
          * CheckpointListRequest
@@ -1902,6 +1911,7 @@ export interface components {
             };
             /** @default [] */
             run_tags?: string[];
+            inputs?: components["schemas"]["StepInputs"];
             thread_id: string;
             /** @default  */
             checkpoint_ns?: string;
@@ -1935,6 +1945,30 @@ export interface components {
             value: components["schemas"]["SerializedValue"];
         };
         /**
+         * StepInputs
+         * @description The provenance of a commit. `reads` and `store_writes` are from `langgraph/store/batch`.
+         */
+        StepInputs: {
+            /** @default [] */
+            reads?: components["schemas"]["Receipt"][];
+            /** @default [] */
+            store_writes?: number[];
+            /** @default [] */
+            links?: components["schemas"]["ThreadLink"][];
+        };
+        /**
+         * ThreadLink
+         * @description A cause in the same thread: a checkpoint, or the results of one or all of its tasks.
+         */
+        ThreadLink: {
+            /** @enum {unknown} */
+            to: "checkpoint" | "writes";
+            checkpoint_ns: string;
+            checkpoint_id: string;
+            /** @default null */
+            task_id?: string | null;
+        };
+        /**
          * CheckpointPutResponse
          * @description Unless `has_stored_tasks`, send each task to `put_writes`, which reports what is wrong.
          */
@@ -1952,6 +1986,7 @@ export interface components {
             checkpoint_ns?: string;
             checkpoint_id: string;
             task: components["schemas"]["TaskResult"];
+            inputs?: components["schemas"]["StepInputs"];
         };
         /**
          * Done
@@ -2115,14 +2150,6 @@ export interface components {
             has_returned?: boolean;
             /** @default [] */
             reads?: components["schemas"]["Receipt"][];
-        };
-        /**
-         * SaverLocation
-         * @description Where a thread is stored. A store in another cluster records no provenance.
-         */
-        SaverLocation: {
-            cluster_id: string;
-            namespace: string;
         };
         /**
          * StoreIndex

@@ -11,7 +11,9 @@ from msgspec import UNSET, UnsetType
 from statehouse import InvalidRequestError
 from statehouse._shared.extras import requires_extra
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
+from statehouse.gateway.calls.langgraph_inputs import SaverLocation, StepInputs
 from statehouse.gateway.fields import Limit
+from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations.langgraph.layout import RECORD_FIELDS, Serialized
 from statehouse.integrations.langgraph.raw_values import (
     Appended,
@@ -116,18 +118,20 @@ class StoredCheckpoint(msgspec.Struct):
 
 
 class CheckpointGetResponse(msgspec.Struct):
-    """Both fields are null if there is no such checkpoint."""
+    """`checkpoint` and `etag` are null if there is none. `langgraph/store/batch` needs `saver`."""
 
     checkpoint: StoredCheckpoint | None
     etag: str | None
+    saver: SaverLocation
 
 
 async def get(caller: Caller, request: CheckpointAddress) -> CheckpointGetResponse:
     """Read a LangGraph.js checkpoint, by default the latest."""
     loaded = await _saver(caller).load(request.config())
+    location = SaverLocation(*location_of(caller.client))
     if loaded is None:
-        return CheckpointGetResponse(None, None)
-    return CheckpointGetResponse(StoredCheckpoint.of(loaded[0]), loaded[1])
+        return CheckpointGetResponse(None, None, location)
+    return CheckpointGetResponse(StoredCheckpoint.of(loaded[0]), loaded[1], location)
 
 
 class CheckpointListRequest(Body):
@@ -199,6 +203,7 @@ class CheckpointPutRequest(CheckpointAddress):
     tasks: list[TaskResult] = msgspec.field(default_factory=list)
     run_metadata: dict[str, str | int | float | bool] = msgspec.field(default_factory=dict)
     run_tags: list[str] = msgspec.field(default_factory=list)
+    inputs: StepInputs = msgspec.field(default_factory=StepInputs)
 
     def changes(self) -> Changes:
         changes: dict[str, RawValue | Appended | None] = dict.fromkeys(self.unchanged)
@@ -250,11 +255,12 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
         raise InvalidRequestError("`tasks` and `parent_etag` need the parent's `checkpoint_id`")
     config = request.config() | {"metadata": request.run_metadata, "tags": request.run_tags}
     saver, tasks = _saver(caller), [task.raw() for task in request.tasks]
+    inputs = request.inputs.in_thread(request.thread_id)
     values = await saver.resolve(config, request.changes(), request.parent_etag)
     # The tasks' writes are stored even if the checkpoint is rejected.
     caller.may_have_written = bool(tasks)
     return CheckpointPutResponse(
-        *await saver.store(config, request.fields, metadata, values, tasks)
+        *await saver.store(config, request.fields, metadata, values, tasks, inputs)
     )
 
 
@@ -263,6 +269,7 @@ class PutWritesRequest(CheckpointAddress, kw_only=True):
 
     checkpoint_id: Name
     task: TaskResult
+    inputs: StepInputs = msgspec.field(default_factory=StepInputs)
 
 
 class Done(msgspec.Struct):
@@ -272,10 +279,11 @@ class Done(msgspec.Struct):
 async def put_writes(caller: Caller, request: PutWritesRequest) -> Done:
     """Store the pending writes of a LangGraph.js task.
 
-    The first result of a task wins. Each error or interrupt counts as another attempt of the task,
-    unless it repeats an `Idempotency-Key`.
+    The first result of a task wins. Each error or interrupt, and each call with `inputs`, counts as
+    another attempt of the task, unless it repeats an `Idempotency-Key`.
     """
-    await _saver(caller).store_writes(request.config(), request.task.raw(), caller.idempotency_key)
+    task, inputs = request.task.raw(), request.inputs.in_thread(request.thread_id)
+    await _saver(caller).store_writes(request.config(), task, inputs, caller.idempotency_key)
     return Done()
 
 

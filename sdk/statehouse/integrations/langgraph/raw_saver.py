@@ -9,7 +9,7 @@ import base64
 import copy
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, get_checkpoint_metadata
 
@@ -43,6 +43,7 @@ from statehouse.integrations.langgraph.raw_values import (
 from statehouse.integrations.langgraph.reader import Match, load_first
 from statehouse.integrations.langgraph.records import Codec
 from statehouse.integrations.langgraph.saver import Config, StatehouseSaver
+from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
 
 PAGE_BYTES_MAX: Final = 4_000_000
 """A page of a listing ends with the checkpoint that takes its values above this size."""
@@ -51,6 +52,9 @@ _CACHE_BYTES: Final = 32 * 1024 * 1024
 """For each of the two caches."""
 _ITEM_OVERHEAD_BYTES: Final = 160
 _GRAPH_OVERHEAD_BYTES: Final = 2048
+
+_INPUTS: Final = "statehouse_inputs"
+"""In the config of a write: its provenance, which the application has collected."""
 
 _STOPPED: Final = "-stopped"
 """Ends the etag of a checkpoint with an error or an interrupt. A saver that has not seen those
@@ -101,6 +105,12 @@ class RawSaver(StatehouseSaver):
 
     def _begin(self, client: AsyncStatehouse, thread: str, **metadata: Any) -> AsyncTransaction:
         return super()._begin(client, thread, idempotency_key=self._idempotency_key, **metadata)
+
+    def _checkpoint_inputs(self, config: Config, graph: GraphKeys, checkpoint_id: str) -> Inputs:
+        return cast("Inputs", config.get(_INPUTS, NO_INPUTS))
+
+    def _task_inputs(self, config: Config, graph: GraphKeys, task_id: str) -> Inputs:
+        return cast("Inputs", config.get(_INPUTS, NO_INPUTS))
 
     # -- Reading --------------------------------------------------------------------------------
 
@@ -188,21 +198,27 @@ class RawSaver(StatehouseSaver):
         metadata: dict[str, Any],
         values: RawValues,
         tasks: Sequence[TaskWrites] = (),
+        inputs: Inputs = NO_INPUTS,
     ) -> tuple[str, bool]:
         """Store a checkpoint, and writes that follow its parent, in one commit if possible.
 
-        Returns the checkpoint's etag, and whether all the tasks' writes were stored too.
+        `inputs` are the checkpoint's own. Returns its etag, and whether all the tasks' writes were
+        stored too.
         """
         graph, parent_id = GraphKeys.of(config), get_checkpoint_id(config)
         new = RawCheckpoint(graph, fields, values, metadata, parent_id, [])
         # After a lost response, a second commit would store all values again. If the latest
         # checkpoint is not the parent, `resolve` has just read it.
         known = self._known(graph) if parent_id and parent_id != new.id else None
+        if inputs and not parent_id:  # A second commit would also count as another reader.
+            with suppress(LostValueError):
+                await self.load(graph.config(""))
+                known = self._known(graph)
         if known and known.checkpoint == new:
             return known.etag, not tasks
         *results, outcome = await asyncio.gather(
             *(self.aput_writes(config, task.writes, task.id, task.path) for task in tasks),
-            self._put_raw(config, new),
+            self._put_raw(config | {_INPUTS: inputs}, new),
             return_exceptions=True,
         )
         if isinstance(outcome, BaseException):
@@ -212,15 +228,16 @@ class RawSaver(StatehouseSaver):
         return etag, not any(isinstance(result, BaseException) for result in results)
 
     async def store_writes(
-        self, config: Config, task: TaskWrites, idempotency_key: str | None
+        self, config: Config, task: TaskWrites, inputs: Inputs, idempotency_key: str | None
     ) -> None:
-        """Store a task's writes."""
+        """Store a task's writes, and its provenance."""
         saver = self
-        # The first result of a task wins, but each error or interrupt is another attempt.
-        if any(channel in (ERROR, INTERRUPT) for channel, _ in task.writes):
+        # The first result of a task wins, but each error or interrupt is another attempt, and
+        # each commit with inputs is another reader.
+        if inputs or any(channel in (ERROR, INTERRUPT) for channel, _ in task.writes):
             saver = copy.copy(self)
             saver._idempotency_key = idempotency_key
-        await saver.aput_writes(config, task.writes, task.id, task.path)
+        await saver.aput_writes(config | {_INPUTS: inputs}, task.writes, task.id, task.path)
 
     async def adelete_thread(self, thread_id: str) -> None:
         await super().adelete_thread(thread_id)

@@ -62,7 +62,7 @@ from statehouse.integrations.langgraph.reader import (
 )
 from statehouse.integrations.langgraph.records import Codec, pack_records
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
-from statehouse.integrations.langgraph.step_inputs import StepInputs
+from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs
 from statehouse.integrations.langgraph.tagging import Tagger, labels_of
 from statehouse.integrations.langgraph.thread_ids import check_thread_id
 from statehouse.integrations.langgraph.writer import GraphState
@@ -184,7 +184,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         labels = labels_of(graph, config, full_metadata)
         content = checkpoint | {RUN_TAGS: list(labels.tags)} if labels.tags else checkpoint
         new_checkpoint = writer.Checkpoint(content, full_metadata, parent_id, new_versions)
-        inputs = self.step_inputs.take_for_checkpoint(graph, checkpoint["id"], parent_id)
+        inputs = self._checkpoint_inputs(config, graph, checkpoint["id"])
         new_checkpoint = new_checkpoint.with_small_metadata(self.codec)
 
         def begin(task_reasons: Sequence[str] = ()) -> AsyncTransaction:
@@ -252,7 +252,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         check_thread_id(graph.thread)
         checkpoint_id = config["configurable"]["checkpoint_id"]
         prefix = graph.task_writes(checkpoint_id, task_id)
-        inputs = self.step_inputs.take_for_task(graph, checkpoint_id, task_id)
+        inputs = self._task_inputs(config, graph, task_id)
 
         numbered = [
             (WRITES_IDX_MAP.get(channel, idx), channel, value)
@@ -272,6 +272,14 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await self._save_head(
             client, await writer.put_writes(begin, graph.thread, packed, inputs, tag)
         )
+
+    def _checkpoint_inputs(self, config: Config, graph: GraphKeys, checkpoint_id: str) -> Inputs:
+        parent_id = config["configurable"].get("checkpoint_id")
+        return self.step_inputs.take_for_checkpoint(graph, checkpoint_id, parent_id)
+
+    def _task_inputs(self, config: Config, graph: GraphKeys, task_id: str) -> Inputs:
+        checkpoint_id = config["configurable"]["checkpoint_id"]
+        return self.step_inputs.take_for_task(graph, checkpoint_id, task_id)
 
     async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
         if self._head_file is not None:

@@ -22,6 +22,7 @@ import type { ClientOptions, RequestOf, Schemas, Target } from "../transport.js"
 import { sleep } from "../waiting.js";
 import { GroupCommit } from "./group-commit.js";
 import { type Parent, Parents } from "./parents.js";
+import { beginRun, type Inputs, inputsOfCheckpoint, inputsOfTask } from "./provenance.js";
 import { Codec, changesOf, type Values } from "./values.js";
 
 /** The settings of a saver. Those of a client apply only if the saver is given a target. */
@@ -85,9 +86,11 @@ export class StatehouseSaver extends BaseCheckpointSaver {
     const graph = graphOf(address);
     await this.#groupCommit.waitForWrites(address.thread_id, graph);
     const { transport } = this.client;
-    const { checkpoint, etag } = await transport.call("langgraph/checkpoints/get", address);
+    const { checkpoint, etag, saver } = await transport.call("langgraph/checkpoints/get", address);
+    const run = beginRun(this, saver, config);
     if (!checkpoint || !etag) return undefined;
     const id = String(checkpoint.fields.id);
+    if (checkpoint.pending_writes.length > 0) run?.resume(id);
     const values = new Map(Object.entries(checkpoint.values));
     this.#parents.set(graph, { threadId: address.thread_id, id, etag, values });
     await waitForClock(id);
@@ -138,6 +141,7 @@ export class StatehouseSaver extends BaseCheckpointSaver {
     const { thread_id: threadId, checkpoint_ns, checkpoint_id: parentId } = address;
     const graph = graphOf(address);
     const { channel_values: _, ...fields } = checkpoint;
+    const inputs = inputsOfCheckpoint(config, checkpoint.id);
     await this.#groupCommit.putting(threadId, graph, async () => {
       const parent = this.#parents.get(graph, parentId);
       const isFirst = !parentId && metadata.source === "input";
@@ -145,7 +149,7 @@ export class StatehouseSaver extends BaseCheckpointSaver {
         this.#codec.dumpChannels(channelsOf(checkpoint, isFirst ? newVersions : undefined)),
         new Codec(this.#defaultSerde, true).dump(metadata),
       ]);
-      const request = { ...address, ...labelsOf(config), fields, metadata: text };
+      const request = { ...address, ...labelsOf(config), fields, metadata: text, inputs };
       const { etag } = await this.#groupCommit.withResults(graph, parentId, (tasks) =>
         this.#send({ ...request, tasks }, values, parent),
       );
@@ -162,7 +166,8 @@ export class StatehouseSaver extends BaseCheckpointSaver {
     taskPath = "",
   ): Promise<void> {
     const address = addressOf(config);
-    const call = this.#putWrites(address, writes, taskId, taskPath);
+    const inputs = inputsOfTask(config, taskId, writes);
+    const call = this.#putWrites(address, writes, taskId, taskPath, inputs);
     await this.#groupCommit.writing(graphOf(address), call);
   }
 
@@ -218,7 +223,13 @@ export class StatehouseSaver extends BaseCheckpointSaver {
     return transport.call("langgraph/checkpoints/put", whole);
   }
 
-  async #putWrites(address: Address, writes: PendingWrite[], taskId: string, taskPath: string) {
+  async #putWrites(
+    address: Address,
+    writes: PendingWrite[],
+    taskId: string,
+    taskPath: string,
+    inputs: Inputs | undefined,
+  ) {
     const { thread_id: threadId, checkpoint_id } = address;
     if (!checkpoint_id) throw invalidRequest("putWrites needs config.configurable.checkpoint_id");
     const codec = this.#codec;
@@ -227,11 +238,11 @@ export class StatehouseSaver extends BaseCheckpointSaver {
       value: await codec.dump(value),
     }));
     const task = { task_id: taskId, task_path: taskPath, writes: await Promise.all(dumped) };
-    // The conversation view tells a task's attempts apart by their commits.
+    // The conversation view tells a task's attempts apart by their commits, and `impact` its readers.
     const isResult = !writes.some(([channel]) => Object.hasOwn(WRITES_IDX_MAP, channel));
-    const offered = isResult ? task : undefined;
+    const offered = isResult && !inputs ? task : undefined;
     if (await this.#groupCommit.offer(threadId, graphOf(address), checkpoint_id, offered)) return;
-    const request = { ...address, checkpoint_id, task };
+    const request = { ...address, checkpoint_id, task, inputs };
     await this.client.transport.call("langgraph/checkpoints/put_writes", request);
   }
 

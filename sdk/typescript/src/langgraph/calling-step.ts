@@ -1,0 +1,103 @@
+/**
+ * Finds the graph step that asked for an operation of the store.
+ *
+ * `runtime.store` is a queue that a background loop passes to `batch`, mixing the operations of
+ * parallel tasks. Importing this module hooks that queue's private `enqueueOperation`, which still
+ * runs in the task's context.
+ */
+import type { RunnableConfig } from "@langchain/core/runnables";
+import { AsyncLocalStorageProviderSingleton } from "@langchain/core/singletons";
+import { AsyncBatchedStore, type Operation } from "@langchain/langgraph-checkpoint";
+import type { Schemas } from "../transport.js";
+import { hasOurSaver, type Run, runOf, Task } from "./provenance.js";
+
+/** The step that is calling the store. Outside a graph, it records nothing. */
+export class CallingStep {
+  readonly #config: RunnableConfig;
+  readonly #recorder: [Run, Task] | undefined;
+
+  constructor(config: RunnableConfig = {}) {
+    this.#config = config;
+    const { __pregel_task_id: id, checkpoint_ns = "", checkpoint_map } = config.configurable ?? {};
+    const run = runOf(config);
+    if (run && id && checkpoint_map) {
+      this.#recorder = [run, new Task(id, checkpoint_ns, checkpoint_map)];
+    } else if (hasOurSaver(config) && config.configurable?.thread_id !== undefined) {
+      warn("this version of LangGraph.js does not pass a run's config on to its tasks as expected");
+    }
+  }
+
+  /** Equal for the steps of the same task. */
+  get id(): string | undefined {
+    return this.#config.configurable?.__pregel_task_id;
+  }
+
+  /** Describe it for a call of the store. */
+  describe(): Schemas["StoreStep"] | undefined {
+    const { configurable, metadata } = this.#config;
+    const thread_id = String(configurable?.thread_id ?? "").toWellFormed();
+    if (!thread_id) return undefined;
+    const { langgraph_node: node, langgraph_step: step } = metadata ?? {};
+    return {
+      thread_id,
+      node: typeof node === "string" ? node.toWellFormed() : null,
+      step: Number.isSafeInteger(step) ? (step as number) : null,
+      task: this.#recorder?.[0].describe(this.#recorder[1]) ?? null,
+    };
+  }
+
+  /** Keep the receipts of a call for the saver. */
+  record({ reads, store_writes }: Schemas["StoreBatchResponse"]): void {
+    this.#recorder?.[0].add(this.#recorder[1], reads, store_writes);
+  }
+}
+
+const queuedBy = new WeakMap<Operation, RunnableConfig | undefined>();
+
+function currentConfig(): RunnableConfig | undefined {
+  return AsyncLocalStorageProviderSingleton.getRunnableConfig();
+}
+
+function hookQueue(): boolean {
+  type Enqueue = (operation: Operation, ...rest: unknown[]) => unknown;
+  const queue = AsyncBatchedStore.prototype as unknown as { enqueueOperation?: Enqueue };
+  const enqueue = queue.enqueueOperation;
+  if (typeof enqueue !== "function") return false;
+  queue.enqueueOperation = function (operation, ...rest) {
+    queuedBy.set(operation, currentConfig());
+    return enqueue.call(this, operation, ...rest);
+  };
+  return true;
+}
+
+const isHooked = hookQueue();
+
+/** Return whether an operation came through `runtime.store`, rather than from a direct call. */
+export function isQueued(operation: Operation): boolean {
+  return queuedBy.has(operation);
+}
+
+/** Return the step of each operation. `batch` must call this before its first `await`. */
+export function callingSteps(operations: readonly Operation[]): CallingStep[] {
+  if (!isHooked) {
+    warn("this version of @langchain/langgraph-checkpoint has an unknown store queue");
+  } else if (!operations.every(isQueued) && new Error().stack?.includes("processBatchQueue")) {
+    warn(
+      "LangGraph uses another copy of @langchain/langgraph-checkpoint; run `npm dedupe`, and " +
+        "load both packages with `import`, not `require`",
+    );
+  }
+  const direct = currentConfig();
+  return operations.map((op) => new CallingStep(isQueued(op) ? queuedBy.get(op) : direct));
+}
+
+const warnings = new Set<string>();
+
+function warn(cause: string): void {
+  if (warnings.has(cause)) return;
+  warnings.add(cause);
+  console.warn(
+    `Statehouse cannot tell which step uses the store, because ${cause}. Items are still stored, ` +
+      "but `explain` and `impact` will miss their readers and writers.",
+  );
+}
