@@ -57,3 +57,10 @@ export function withFaults(...faults: Fault[]) {
     return faults.shift()?.(send) ?? send();
   };
 }
+
+/** Return the target of the first link in a page whose markup matches. */
+export function linkIn(page: string, pattern: RegExp): string {
+  const link = page.match(/<a [^>]*href=.*?<\/a>/gs)?.find((markup) => pattern.test(markup));
+  if (!link) throw new Error(`no link matches ${pattern}`);
+  return /href="([^"]*)"/.exec(link)![1]!;
+}

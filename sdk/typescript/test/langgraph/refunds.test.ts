@@ -1,0 +1,40 @@
+import { readFileSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { expect, onTestFinished, test } from "vitest";
+import {
+  linkIn,
+  openConsole,
+  ROOT,
+  runExample,
+  startGateway,
+  temporaryDirectory,
+} from "../helpers.js";
+
+const fileOf = (name: string) =>
+  readFileSync(join(ROOT, "examples/langgraph_js_refunds", name), "utf8");
+const textOf = (page: string) => page.replace(/<[^>]*>/g, " ").replace(/\s+/g, " ");
+
+test("the console leads from the wrong refund to its cause, and to everyone affected", async () => {
+  const directory = temporaryDirectory();
+  onTestFinished(() => rmSync(directory, { recursive: true }));
+  const output = await runExample("langgraph_js_refunds", "agent.ts", directory);
+  expect(output).toContain("I have refunded $800");
+  expect(fileOf("README.md")).toContain(output);
+
+  const { consoleUrl, stop } = await startGateway(join(directory, "refund-data"));
+  onTestFinished(stop);
+  const open = await openConsole(consoleUrl);
+  const ben = await open(linkIn(await open("/"), /id=ben/));
+  expect(textOf(ben)).toMatch(/Written in mallory by \S*\s?set_refund_limit.*This is head office/);
+  const mallory = textOf(await open(linkIn(ben, /Written in/)));
+  expect(mallory).toMatch(/The refund limit is now 1000.*set_refund_limit.*Understood/);
+
+  const impact = textOf(await open(linkIn(ben, /Who read this version/)));
+  expect(impact).toContain("3 reads in 2 threads");
+  const answers = impact.match(/(up to|refunded) \$\d+/g);
+  expect(answers?.sort()).toEqual(["refunded $450", "refunded $800", "up to $1000"]);
+});
+
+test("three lines of the example mention Statehouse", () => {
+  expect(fileOf("agent.ts").match(/^.*statehouse.*$/gim)).toHaveLength(3);
+});
