@@ -110,6 +110,16 @@ def test_a_step_does_not_show_what_a_parallel_branch_read(browser, client, stora
     }
 
 
+def test_a_memory_leads_to_the_question_of_a_run_with_one_commit(browser, storage):
+    def remember(_, store):
+        store.put(("drinks",), "ada", {"drink": "tea"})
+        return {"messages": [("ai", "Noted.")]}
+
+    ask(one_node(remember).compile(**storage), "exiting", durability="exit")
+    page = text_of(get(browser, "/impact?id=store/drinks&key=:ada&version=1"))
+    assert re.search(r"Written in exiting by .* hello", page)
+
+
 def test_a_memory_written_after_the_reply_names_its_thread(browser, storage):
     contexts = []
     ask(one_node(lambda _: contexts.append(copy_context())).compile(**storage), "reflecting")

@@ -150,6 +150,15 @@ def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(
     }
 
 
+def test_a_write_leads_to_its_run_if_that_commits_only_when_it_exits(app):
+    graph = app.compile(refund_agent())
+    for text in ("set_limit 100", "set_limit 1000", "refund 800"):
+        graph.invoke({"messages": [text]}, thread(), durability="exit")
+    for version, text in ((1, "set_limit 100"), (2, "set_limit 1000")):
+        writer = conversations.written_by(app.client, "store/policy", ":limit", version)
+        assert (writer.agent_id, writer.steps[0].messages[0].text) == ("t", text)
+
+
 def test_reads_add_no_commit_and_never_conflict(app):
     def overwrite(state):
         update = node_that_reads("a")(state)

@@ -19,9 +19,9 @@ from statehouse.console.markdown import excerpt
 from statehouse.console.queries import NamespaceView
 from statehouse.conversations import AgentCommit, Step, is_framework_key
 from statehouse.conversations.causes import question_before, replaced_value
+from statehouse.conversations.model import STORE_WRITES
 from statehouse.integrations.chat.layout import HAS_WRITES
 from statehouse.integrations.langgraph import store_layout as store
-from statehouse.integrations.langgraph.layout import STORE_WRITES
 
 WRITES_MAX: Final = 8
 """Maximum number of commits to the store that are looked up for one step."""
@@ -129,7 +129,7 @@ async def _is_written_by(view: NamespaceView, item: Read, step_event: ReplayEven
     writer = await view.written_by(item.agent_id, item.key, item.version)
     if writer is None or writer.steps:
         return writer is not None and writer.commit_ts == step_event.commit_ts
-    # With LangGraph's `durability="exit"`, a write names only its thread.
+    # If the step cannot be decoded, the write still names its thread.
     return writer.metadata.extra.get("thread_id") == step_event.agent_id
 
 

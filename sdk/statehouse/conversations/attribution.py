@@ -8,9 +8,21 @@ from typing import Any, Final, NamedTuple, cast
 
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.decoders import installed, is_framework_key
-from statehouse.conversations.model import INPUT, AgentCommit, DecodedCommit, Message, Step
+from statehouse.conversations.model import (
+    INPUT,
+    STORE_WRITES,
+    AgentCommit,
+    DecodedCommit,
+    Message,
+    Step,
+)
 from statehouse.conversations.reading import check_positive, decode_keys
-from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.errors import (
+    InvalidRequestError,
+    NotFoundError,
+    PermissionDeniedError,
+    TrimmedError,
+)
 from statehouse.models.diff import same
 from statehouse.models.events import ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
@@ -168,7 +180,9 @@ async def written_by(
     commits = [_agent_commit(commit, address) for commit in visible]
     decoded = await _decode(client, commits)
     own, *causes = _with_steps(commits, decoded)
-    return own if own.steps else _calling_step(own, causes, decoded) or own
+    if own.steps:
+        return own
+    return _calling_step(own, causes, decoded) or await _listing_step(client, own, address) or own
 
 
 def _calling_step(
@@ -190,6 +204,25 @@ def _calling_step(
         return -len(commit.steps[0].path), distance < 0, abs(distance)
 
     return min(candidates, key=rank, default=None)
+
+
+async def _listing_step(client: Client, write: AgentCommit, key: Key) -> AgentCommit | None:
+    """Find the commit that lists a write, in the thread that the write names.
+
+    With LangGraph's `durability="exit"`, a write cannot link to it: its key is not known yet.
+    """
+    thread = write.metadata.extra.get("thread_id")
+    if not thread:
+        return None
+    with suppress(InvalidRequestError, NotFoundError, PermissionDeniedError, TrimmedError):
+        events = client.replay(thread, write.commit_ts, limit=_LINKED_COMMITS_MAX, preview_bytes=0)
+        async with aclosing(each(events)) as stream:
+            async for event in stream:
+                if str(write.commit_ts) in event.metadata.extra.get(STORE_WRITES, "").split():
+                    commits = [_agent_commit(event, key)]
+                    (commit,) = _with_steps(commits, await _decode(client, commits))
+                    return commit if commit.steps else None
+    return None
 
 
 # -- Versions that share a value

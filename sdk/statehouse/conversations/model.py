@@ -22,6 +22,9 @@ PlaceholderReason = Literal["encrypted", "erased", "trimmed", "malformed", "unsu
 INPUT: Final = "input"
 """The name of a step that adds the caller's input."""
 
+STORE_WRITES: Final = "store_writes"
+"""In a step's `extra` metadata: the commit_ts of its store writes, separated by spaces."""
+
 EARLIER: Final = "earlier messages"
 """The name of a synthetic step for messages whose steps were deleted, erased or trimmed."""
 

@@ -21,8 +21,6 @@ from statehouse._values.names import (
 )
 from statehouse.limits import NAME_BYTES_MAX
 
-STORE_WRITES: Final = "store_writes"
-"""In a step's `extra` metadata: the commit_ts of its store writes, separated by spaces."""
 BACKGROUND_TASKS: Final = "after_tasks"
 """In the `extra` metadata of a store write that outlived its task: the ids of that task and of
 those that ran its subgraph, separated by spaces."""

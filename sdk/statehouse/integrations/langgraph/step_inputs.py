@@ -15,8 +15,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from statehouse import AsyncTransaction, StateResult
+from statehouse.conversations.model import STORE_WRITES
 from statehouse.integrations._base.bridge import Location
-from statehouse.integrations.langgraph.layout import STORE_WRITES, GraphKeys
+from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 SIZE_MAX: Final = 100_000
