@@ -49,7 +49,7 @@ async def backend(endpoint: dict[str, Any]) -> AsyncIterator[Backend]:
             StatehouseSaver(client) as saver,
             StatehouseStore(client) as store,
         ):
-            yield Backend(lambda: saver, partial(StatehouseSaver, client), store)
+            yield Backend(lambda: saver, partial(_cold_saver, client), store)
         return
     options = {"autocommit": True, "prepare_threshold": 0, "row_factory": dict_row}
     async with AsyncConnectionPool(endpoint["address"], min_size=POOL_SIZE, kwargs=options) as pool:
@@ -57,6 +57,12 @@ async def backend(endpoint: dict[str, Any]) -> AsyncIterator[Backend]:
         # A PostgreSQL saver serializes its calls, so concurrent runs each get their own.
         new_saver = partial(AsyncPostgresSaver, pool)
         yield Backend(new_saver, new_saver, AsyncPostgresStore(pool))
+
+
+def _cold_saver(client: AsyncStatehouse) -> StatehouseSaver:
+    # A client remembers which reads were too long for one message. Another process would not know.
+    client._session._long_read_hashes.clear()
+    return StatehouseSaver(client)
 
 
 def _text(size_bytes: int) -> str:
