@@ -191,7 +191,7 @@ def test_retention_trims_only_old_checkpoints(tmp_path, monkeypatch):
 
 def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
     monkeypatch.setattr(reader, "ANCESTOR_BATCH_SIZE", 4)
-    app, client, calls = with_deltas(saver), saver._clients.blocking, []
+    app = with_deltas(saver)
     for number in range(5):
         app.invoke({"log": [number]}, THREAD)
     # Branch from an older checkpoint, so that the ancestors are not contiguous.
@@ -200,15 +200,51 @@ def test_a_delta_channel_is_rebuilt_in_few_calls(saver, monkeypatch):
         arguments = {"config": config, "channels": ["log", "other"]}
         expected = BaseCheckpointSaver.get_delta_channel_history(saver, **arguments)
         assert saver.get_delta_channel_history(**arguments) == expected
-    unary = client._session.unary
-
-    def recording_unary(*arguments, **options):
-        calls.append(arguments)
-        return unary(*arguments, **options)
-
-    monkeypatch.setattr(client._session, "unary", recording_unary)
+    requests = record_requests(saver, monkeypatch)
     saver.get_delta_channel_history(config=THREAD, channels=["log"])
-    assert len(calls) < 8
+    assert 0 < len(requests) < 8
+    assert all(len(getattr(request, "queries", ())) <= 2 for request in requests)
+
+
+@pytest.mark.parametrize("page_size", [1, 3])
+def test_delta_writes_are_read_across_pages(saver, monkeypatch, page_size):
+    monkeypatch.setattr(reader, "ANCESTOR_BATCH_SIZE", page_size)
+    app = with_deltas(saver)
+    app.invoke({"log": [0]}, THREAD)
+    for state in app.get_state_history(THREAD):
+        for number in range(4):
+            saver.put_writes(state.config, [("log", [number])], f"task/{number}")
+    arguments = {"config": THREAD, "channels": ["log"]}
+    history = saver.get_delta_channel_history(**arguments)
+    assert history == BaseCheckpointSaver.get_delta_channel_history(saver, **arguments)
+    assert len(history["log"]["writes"]) == 10
+
+
+def test_turns_leave_the_followers_alone(saver, monkeypatch):
+    """A follower that serves a read stops the cluster from replicating in batches."""
+
+    class State(Deltas):
+        messages: Annotated[list, TranscriptChannel(list)]
+
+    graph = StateGraph(State).add_node("answer", lambda state: {"log": ["answer"]})
+    app = graph.add_edge(START, "answer").compile(checkpointer=saver)
+    requests = record_requests(saver, monkeypatch)
+    for number in range(5):
+        state = app.invoke({"log": [number], "messages": [HumanMessage("hi")]}, THREAD)
+    assert (len(state["log"]), len(state["messages"])) == (10, 5)
+    assert {getattr(request, "allow_follower", False) for request in requests} == {False}
+
+
+def record_requests(saver, monkeypatch):
+    session, requests = saver._clients.blocking._session, []
+    unary = session.unary
+
+    def recording_unary(name, request, **options):
+        requests.append(request)
+        return unary(name, request, **options)
+
+    monkeypatch.setattr(session, "unary", recording_unary)
+    return requests
 
 
 def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):

@@ -212,6 +212,12 @@ def delta_channels(metadata: Mapping[str, Any]) -> Iterable[str]:
     return channels
 
 
+def steps_since_snapshot(metadata: Mapping[str, Any]) -> int:
+    """Return the most steps that any of those channels has gone without a stored value."""
+    counters = metadata.get("counters_since_delta_snapshot", {})
+    return max((steps for _updates, steps in counters.values()), default=0)
+
+
 def time_of_id(checkpoint_id: str) -> datetime | None:
     """Return the time in a version 6 UUID (RFC 9562), or None for any other id."""
     match = _UUID6.match(checkpoint_id)

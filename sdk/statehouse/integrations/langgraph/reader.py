@@ -23,6 +23,7 @@ from statehouse.integrations.langgraph.layout import (
     WHOLE_CHECKPOINT,
     GraphKeys,
     delta_channels,
+    steps_since_snapshot,
     stored_writes,
     unpack_records,
 )
@@ -87,10 +88,12 @@ async def load_channel(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str
 ) -> Any:
     """Load one channel of a checkpoint. Raises LostValueError if it was erased or trimmed."""
-    rows = []
+    # With the point in each query, the leader serves the read. A follower that served one at every
+    # turn would keep the whole cluster from replicating in batches.
+    prefixes = chunk_prefixes(graph.channel(name))
+    scans = [Scan(graph.thread, prefix, at=record.commit_ts) for prefix in prefixes]
     try:
-        for prefix in chunk_prefixes(graph.channel(name)):
-            rows += await client.scan_prefix(graph.thread, prefix, at=record.commit_ts)
+        rows = chain.from_iterable(await client.read(*scans))
     except TrimmedError as error:
         raise _lost_value_error(graph, record, f"channel {name}") from error
     return read_channels(codec, graph, record, rows, [name])[name][1]
@@ -197,9 +200,17 @@ def ordered_writes(codec: Codec, rows: Iterable[Any]) -> list[Write]:
 
 
 async def ancestors(
-    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, channels: Iterable[str]
+    client: AsyncStatehouse,
+    codec: Codec,
+    graph: GraphKeys,
+    record: Any,
+    channels: Iterable[str],
+    expected: int = 0,
 ) -> Ancestors:
-    """Walk a checkpoint's parents until each channel has a value, or a cycle is found."""
+    """Walk a checkpoint's parents until each channel has a value, or a cycle is found.
+
+    `expected` is the likely length of the walk. It only limits how far reads look ahead.
+    """
     records: list[Any] = []
     seeds, prefetched, remaining = dict[str, Any](), dict[str, Any](), set(channels)
     visited = {record.value["id"]}
@@ -208,9 +219,9 @@ async def ancestors(
         key = graph.checkpoint(record.value["parent"])
         if key not in prefetched:
             # Ids increase over time, so most ancestors sort just before this key.
-            earlier_scan = Scan(
-                graph.thread, graph.checkpoints, ANCESTOR_BATCH_SIZE, True, after=key
-            )
+            unread = expected - len(records)
+            limit = unread if 0 < unread < ANCESTOR_BATCH_SIZE else ANCESTOR_BATCH_SIZE
+            earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key)
             parent, others = await client.read(Get(graph.thread, key), earlier_scan)
             prefetched = {row.key: row for row in (parent, *others) if row.exists}
         if key not in prefetched:
@@ -259,18 +270,40 @@ async def delta_history(
     if not (targets and history):
         return history
     target, remaining = targets[0], set(history)
-    records, seeds, is_broken = await ancestors(client, codec, graph, target, history)
-    deltas = set(delta_channels(codec.metadata(target.value["metadata"])))
+    metadata = codec.metadata(target.value["metadata"])
+    expected = steps_since_snapshot(metadata)
+    records, seeds, is_broken = await ancestors(client, codec, graph, target, history, expected)
+    deltas = set(delta_channels(metadata))
     if is_broken and (incomplete := (remaining & deltas) - seeds.keys()):
         raise _lost_value_error(graph, target, f"the history of channel {min(incomplete)}")
-    for start in range(0, len(records), ANCESTOR_BATCH_SIZE):
-        batch = records[start : start + ANCESTOR_BATCH_SIZE]
-        scans = [Scan(graph.thread, graph.writes(ancestor.value["id"])) for ancestor in batch]
-        for record, rows in zip(batch, (await client.read(*scans)), strict=True):
-            for write in reversed(ordered_writes(codec, rows)):
-                if write[1] in remaining:
-                    history[write[1]]["writes"].insert(0, write)
-            for name in [name for name, seed in seeds.items() if seed is record]:
-                history[name]["seed"] = await _seed(client, codec, graph, record, name)
-                remaining.discard(name)
+    rows = await _write_rows(client, graph, records)
+    for record in records:
+        for write in reversed(ordered_writes(codec, rows[graph.writes(record.value["id"])])):
+            if write[1] in remaining:
+                history[write[1]]["writes"].insert(0, write)
+        for name in [name for name, seed in seeds.items() if seed is record]:
+            history[name]["seed"] = await _seed(client, codec, graph, record, name)
+            remaining.discard(name)
     return history
+
+
+async def _write_rows(
+    client: AsyncStatehouse, graph: GraphKeys, records: list[Any]
+) -> dict[str, list[Any]]:
+    """Read the pending writes of checkpoints, by `GraphKeys.writes`.
+
+    Those of a line of ancestors are mostly adjacent, and one scan costs much less than one each.
+    """
+    rows: dict[str, list[Any]] = {graph.writes(record.value["id"]): [] for record in records}
+    unread, after = sorted(rows), ""
+    while unread:
+        page = await client.scan_prefix(
+            graph.thread, graph.all_writes, after=max(after, unread[0]), limit=ANCESTOR_BATCH_SIZE
+        )
+        for row in page:
+            rows.get(f"{row.key.rsplit('/', 2)[0]}/", []).append(row)
+        if len(page) < ANCESTOR_BATCH_SIZE:
+            break
+        after = page[-1].key
+        unread = [prefix for prefix in unread if prefix > after or after.startswith(prefix)]
+    return rows

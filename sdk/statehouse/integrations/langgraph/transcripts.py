@@ -226,8 +226,9 @@ async def _refs(
     descriptor = record.value["values"]
     stored = [name for name in names if name in descriptor]
     keys = [key for name in stored for key in chunk_keys(graph.channel(name), descriptor[name])]
-    rows = await client.get_many(graph.thread, keys, at=record.commit_ts)
-    channels = read_channels(codec, graph, record, rows.values(), stored)
+    # Served by the leader, as in `load_channel`.
+    rows = await client.read(*(Get(graph.thread, key, at=record.commit_ts) for key in keys))
+    channels = read_channels(codec, graph, record, rows, stored)
     return {
         name: value for name, (_, value) in channels.items() if isinstance(value, _TranscriptRef)
     }
