@@ -58,6 +58,21 @@ class SessionDecoder(Decoder):
         """Return the steps of consecutive entries, given the one that each has by itself."""
         return [step for _, step in pairs]
 
+    def name_results(self, steps: list[Step]) -> list[Step]:
+        """Name each tool result after its call, among the steps that were read together."""
+        named: list[Step] = []
+        tools: dict[str, str] = {}
+        for step in steps:
+            tools |= {call.id: call.name for item in step.messages for call in item.tool_calls}
+            messages = tuple(
+                replace(message, name=tools.get(message.tool_call_id, ""))
+                if message.role == "tool" and not message.name
+                else message
+                for message in step.messages
+            )
+            named.append(replace(step, messages=messages))
+        return named
+
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
     ) -> Conversation:
@@ -72,7 +87,7 @@ class SessionDecoder(Decoder):
         pairs = [
             (entry, step) for entry in entries if (step := self._step_of(source, path, entry, path))
         ]
-        steps = _link_steps(await self.combine(source, pairs))
+        steps = _mark_runs(self.name_results(await self.combine(source, pairs)))
         conversation = Conversation(
             self.framework,
             source.agent_id,
@@ -119,7 +134,7 @@ class SessionDecoder(Decoder):
                 pairs.setdefault(at, []).append((entry, step))
         steps = [step for group in pairs.values() for step in await self.combine(source, group)]
         by_commit: dict[int, list[Step]] = {}
-        for step in _link_steps(steps):
+        for step in _mark_runs(self.name_results(steps)):
             by_commit.setdefault(step.commit_ts, []).append(step)
         return by_commit
 
@@ -206,24 +221,16 @@ async def _erased_rows(source: Source, prefix: str, boundary: StateResult | None
     ]
 
 
-def _link_steps(decoded_steps: list[Step]) -> list[Step]:
-    """Name each tool result after its call, and mark where runs start."""
+def _mark_runs(decoded_steps: list[Step]) -> list[Step]:
+    """Mark where runs start."""
     steps: list[Step] = []
-    tools: dict[str, str] = {}
     for step in decoded_steps:
-        tools |= {call.id: call.name for message in step.messages for call in message.tool_calls}
-        messages = tuple(
-            replace(message, name=tools.get(message.tool_call_id, ""))
-            if message.role == "tool" and not message.name
-            else message
-            for message in step.messages
-        )
         if steps and step.run_id and steps[-1].run_id:
             # An input always starts a run, even if the id is unchanged because the run was resumed.
             starts_run = step.run_id != steps[-1].run_id or step.name == "input"
         else:
             starts_run = step.name == "input" and not (steps and steps[-1].name == "input")
-        steps.append(replace(step, messages=messages, starts_run=starts_run))
+        steps.append(replace(step, starts_run=starts_run))
     return steps
 
 

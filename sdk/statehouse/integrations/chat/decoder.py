@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 from statehouse._values.names import NAMES, is_shortened
 from statehouse.conversations.content import as_dict, as_text
 from statehouse.conversations.formats import messages_of
-from statehouse.conversations.model import INPUT, Interrupt, ResumePoint, Step
+from statehouse.conversations.model import INPUT, Interrupt, Message, ResumePoint, Step
 from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse.conversations.source import Source
 from statehouse.integrations.chat.layout import FRAMEWORK, ITEMS, Details, batch_of
@@ -94,6 +94,10 @@ class ChatDecoder(SessionDecoder):
             steps += [*inputs, _merged(members[len(inputs) :])]
         return steps
 
+    def name_results(self, steps: list[Step]) -> list[Step]:
+        """`combine` has named all those whose call is certain."""
+        return steps
+
 
 def _step_identity(decoded: _Decoded) -> tuple[object, ...]:
     entry, step = decoded
@@ -115,26 +119,33 @@ def _merged(steps: list[Step]) -> Step:
 
 
 async def _with_tool_names(source: Source, decoded: Sequence[_Decoded]) -> list[_Decoded]:
-    """Name each tool result after the nearest call with its id, which an earlier commit may have.
+    """Name each tool result after its call, which an earlier commit may have.
 
-    Some providers number the calls of each response from 0, so any other call could be wrong.
+    Some providers reuse ids, so only the nearest call counts, and only if it has no result yet:
+    otherwise the real one was erased.
     """
     named: list[_Decoded] = []
     tools: dict[str, str] = {}
     for entry, step in decoded:
         messages = list(step.messages)
         for index, message in enumerate(messages):
-            tools |= {call.id: call.name for call in message.tool_calls}
             if message.role == "tool" and not message.name and (call_id := message.tool_call_id):
                 if call_id not in tools:
-                    tools = {call_id: ""} | await _tools_before(source, step, call_id) | tools
-                messages[index] = replace(message, name=tools[call_id])
+                    tools = await _tools_before(source, step, call_id) | tools
+                messages[index] = replace(message, name=tools.get(call_id, ""))
+            tools |= _tools_after(message)
         named.append((entry, replace(step, messages=tuple(messages))))
     return named
 
 
+def _tools_after(message: Message) -> dict[str, str]:
+    """Return the tool of each call that a message makes, and "" for the one that it answers."""
+    answered = {message.tool_call_id: ""} if message.role == "tool" else {}
+    return answered | {call.id: call.name for call in message.tool_calls}
+
+
 async def _tools_before(source: Source, step: Step, call_id: str) -> dict[str, str]:
-    """Return the tools of the calls before a step, by id, far enough back to include this one."""
+    """Return `_tools_after` the messages before a step, far enough back to include this call."""
     tools: dict[str, str] = {}
     for limit in _LOOKBACK_ITEMS:
         query = source.prefix(ITEMS, step.commit_ts, limit=limit, reverse=True, after=step.id)
@@ -143,7 +154,7 @@ async def _tools_before(source: Source, step: Step, call_id: str) -> dict[str, s
             break
         items = (as_dict(read_value(row)) for row in reversed(rows))
         messages = (message for item in items for message in messages_of(item))
-        tools = {call.id: call.name for message in messages for call in message.tool_calls}
+        tools = dict(pair for message in messages for pair in _tools_after(message).items())
         if call_id in tools or len(rows) < limit:
             break
     return tools

@@ -253,3 +253,35 @@ def test_the_code_of_a_fork_continues_it(statehouse, chat):
     names = {"Chat": Chat, "client": statehouse}
     exec(point.code("retry"), names)
     assert names["messages"] == [user("a")]
+
+
+def test_steps_stay_apart_after_a_rollback_and_an_erasure(statehouse, chat):
+    def tools():
+        return [step.tools for step in conversations.read(statehouse, "chat/ben").steps]
+
+    for name in ("first", "second"):
+        with chat.step() as step:
+            step.get("policy", name)
+            step.append(call(name), result())
+    chat.pop()
+    assert tools() == [("first",), ()]
+    for _ in range(3):
+        chat.pop()
+    statehouse.rollback("chat/ben", step.result.commit_ts)
+    assert tools() == [("first",), ("second",)]
+    # The call of the second step is gone, and the first one has the same id.
+    statehouse.erase("chat/ben", key=step.result.keys[0], timeout=0)
+    assert tools() == [("first",), (), ()]
+    assert not conversations.read(statehouse, "chat/ben", limit=1).steps[-1].tools
+
+
+def test_a_step_of_real_size(statehouse, chat):
+    statehouse.put("policy", "limit", 1)
+    messages = [assistant(f"{number:2000}") for number in range(1000)]
+    with chat.step() as step:
+        step.get("policy", "limit")
+        step.append(*messages)
+        for number in range(3):
+            step.put("files", str(number), LARGE[:900_000])
+    assert chat.messages() == messages
+    assert statehouse.get_state("files", "2").commit_ts == step.result.commit_ts
