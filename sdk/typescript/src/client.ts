@@ -1,5 +1,18 @@
 /** The client. */
-import { Listing, rangePages } from "./listing.js";
+import { checkedLimit, Listing, PAGE_SIZE, rangePages } from "./listing.js";
+import type {
+  ConversationOptions,
+  DiffOptions,
+  EraseOptions,
+  ExplainOptions,
+  ForkOptions,
+  GetOptions,
+  ImpactOptions,
+  KeyWriteOptions,
+  MergeOptions,
+  ReplayOptions,
+  WatchOptions,
+} from "./options.js";
 import {
   type Entry,
   hitOf,
@@ -7,32 +20,27 @@ import {
   metadataOf,
   pointOf,
   type ReadOptions,
-  type Receipt,
   recordOf,
   type SearchHit,
   type SearchRange,
   type StateRecord,
   type Value,
   type ValueOptions,
-  type WriteOptions,
 } from "./records.js";
+import {
+  type Conversation,
+  type Diff,
+  type ErasureStatus,
+  type Explanation,
+  type ForkPoint,
+  type Impact,
+  type Merge,
+  type ReplayEvent,
+  resultOf,
+} from "./results.js";
 import { type Transaction, type TransactOptions, transact } from "./transaction.js";
 import { type ClientOptions, type Target, Transport } from "./transport.js";
 import { deleteOf, type Operation, putOf } from "./writes.js";
-
-/** The options of `get` and `getState`. */
-export interface GetOptions extends ReadOptions {
-  /** Read this version of the key, instead of a point. */
-  version?: number | undefined;
-}
-
-/** The options of `put` and `delete`. */
-export interface KeyWriteOptions extends WriteOptions {
-  /** Throw `ConflictError` unless the key has this version. 0 means that it was never written. */
-  ifVersion?: number | undefined;
-  /** The receipts of the records that led to this write, for `explain` and `impact`. */
-  reads?: readonly (Receipt | undefined)[] | undefined;
-}
 
 /** A durable write of one key. */
 export interface Commit {
@@ -155,6 +163,121 @@ export class Statehouse {
     options: TransactOptions = {},
   ): Promise<Result> {
     return transact(this.transport, run, options);
+  }
+
+  /** List an agent's commits in order, or with `""` those of the whole namespace. */
+  replay(agentId: string, options: ReplayOptions = {}): Listing<ReplayEvent> {
+    const { transport } = this;
+    return new Listing(async function* () {
+      const filter = {
+        agent_id: agentId,
+        end_ts: pointOf(options.end),
+        prefix: options.prefix,
+        run_id: options.runId,
+        caused_by: options.causedBy,
+        with_reads: options.withReads,
+        with_before: options.withBefore,
+      };
+      let start = pointOf(options.start, "first");
+      for (let remaining = checkedLimit(options.limit); remaining > 0; ) {
+        const request = { ...filter, start_ts: start, limit: Math.min(remaining, PAGE_SIZE) };
+        const { events, next } = await transport.call("history/replay", request, options);
+        yield events.map(resultOf);
+        if (next === null) return;
+        start = next;
+        remaining -= events.length;
+      }
+    });
+  }
+
+  /**
+   * Yield an agent's commits as they happen, or with `""` those of the whole namespace.
+   *
+   * They arrive in order, without gaps or repeats, even if gateways or nodes fail. It ends with
+   * `break`, or by throwing: after `signal` is aborted, or the client is closed.
+   *
+   * @throws UnavailableError if no gateway responded in time. Resume by passing the last `commitTs`
+   *   that you received as `after`.
+   */
+  async *watch(
+    agentId: string,
+    options: WatchOptions = {},
+  ): AsyncGenerator<ReplayEvent, void, undefined> {
+    const query = { agent_id: agentId, prefix: options.prefix ?? "", after: options.after };
+    for await (const event of this.transport.watch(query, options)) yield resultOf(event);
+  }
+
+  /** Compare an agent's state at two points, or the states of two agents. */
+  async diff(agentId: string, options: DiffOptions): Promise<Diff> {
+    const { a, b, other, prefix } = options;
+    const request = { agent_id: agentId, a: pointOf(a), b: pointOf(b), other, prefix };
+    return resultOf(await this.transport.call("history/diff", request, options));
+  }
+
+  /** Trace a value to the commit that wrote it, what that commit read, and so on. */
+  async explain(agentId: string, key: string, options: ExplainOptions = {}): Promise<Explanation> {
+    const { at, version, limit } = options;
+    const request = { agent_id: agentId, key, at: pointOf(at), version, limit };
+    return resultOf(await this.transport.call("history/explain", request, options));
+  }
+
+  /** Find the threads and steps that read a version of a key: the reverse of `explain`. */
+  async impact(agentId: string, key: string, options: ImpactOptions = {}): Promise<Impact> {
+    const read = async (version: number | undefined, after: number | undefined) => {
+      const { limit = PAGE_SIZE, withRepeats: with_repeats } = options;
+      const request = { agent_id: agentId, key, version, after, limit, with_repeats };
+      return resultOf(await this.transport.call("history/impact", request, options));
+    };
+    const impact = await read(options.version, options.after);
+    while (impact.next !== null && options.limit === undefined) {
+      const page = await read(impact.version, impact.next);
+      impact.readers.push(...page.readers);
+      impact.corrections.push(...page.corrections);
+      impact.trimmed ||= page.trimmed;
+      impact.next = page.next;
+      impact.servedAt = page.servedAt;
+    }
+    return impact;
+  }
+
+  /** Read a thread, session or chat, such as `chat/ben`, as messages and steps. */
+  async conversation(agentId: string, options: ConversationOptions = {}): Promise<Conversation> {
+    const { at, path, limit, before } = options;
+    const request = { agent_id: agentId, at: pointOf(at), path, limit, before };
+    return resultOf(await this.transport.call("history/conversation", request, options));
+  }
+
+  /** Create an agent that starts with another's state and history, without copying them. */
+  async fork(agentId: string, newAgentId: string, options: ForkOptions = {}): Promise<ForkPoint> {
+    const names = { agent_id: agentId, new_agent_id: newAgentId };
+    const request = { ...names, at: pointOf(options.at), ...metadataOf(options) };
+    return resultOf(await this.transport.call("agents/fork", request, options));
+  }
+
+  /**
+   * Merge the changes of one agent into a related one, in one commit.
+   *
+   * If a response is lost, the retry finds the changes already merged, and reports none.
+   *
+   * @throws StatehouseError with the reason `MergeConflict`, and the keys in `details.keys`.
+   */
+  async merge(source: string, target: string, options: MergeOptions = {}): Promise<Merge> {
+    const { strategy, prefix, sourceAt, dryRun: dry_run } = options;
+    const selection = { source, target, strategy, prefix, source_at: pointOf(sourceAt), dry_run };
+    const request = { ...selection, ...metadataOf(options) };
+    return resultOf(await this.transport.call("agents/merge", request, options));
+  }
+
+  /**
+   * Erase values permanently, from all history and all disks. Names and metadata stay.
+   *
+   * It waits up to 20 seconds for the disks. Check `waiting` and `remaining` in the result.
+   */
+  async erase(agentId: string, options: EraseOptions): Promise<ErasureStatus> {
+    const { key, prefix, everything, before, forks, remove, dryRun: dry_run } = options;
+    const selection = { key, prefix, everything, before, forks, remove, dry_run };
+    const request = { agent_id: agentId, ...selection, ...metadataOf(options) };
+    return resultOf(await this.transport.call("agents/erase", request, options));
   }
 
   /** End watches and wait for the calls under way. A directory's last client stops its gateway. */

@@ -4,7 +4,8 @@
  *
  * @packageDocumentation
  */
-export { type Commit, type GetOptions, type KeyWriteOptions, Statehouse } from "./client.js";
+export { Chat, type ChatOptions, type ChatPage, type ChatReadOptions } from "./chat.js";
+export { type Commit, Statehouse } from "./client.js";
 export {
   ConflictError,
   InvalidRequestError,
@@ -18,6 +19,7 @@ export {
 } from "./errors.js";
 export type { Json } from "./json.js";
 export type { Listing } from "./listing.js";
+export type * from "./options.js";
 export type {
   At,
   Entry,
@@ -33,6 +35,17 @@ export type {
   Version,
   WriteOptions,
 } from "./records.js";
+export type {
+  Conversation,
+  Diff,
+  ErasureStatus,
+  Explanation,
+  ForkPoint,
+  Impact,
+  Merge,
+  ReplayEvent,
+} from "./results.js";
+export type { ChatCommit, ChatStep, StepCondition, StepOptions, StepState } from "./step.js";
 export type { Transaction, TransactOptions } from "./transaction.js";
 export type {
   CallName,
@@ -44,3 +57,4 @@ export type {
   Transport,
   WriteCallOptions,
 } from "./transport.js";
+export type { ChatTurn, FinishedStep, TurnHooks, TurnOptions } from "./turn.js";

@@ -84,8 +84,11 @@ export interface ValueOptions {
   ttlSeconds?: number | undefined;
 }
 
-export function pointOf(at: At | undefined): number | string | undefined {
-  return at instanceof Date ? (parse(stringify(at)) as string) : at;
+/** Commits are timed in microseconds, so a `Date` stands for the whole of its millisecond. */
+export function pointOf(at: At | undefined, microsecond: "first" | "last" = "last") {
+  if (!(at instanceof Date)) return at;
+  const time = parse(stringify(at)) as string;
+  return microsecond === "last" ? time.replace("Z", "999Z") : time;
 }
 
 export function metadataOf({ actor, reason, runId, toolCallId, causedBy, extra }: Metadata) {

@@ -1,0 +1,120 @@
+/** A message log for any framework, whose steps record what they read and wrote. */
+import { clientOf, type Statehouse } from "./client.js";
+import { invalidRequest } from "./errors.js";
+import { checkedLimit, PAGE_SIZE } from "./listing.js";
+import { type ChatCommit, ChatStep, type StepOptions } from "./step.js";
+import type { CallOptions, ClientOptions, Target } from "./transport.js";
+import { ChatTurn, type TurnOptions } from "./turn.js";
+
+/** The settings of a chat. Those of a client apply only if the chat is given a target. */
+export interface ChatOptions extends ClientOptions {
+  /** Attributes by which the console finds the chat, such as `{ user_id: "ben" }`. */
+  metadata?: Record<string, string | number | boolean> | undefined;
+  /** Tags by which the console finds the chat. */
+  tags?: string[] | undefined;
+  /** Whether `delete` also erases the messages from history, and removes the chat's forks. */
+  eraseOnDelete?: boolean | undefined;
+}
+
+/** The options of a chat's `read` and `messages`. */
+export interface ChatReadOptions extends CallOptions {
+  /** Only this many of the latest messages. Defaults to all. */
+  limit?: number | undefined;
+  /** The `earlier` of the previous page. */
+  before?: string | undefined;
+}
+
+/** Consecutive messages of a chat, oldest first. */
+export interface ChatPage<Message> {
+  messages: Message[];
+  /** The key of each message, in the chat's agent. */
+  keys: string[];
+  /** The `after` of an append that follows this page; `""` if the page is empty. */
+  lastKey: string;
+  /** The `before` that reads the previous page, if there is one. */
+  earlier: string | undefined;
+}
+
+/**
+ * The messages of one conversation, stored as given in the agent `chat/<id>`.
+ *
+ * The console shows the formats of the AI SDK, OpenAI, Anthropic and Bedrock. Bytes in a message
+ * read back as Base64 text.
+ *
+ * @typeParam Message - Your framework's type, such as the AI SDK's `ModelMessage`. Not checked.
+ */
+export class Chat<Message extends object = Record<string, unknown>> {
+  readonly id: string;
+  readonly client: Statehouse;
+  readonly #options: ChatOptions;
+  readonly #ownsClient: boolean;
+
+  constructor(id: string, target: Statehouse | Target, options: ChatOptions = {}) {
+    if (typeof id !== "string" || !id) {
+      throw invalidRequest(`a chat's id must be a non-empty string, not ${JSON.stringify(id)}`);
+    }
+    this.id = id;
+    this.client = clientOf(target, options);
+    this.#options = options;
+    this.#ownsClient = this.client !== target;
+  }
+
+  /** Return the messages, oldest first. */
+  async messages(options?: ChatReadOptions): Promise<Message[]> {
+    return (await this.read(options)).messages;
+  }
+
+  /** Return the messages with their keys. */
+  async read(options: ChatReadOptions = {}): Promise<ChatPage<Message>> {
+    const count = checkedLimit(options.limit);
+    const messages: Message[] = [];
+    const keys: string[] = [];
+    let { before } = options;
+    do {
+      const request = { chat_id: this.id, limit: Math.min(count - keys.length, PAGE_SIZE), before };
+      const page = await this.client.transport.call("chats/read", request, options);
+      messages.unshift(...(page.messages as Message[]));
+      keys.unshift(...page.keys);
+      before = page.earlier ?? undefined;
+    } while (before !== undefined && keys.length < count);
+    return { messages, keys, lastKey: keys.at(-1) ?? "", earlier: before };
+  }
+
+  /**
+   * Append from 1 to 1,000 messages in one commit.
+   *
+   * @throws ConflictError if `after` is set, and is not the key of the last message.
+   */
+  async append(messages: readonly Message[], options?: StepOptions): Promise<ChatCommit> {
+    const step = this.step(options);
+    step.append(messages);
+    return step.commit();
+  }
+
+  /** Begin a step: messages, with what was read and written to produce them, in one commit. */
+  step(options: StepOptions = {}): ChatStep<Message> {
+    const { metadata, tags } = this.#options;
+    return new ChatStep(this.client, { chat_id: this.id, metadata, tags }, options);
+  }
+
+  /** Begin a call of the AI SDK's `generateText` or `streamText`. Each of its steps is a commit. */
+  turn(options: TurnOptions = {}): ChatTurn {
+    return new ChatTurn((step) => this.step(step), options);
+  }
+
+  /** Remove the chat, if it exists. What its steps wrote to other agents stays. */
+  async delete(options?: CallOptions): Promise<void> {
+    const request = { chat_id: this.id, erase: this.#options.eraseOnDelete };
+    await this.client.transport.call("chats/delete", request, options);
+  }
+
+  /** Close the client, unless the chat was given one. */
+  async close(): Promise<void> {
+    if (this.#ownsClient) await this.client.close();
+  }
+
+  /** Close the chat at the end of an `await using` block. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+}

@@ -1,0 +1,171 @@
+/**
+ * A step of a chat.
+ *
+ * A step lasts as long as a model call, so its reads are observations, not preconditions.
+ */
+import type { Statehouse } from "./client.js";
+import { invalidRequest, OutcomeUnknownError } from "./errors.js";
+import { parse, reject, stringify, toBase64 } from "./json.js";
+import {
+  metadataOf,
+  type Receipt,
+  type SearchHit,
+  type SearchRange,
+  type StateRecord,
+  type Value,
+  type ValueOptions,
+  type WriteOptions,
+} from "./records.js";
+import type { RequestOf, Schemas } from "./transport.js";
+import { deleteOf, type Operation, putOf, WriteBuffer } from "./writes.js";
+
+/** The options of an append or a step. */
+export interface StepOptions extends WriteOptions {
+  /** Commit only if this is the key of the last message; `""` means that there must be none. */
+  after?: string | undefined;
+}
+
+/** The condition of a step's write. */
+export interface StepCondition {
+  /** Commit the step only if the key has this version. 0 means that it was never written. */
+  ifVersion?: number | undefined;
+}
+
+/** The commit of an append or a step. */
+export interface ChatCommit {
+  commitTs: number;
+  /** The key of each message, in the chat's agent. */
+  keys: string[];
+  /** The `after` of the next append. */
+  lastKey: string;
+}
+
+/** What a tool may do in a step. Concurrent tool calls may share it. */
+export interface StepState {
+  /** Return a key's value, or the step's own write of it, and record the version. */
+  get<T = Value>(agentId: string, key: string): Promise<T | undefined>;
+  /** Like `get`, with the version. */
+  getState<T = Value>(agentId: string, key: string): Promise<StateRecord<T>>;
+  /** Search an agent by keywords, without the step's own writes, and record the hits. */
+  search<T = Value>(agentId: string, query: string, range?: SearchRange): Promise<SearchHit<T>[]>;
+  /** Write a value when the step commits. */
+  put(agentId: string, key: string, value: unknown, options?: ValueOptions & StepCondition): void;
+  /** Delete a key when the step commits. */
+  delete(agentId: string, key: string, options?: StepCondition): void;
+}
+
+type ChatFields = Pick<RequestOf<"chats/append">, "chat_id" | "metadata" | "tags">;
+
+/** Messages, reads and writes that `commit` stores together. Without it, nothing is written. */
+export class ChatStep<Message extends object = Record<string, unknown>> implements StepState {
+  readonly #client: Statehouse;
+  readonly #chat: ChatFields;
+  readonly #options: StepOptions & { idempotencyKey: string };
+  readonly #messages: Record<string, unknown>[] = [];
+  readonly #reads: Receipt[] = [];
+  readonly #writes = new WriteBuffer();
+  readonly #preconditions: Schemas["Precondition"][] = [];
+  #hasEnded = false;
+  #mayHaveCommitted = false;
+
+  constructor(client: Statehouse, chat: ChatFields, options: StepOptions) {
+    this.#client = client;
+    this.#chat = chat;
+    this.#options = { ...options, idempotencyKey: options.idempotencyKey ?? crypto.randomUUID() };
+  }
+
+  /** Whether it has buffered a `put` or a `delete`. */
+  get hasWrites(): boolean {
+    return this.#writes.operations.length > 0;
+  }
+
+  async get<T = Value>(agentId: string, key: string): Promise<T | undefined> {
+    return (await this.getState<T>(agentId, key)).value;
+  }
+
+  async getState<T = Value>(agentId: string, key: string): Promise<StateRecord<T>> {
+    this.#checkOpen();
+    const { signal, timeoutMs } = this.#options;
+    const record =
+      this.#writes.record<T>(agentId, key) ??
+      (await this.#client.getState<T>(agentId, key, { signal, timeoutMs }));
+    this.#observe([record]);
+    return record;
+  }
+
+  async search<T = Value>(agentId: string, query: string, range?: SearchRange) {
+    const { signal, timeoutMs } = this.#options;
+    const hits = await this.#client.search<T>(agentId, query, { ...range, signal, timeoutMs });
+    this.#observe(hits);
+    return hits;
+  }
+
+  put(agentId: string, key: string, value: unknown, options: ValueOptions & StepCondition = {}) {
+    this.#write(putOf(agentId, key, value, options), options);
+  }
+
+  delete(agentId: string, key: string, options: StepCondition = {}): void {
+    this.#write(deleteOf(agentId, key), options);
+  }
+
+  /** Buffer messages. They are copied now, so changing them later has no effect. */
+  append(messages: readonly Message[]): void {
+    this.#checkOpen();
+    if (!Array.isArray(messages)) reject([], "is not an array of messages");
+    this.#messages.push(...(parse(stringify(messages, bytesAsText)) as Record<string, never>[]));
+  }
+
+  /**
+   * Store the step, which needs at least one message. Calling it again never writes twice.
+   *
+   * @throws ConflictError if `after` or an `ifVersion` does not hold.
+   */
+  async commit(): Promise<ChatCommit> {
+    if (this.#messages.length === 0) {
+      throw invalidRequest("there is no message to append; nothing was written");
+    }
+    this.#hasEnded = true;
+    const options = this.#options;
+    const request = {
+      ...this.#chat,
+      ...metadataOf(options),
+      messages: this.#messages,
+      reads: this.#reads,
+      writes: this.#writes.operations,
+      preconditions: this.#preconditions,
+      after: options.after,
+      language: "typescript" as const,
+    };
+    try {
+      const response = await this.#client.transport.call("chats/append", request, options);
+      this.#mayHaveCommitted = true;
+      const { commit_ts: commitTs, keys } = response;
+      return { commitTs, keys, lastKey: keys.at(-1) as string };
+    } catch (error) {
+      if (error instanceof OutcomeUnknownError) this.#mayHaveCommitted = true;
+      else if (this.#mayHaveCommitted) throw new OutcomeUnknownError(options.idempotencyKey, error);
+      throw error;
+    }
+  }
+
+  #observe(records: StateRecord<unknown>[]): void {
+    this.#checkOpen();
+    for (const { receipt } of records) if (receipt) this.#reads.push(receipt);
+  }
+
+  #write(operation: Operation, { ifVersion: version }: StepCondition): void {
+    this.#checkOpen();
+    this.#writes.add(operation);
+    const { agent_id, key } = operation;
+    if (version !== undefined) this.#preconditions.push({ agent_id, key, version });
+  }
+
+  #checkOpen(): void {
+    if (this.#hasEnded) throw invalidRequest("this step has ended; begin a new one");
+  }
+}
+
+function bytesAsText(part: unknown): unknown {
+  if (part instanceof ArrayBuffer) return toBase64(new Uint8Array(part));
+  return part instanceof Uint8Array ? toBase64(part) : part;
+}
