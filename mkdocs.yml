@@ -63,6 +63,7 @@ nav:
       - Overview: index.md
       - Embedded mode: embedded.md
       - Python SDK: sdk/README.md
+      - TypeScript: typescript.md
       - Tutorials:
           - tutorials/README.md
           - tutorials/1-resumable-agent.md
@@ -74,6 +75,7 @@ nav:
           - examples/research-agent.md
           - examples/langgraph-refunds.md
           - examples/chat-refunds.md
+          - examples/ai-sdk-refunds.md
   - Frameworks:
       - integrations/README.md
       - integrations/langgraph.md

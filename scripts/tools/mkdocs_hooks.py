@@ -20,6 +20,8 @@ EXTRA_PAGES = {
     "CHANGELOG.md": "changelog.md",
     "CONTRIBUTING.md": "contributing.md",
     "SECURITY.md": "security.md",
+    "sdk/typescript/README.md": "typescript.md",
+    "examples/ai_sdk_refunds/README.md": "examples/ai-sdk-refunds.md",
     "examples/agent_research/README.md": "examples/research-agent.md",
     "examples/chat_refunds/README.md": "examples/chat-refunds.md",
     "examples/langgraph_refunds/README.md": "examples/langgraph-refunds.md",

@@ -10,4 +10,6 @@ rmSync(path("build/examples"), { recursive: true, force: true });
 cpSync(path("../../examples"), path("build/examples"), { recursive: true, filter });
 
 const blocks = readFileSync(path("README.md"), "utf8").matchAll(/^```ts\n(.*?)^```$/gms);
-writeFileSync(path("build/examples/readme.ts"), [...blocks].map(([, code]) => code).join("\n"));
+const model = 'import { scriptedModel as model } from "./ai_sdk_refunds/scripted-model.js";';
+const code = [model, ...Array.from(blocks, ([, block]) => block)].join("\n");
+writeFileSync(path("build/examples/readme.ts"), code);
