@@ -9,6 +9,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from statehouse import __version__
+
 ROOT = Path(__file__).parents[3]
 SERVER = tomllib.loads((ROOT / "pyproject.toml").read_text())
 CLIENT = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())
@@ -78,6 +80,7 @@ def test_the_npm_lock_has_hashes_and_names_no_registry():
     assert [path for path, entry in packages.items() if "integrity" not in entry] == []
 
 
-def test_the_npm_package_has_no_dependencies():
+def test_the_npm_package_has_our_version_and_no_dependencies():
+    assert NPM_PACKAGE["version"] == NPM_LOCK["version"] == __version__
     assert "dependencies" not in NPM_PACKAGE
     assert NPM_PACKAGE["devDependencies"] == NPM_LOCK["packages"][""]["devDependencies"]
