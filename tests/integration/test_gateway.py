@@ -217,6 +217,7 @@ def test_a_watch_resumes_without_gaps_or_repeats(gateway):
         events = (message for message in messages if "data" in message)
         assert [int(message["id"]) for message in (first, next(events), next(events))] == commits
     assert gateway.error("watch", last_event_id="x") == gateway.error("watch?x=1") == INVALID
+    assert gateway.error(f"watch?after={2**50}") == (400, "PointOutOfRange", "no")
 
 
 def test_bad_requests_get_typed_errors_and_write_nothing(gateway):

@@ -96,6 +96,7 @@ class _TracedSession(Session):
         retry: RetryState | None = None,
         attempt: Attempt | None = None,
     ) -> Any:
+        # Without a span of its own, only a commit has anything to record.
         if self._only_links and name != "Commit":
             return await super().unary(name, request, stale=stale, retry=retry, attempt=attempt)
         message = METHODS[name].request.FromString(request) if type(request) is bytes else request

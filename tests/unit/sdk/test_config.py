@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from statehouse._sync.client import Statehouse
-from statehouse.config import ClientConfig, resolve
+from statehouse.config import ClientConfig, Credentials, resolve
 from statehouse.errors import InvalidRequestError
 
 ENVIRONMENT = {
@@ -57,6 +57,19 @@ def test_token_requires_a_ca(tmp_path):
         resolve(None, None, None, {"STATEHOUSE_TOKEN": "x"})
     with pytest.raises(InvalidRequestError, match="STATEHOUSE_CA: '/none': No such file"):
         resolve(None, None, None, {"STATEHOUSE_TOKEN": "x", "STATEHOUSE_CA": "/none"})
+
+
+def test_token_argument_replaces_every_other_identity(tmp_path):
+    file = tmp_path / "admin.toml"
+    file.write_text('url = "db:1"\nca = "CA"\ncertificate = "C"\nkey = "K"\ntoken = "admin"')
+    config = resolve(None, None, None, {"STATEHOUSE_TOKEN": "other"}, file, token="mine")
+    assert (config.endpoints, config.credentials) == (("db:1",), Credentials("CA", token="mine"))
+    with pytest.raises(InvalidRequestError, match="token must be a token"):
+        resolve(None, None, None, {}, file, token="")
+    with pytest.raises(InvalidRequestError, match="tokens require TLS"):
+        Statehouse("db:1", token="mine")
+    with pytest.raises(InvalidRequestError, match="credentials do not apply"):
+        Statehouse(tmp_path, token="mine")
 
 
 def test_invalid_namespace_is_rejected_immediately():
