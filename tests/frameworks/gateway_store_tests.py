@@ -6,10 +6,12 @@ from uuid import uuid4
 import pytest
 from statehouse.integrations.langgraph import StatehouseStore
 
-from statehouse import Statehouse
+from statehouse import Grant, Statehouse, conversations
 from tests.helpers.gateway import running_gateway
+from tests.helpers.secure_cluster import SecureCluster
 
 BATCH = "langgraph/store/batch"
+PUT_WRITES = "langgraph/checkpoints/put_writes"
 AGENT = "store/u"
 
 
@@ -124,3 +126,33 @@ def test_a_saver_in_another_cluster_gets_no_receipts_and_no_links(client, gatewa
     assert (response["reads"], response["store_writes"]) == ([], [])
     write = client.explain(AGENT, ":b").root
     assert write.metadata.extra == {"thread_id": "t", "node": "node", "step": "1"}
+
+
+def test_a_forged_receipt_records_nothing_that_its_user_may_not_read(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
+        grants = [Grant.on(f"default/{name}", "read", "write") for name in ("t", AGENT)]
+        cluster.create_user("bob", *grants)
+        admin.put(AGENT, ":a", {})
+        served_at = admin.put("store/secret", ":a", {})
+        admin.put("victim", "langgraph/write//1/task/result", {})
+        options = ["--credentials", str(tmp_path / "certs/admin.toml")]
+        with running_gateway(cluster.nodes[0].client_address, *options) as served:
+            bob = served._replace(token=cluster.credentials("bob")["token"])
+            saver = bob.call("langgraph/checkpoints/get", thread_id="t")["saver"]
+            assert bob.error(BATCH, {"operations": [get("a", "secret")]})[0] == 403
+            (own,) = bob.call(BATCH, operations=[get("a")], step=step(**saver))["reads"]
+            forged = own | {"agent_id": "store/secret", "served_at": served_at}
+            reads = [own, forged, forged | {"key": ":missing"}]
+
+            task = {"task_id": "task", "writes": [{"channel": "log", "value": {"text": "1"}}]}
+            address = {"thread_id": "t", "checkpoint_id": "1"}
+            bob.call(PUT_WRITES, **address, task=task, inputs={"reads": reads})
+            background = step(**saver, has_returned=True, reads=reads) | {"thread_id": "victim"}
+            bob.call(BATCH, operations=[put("b", {})], step=background)
+
+        (result,), write = admin.replay("t", with_reads=True), admin.explain(AGENT, ":b").root
+        for commit in (result, write):
+            assert [read.agent_id for read in commit.reads if read.observed] == [AGENT]
+        assert not write.linked
+        assert conversations.written_by(admin, AGENT, ":b").agent_id == AGENT
+        assert not admin.impact("store/secret", ":a").readers
