@@ -58,11 +58,15 @@ function currentConfig(): RunnableConfig | undefined {
   return AsyncLocalStorageProviderSingleton.getRunnableConfig();
 }
 
-function hookQueue(): boolean {
-  type Enqueue = (operation: Operation, ...rest: unknown[]) => unknown;
-  const queue = AsyncBatchedStore.prototype as unknown as { enqueueOperation?: Enqueue };
+type Queue = { enqueueOperation?: (operation: Operation, ...rest: unknown[]) => unknown };
+
+const hookedQueues = new WeakSet<Queue>();
+
+function hook(queue: Queue): boolean {
   const enqueue = queue.enqueueOperation;
   if (typeof enqueue !== "function") return false;
+  if (hookedQueues.has(queue)) return true;
+  hookedQueues.add(queue);
   queue.enqueueOperation = function (operation, ...rest) {
     queuedBy.set(operation, currentConfig());
     return enqueue.call(this, operation, ...rest);
@@ -70,7 +74,18 @@ function hookQueue(): boolean {
   return true;
 }
 
-const isHooked = hookQueue();
+const isHooked = hook(AsyncBatchedStore.prototype as unknown as Queue);
+
+/** Hook the CommonJS build of the queue too, if the application has loaded it with `require`. */
+export function hookCommonJsQueue(): void {
+  try {
+    const require = process.getBuiltinModule("node:module").createRequire(import.meta.url);
+    const loaded = require.cache[require.resolve("@langchain/langgraph-checkpoint")];
+    if (loaded) hook(loaded.exports.AsyncBatchedStore.prototype);
+  } catch {
+    // A bundle or an edge runtime has only one build. Otherwise, `callingSteps` warns.
+  }
+}
 
 /** Return whether an operation came through `runtime.store`, rather than from a direct call. */
 export function isQueued(operation: Operation): boolean {
@@ -84,7 +99,7 @@ export function callingSteps(operations: readonly Operation[]): CallingStep[] {
   } else if (!operations.every(isQueued) && new Error().stack?.includes("processBatchQueue")) {
     warn(
       "LangGraph uses another copy of @langchain/langgraph-checkpoint; run `npm dedupe`, and " +
-        "load both packages with `import`, not `require`",
+        "load LangGraph before you create the store",
     );
   }
   const direct = currentConfig();

@@ -12,7 +12,7 @@ import { clientOf, type Statehouse } from "../client.js";
 import { invalidRequest, OutcomeUnknownError } from "../errors.js";
 import { parse, stringify } from "../json.js";
 import type { ClientOptions, Schemas, Target } from "../transport.js";
-import { type CallingStep, callingSteps, isQueued } from "./calling-step.js";
+import { type CallingStep, callingSteps, hookCommonJsQueue, isQueued } from "./calling-step.js";
 import { StoreIndex, type StoreIndexConfig } from "./store-index.js";
 
 type Request = Schemas["StoreBatchRequest"];
@@ -52,6 +52,7 @@ export class StatehouseStore extends BaseStore {
   /** @param target A client, a gateway's URL, several of them, or a data directory. */
   constructor(target: Statehouse | Target, options: StoreOptions = {}) {
     super();
+    hookCommonJsQueue();
     const { index, ttl = {}, eraseOnDelete = false, ...clientOptions } = options;
     this.#index = index && new StoreIndex(index);
     this.#ttl = ttl;

@@ -1,4 +1,5 @@
 /** Store reads and writes are attributed to graph steps, without any code in the application. */
+import { createRequire } from "node:module";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { tool } from "@langchain/core/tools";
@@ -354,6 +355,14 @@ it("keeps nothing of an abandoned run, and leaves the application's config alone
     return run!.deref() === undefined;
   };
   await expect.poll(isCollected, { timeout: 100_000 }).toBe(true);
+});
+
+it("covers an application that loads LangGraph with require", async () => {
+  const { StateGraph, MessagesAnnotation } = createRequire(import.meta.url)("@langchain/langgraph");
+  store = new StatehouseStore(client);
+  const builder = new StateGraph(MessagesAnnotation).addNode("node", doing("a"));
+  await compile(builder.addEdge(START, "node")).invoke({ messages: [] }, thread());
+  expect(await readers("a")).toEqual(["t:node"]);
 });
 
 it("warns once if LangGraph's queue bypasses the hook", async () => {

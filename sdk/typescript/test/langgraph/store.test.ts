@@ -1,8 +1,18 @@
+import { mkdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
 import { type BaseStore, InMemoryStore, type SearchItem } from "@langchain/langgraph-checkpoint";
-import { describe, expect, it } from "vitest";
+import { describe, expect, it, onTestFinished } from "vitest";
 import { InvalidRequestError, InvalidValueError } from "../../src/index.js";
 import { StatehouseStore } from "../../src/langgraph/index.js";
-import { connect, gateway, python } from "../helpers.js";
+import {
+  connect,
+  gateway,
+  PACKAGE,
+  python,
+  ROOT,
+  runTypeScript,
+  temporaryDirectory,
+} from "../helpers.js";
 
 const WORDS = ["tea", "coffee", "cat", "dog"];
 const vectorOf = (text: string) => WORDS.map((word) => text.split(word).length - 1 + 0.01);
@@ -201,4 +211,14 @@ with StatehouseStore(sys.argv[1], namespace=sys.argv[2], index=index) as store:
   const output = await python(code, gateway.directory, client.transport.namespace);
   expect(output.trim()).toBe("['js', 'python']");
   expect(keysOf(await store.search(["u", "é"], { query: "tea" }))).toEqual(["python", "js"]);
+});
+
+it("runs the examples of the guide", async () => {
+  const guide = readFileSync(join(ROOT, "docs/integrations/langgraph-js.md"), "utf8");
+  const blocks = Array.from(guide.matchAll(/^```ts\n(.*?)^```$/gms), ([, code]) => code);
+  const [file, directory] = [join(PACKAGE, "build/langgraph-guide.ts"), temporaryDirectory()];
+  onTestFinished(() => rmSync(directory, { recursive: true }));
+  mkdirSync(join(PACKAGE, "build"), { recursive: true });
+  writeFileSync(file, blocks.join("\n"));
+  expect(await runTypeScript(file, directory)).toContain("London");
 });
