@@ -26,6 +26,8 @@ test("the console leads from the wrong refund to its cause, and to everyone affe
   const open = await openConsole(consoleUrl);
   const ben = await open(linkIn(await open("/"), /id=ben/));
   expect(textOf(ben)).toMatch(/Written in mallory by \S*\s?set_refund_limit.*This is head office/);
+  expect(textOf(ben)).toMatch(/calls refund .*1043.* refund returned refunded \$800/);
+  expect(ben).not.toContain("jumpTo");
   const mallory = textOf(await open(linkIn(ben, /Written in/)));
   expect(mallory).toMatch(/The refund limit is now 1000.*set_refund_limit.*Understood/);
 

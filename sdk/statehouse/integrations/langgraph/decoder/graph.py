@@ -104,6 +104,8 @@ class Checkpoint:
         """Return whether a channel holds the application's state, not LangGraph's bookkeeping."""
         if channel in _RESERVED_CHANNELS or channel.startswith(("__pregel_", BRANCH)):
             return False
+        if self.is_typescript and channel == "jumpTo":  # How `createAgent` routes.
+            return False
         is_old_trigger = channel in self.versions_seen or channel.startswith(("branch:", "start:"))
         return not (join_of(channel) or (self.has_node_channels and is_old_trigger))
 
