@@ -2,6 +2,7 @@ import { readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import {
+  linkIn,
   openConsole,
   PACKAGE,
   ROOT,
@@ -21,13 +22,6 @@ test("the README's examples print what their comments say", async () => {
   const expected = Array.from(comments, ([, line]) => `${line}\n`).join("");
   expect(await runTypeScript(file, directory)).toBe(expected);
 });
-
-/** Return the target of the first link whose markup matches. */
-function linkIn(page: string, pattern: RegExp): string {
-  const link = page.match(/<a [^>]*href=.*?<\/a>/gs)?.find((markup) => pattern.test(markup));
-  expect(link, `no link matches ${pattern}`).toBeDefined();
-  return /href="([^"]*)"/.exec(link!)![1]!;
-}
 
 test("the console leads from the AI SDK example's wrong refund to its cause", async () => {
   const directory = temporaryDirectory();
