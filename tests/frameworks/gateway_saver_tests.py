@@ -1,6 +1,7 @@
 """The saver calls of the gateway. sdk/typescript/test/langgraph runs real graphs on them."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
@@ -80,6 +81,19 @@ def test_a_repeated_put_writes_nothing(gateway, db):
 
     assert gateway.call(PUT, **body) == response
     assert db.head() == head
+
+
+@pytest.mark.parametrize("has_parent", [False, True])
+def test_overlapping_and_late_repeats_of_a_put_commit_once(gateway, db, has_parent):
+    body = request(store(gateway) if has_parent else None, values={"log": {"items": ["1"]}})
+    with ThreadPoolExecutor(8) as pool:
+        responses = list(pool.map(lambda _: gateway.call(PUT, **body), range(8)))
+    child = store(gateway, body | responses[0], unchanged=["log"])
+    responses.append(gateway.call(PUT, **body))
+
+    assert responses == [responses[0]] * 9
+    assert {row.version for row in db.scan_prefix("t", "langgraph/checkpoint/")} == {1}
+    assert db.get("t", "langgraph/newest/") == child["fields"]["id"]
 
 
 def test_a_repeated_interrupt_is_one_attempt_for_each_idempotency_key(gateway, db):

@@ -40,7 +40,7 @@ from statehouse.integrations.langgraph.raw_values import (
     digest_of,
     size_bytes,
 )
-from statehouse.integrations.langgraph.reader import Match, load_first
+from statehouse.integrations.langgraph.reader import Match, load, load_first
 from statehouse.integrations.langgraph.records import Codec
 from statehouse.integrations.langgraph.saver import Config, StatehouseSaver
 from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
@@ -56,6 +56,9 @@ _GRAPH_OVERHEAD_BYTES: Final = 2048
 _INPUTS: Final = "statehouse_inputs"
 """In the config of a write: its provenance, which the application has collected."""
 
+_NEW: Final = "statehouse_checkpoint"
+"""In the config of a `put`: the checkpoint as the application sent it."""
+
 _STOPPED: Final = "-stopped"
 """Ends the etag of a checkpoint with an error or an interrupt. A saver that has not seen those
 then reads the checkpoint, and so clears the thread's status when the run continues."""
@@ -66,6 +69,10 @@ class Loaded(NamedTuple):
 
     checkpoint: RawCheckpoint
     etag: str
+
+
+class _AlreadyStoredError(Exception):
+    """An earlier attempt at this request has stored the checkpoint."""
 
 
 class _RawSerializer:
@@ -207,24 +214,16 @@ class RawSaver(StatehouseSaver):
         """
         graph, parent_id = GraphKeys.of(config), get_checkpoint_id(config)
         new = RawCheckpoint(graph, fields, values, metadata, parent_id, [])
-        # After a lost response, a second commit would store all values again. If the latest
-        # checkpoint is not the parent, `resolve` has just read it.
-        known = self._known(graph) if parent_id and parent_id != new.id else None
-        if inputs and not parent_id:  # A second commit would also count as another reader.
-            with suppress(LostValueError):
-                await self.load(graph.config(""))
-                known = self._known(graph)
-        if known and known.checkpoint == new:
-            return known.etag, not tasks
         *results, outcome = await asyncio.gather(
             *(self.aput_writes(config, task.writes, task.id, task.path) for task in tasks),
-            self._put_raw(config | {_INPUTS: inputs}, new),
+            self._put_raw(config | {_INPUTS: inputs, _NEW: new}, new),
             return_exceptions=True,
         )
-        if isinstance(outcome, BaseException):
-            raise outcome
         etag = digest_of(values)
-        self._remember(Loaded(new, etag))
+        if not isinstance(outcome, BaseException):
+            self._remember(Loaded(new, etag))
+        elif not isinstance(outcome, _AlreadyStoredError):
+            raise outcome
         return etag, not any(isinstance(result, BaseException) for result in results)
 
     async def store_writes(
@@ -263,6 +262,21 @@ class RawSaver(StatehouseSaver):
             f"thread {graph.thread}: the parent checkpoint was deleted, erased or replaced. Nothing"
             " was written; send the checkpoint again with all its values"
         )
+
+    async def _check_repeat(self, config: Config) -> dict[str, int]:
+        """Make sure that only one attempt at a request commits, even if the attempts overlap.
+
+        While the parent is the latest checkpoint, the condition on that has the same effect.
+        """
+        new: RawCheckpoint = config[_NEW]
+        key = new.graph.checkpoint(new.id)
+        record = await self._client.get_state(new.graph.thread, key)
+        if record.exists and new.parent_id != new.id:
+            with suppress(LostValueError):
+                saved = await load(self._client, self.codec, new.graph, record)
+                if _raw_checkpoint(saved)._replace(writes=[]) == new:
+                    raise _AlreadyStoredError
+        return {key: record.version}
 
     async def _put_raw(self, config: Config, new: RawCheckpoint) -> None:
         content = new.fields | {"channel_values": new.values, LANGUAGE: TYPESCRIPT}

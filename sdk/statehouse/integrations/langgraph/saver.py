@@ -212,6 +212,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             state = self._cache.get(graph)
             if state is not None and state.checkpoint_id != parent_id:
                 state = None
+            versions = {} if state is not None else await self._check_repeat(config)
             await checkpoint_ids.check_order(
                 client, graph, checkpoint["id"], parent_id, is_parent_latest=state is not None
             )
@@ -229,6 +230,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
                     inputs,
                     begin_with_results,
                     tag=tag,
+                    versions=versions,
                 )
             except ConflictError:
                 self._cache.discard(graph)
@@ -272,6 +274,13 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await self._save_head(
             client, await writer.put_writes(begin, graph.thread, packed, inputs, tag)
         )
+
+    async def _check_repeat(self, config: Config) -> dict[str, int]:
+        """Return the versions of keys that a `put` requires, if its parent is not the latest.
+
+        None here: the client's own retries are deduplicated, and LangGraph makes no others.
+        """
+        return {}
 
     def _checkpoint_inputs(self, config: Config, graph: GraphKeys, checkpoint_id: str) -> Inputs:
         parent_id = config["configurable"].get("checkpoint_id")

@@ -123,10 +123,12 @@ async def put(
     inputs: Inputs = NO_INPUTS,
     begin_with_results: BeginWithResults | None = None,
     tag: Tag = no_tag,
+    versions: Mapping[str, int] | None = None,
 ) -> tuple[Any, GraphState]:
     """Commit a checkpoint, and return the transaction and the graph's new state.
 
-    Raises ConflictError if another checkpoint was committed after `state` was read.
+    Raises ConflictError if another checkpoint was committed after `state` was read, or a key in
+    `versions` has another version.
     """
     thread, checkpoint_id = graph.thread, new.content["id"]
     values, appends = await transcripts.prepare(
@@ -142,6 +144,8 @@ async def put(
         tx.link(thread, graph.checkpoint(new.parent_id))
     if state is not None:
         tx.require(thread, graph.newest, version=state.version, unchanged_since=state.current_at)
+    for key, version in (versions or {}).items():
+        tx.require(thread, key, version=version)
     tx.write(thread, graph.newest, checkpoint_id)
     names = {"names": graph.shortened_names} if graph.shortened_names else {}
     encoded_record = encode(names | new.record(codec, channels))
