@@ -9,7 +9,7 @@ from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.base.id import uuid6
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import Statehouse
+from statehouse import Statehouse, conversations
 from tests.helpers.gateway import running_gateway
 
 GET, LIST, PUT, PUT_WRITES = (
@@ -35,8 +35,8 @@ def db(url, gateway):
         yield client
 
 
-def message(text):
-    path = ["langchain_core", "messages", "HumanMessage"]
+def message(text, class_name="HumanMessage"):
+    path = ["langchain_core", "messages", class_name]
     return json.dumps({"lc": 1, "type": "constructor", "id": path, "kwargs": {"content": text}})
 
 
@@ -72,6 +72,13 @@ def test_python_reads_the_thread_and_an_append_writes_only_the_new_items(gateway
     assert any("/write/" in key for key in written)
     values = StatehouseSaver(db).get(THREAD)["channel_values"]
     assert ([item.content for item in values["messages"]], values["n"]) == ([long, "Hi"], 1)
+
+
+def test_a_streamed_message_is_decoded(gateway, db):
+    store(gateway, values={"messages": {"items": [message("Hi", "AIMessageChunk")]}})
+
+    (decoded,) = conversations.read(db, "t").messages
+    assert (decoded.role, decoded.text) == ("assistant", "Hi")
 
 
 def test_a_repeated_put_writes_nothing(gateway, db):

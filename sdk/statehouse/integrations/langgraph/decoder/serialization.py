@@ -143,8 +143,9 @@ def _from_json(fields: dict[str, Any]) -> Any:
             if arguments:
                 return _object(class_name, arguments[0] if len(arguments) == 1 else arguments)
             named = as_dict(fields.get("kwargs"))
-            if class_name.endswith("Message"):
-                return {"type": class_name.removesuffix("Message").lower()} | named
+            if (name := class_name.removesuffix("Chunk")).endswith("Message"):
+                blocks = {"content": named["content_blocks"]} if "content_blocks" in named else {}
+                return {"type": name.removesuffix("Message").lower()} | blocks | named
             return _object(class_name, named)
     return fields
 
@@ -224,6 +225,14 @@ def _tool_call(call: dict[str, Any]) -> Any:
     function = as_dict(call.get("function")) or call
     arguments = function.get("args", function.get("arguments"))
     return tool_call(call.get("id"), function.get("name"), arguments)
+
+
+def error_text(error: Any) -> str:
+    """Describe a task's error. Python stores its `repr`, and LangGraph.js its name and message."""
+    match error:
+        case {"name": str(name), "message": str(message)}:
+            return f"{name}: {message}"
+    return as_text(error) or "unknown error"
 
 
 def written_items(value: Any) -> list[Any]:

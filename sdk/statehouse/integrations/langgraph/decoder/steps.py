@@ -21,7 +21,7 @@ from statehouse.conversations.model import (
 from statehouse.integrations.langgraph.decoder.changes import Change, Edge, MessageChannel
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
 from statehouse.integrations.langgraph.decoder.resume_code import code_of_fork
-from statehouse.integrations.langgraph.decoder.serialization import message_of
+from statehouse.integrations.langgraph.decoder.serialization import error_text, message_of
 from statehouse.integrations.langgraph.layout import (
     ERROR,
     INTERRUPT,
@@ -240,7 +240,7 @@ class StepBuilder:
             status=status,
             ended_at=_ended_at(task, child),
             updates=updates,
-            error="".join(as_text(error) or "unknown error" for error in task.values(ERROR)),
+            error="".join(map(error_text, task.values(ERROR))),
             interrupts=tuple(
                 item for value in task.values(INTERRUPT) for item in _interrupts(value)
             ),
