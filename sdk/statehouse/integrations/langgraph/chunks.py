@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from statehouse._values.names import SUFFIX_BYTES, fit_name
-from statehouse.integrations.langgraph.layout import MSGPACK_KINDS
+from statehouse.integrations.langgraph.layout import MSGPACK_KINDS, SERIALIZED_LIST
 from statehouse.limits import NAME_BYTES_MAX
 
 CHUNK_BYTES_MAX: Final = 960_000
@@ -17,11 +17,12 @@ CHUNK_BYTES_MAX: Final = 960_000
 CHUNK_BYTES_MIN: Final = 2048
 """A shorter last chunk is merged with the data that follows it, to keep reads fast."""
 
+ITEMS_CHUNK_BYTES_MIN: Final = 512
+"""The same for a `SERIALIZED_LIST`. JSON items are longer, so rewriting them costs more, and
+parsing them dominates a read."""
+
 SHORT_CHUNKS_MAX: Final = 16
 """This many short chunks at the end are merged into one, because a read costs by the chunk."""
-
-_SHORT_BYTES: Final = SHORT_CHUNKS_MAX * CHUNK_BYTES_MIN
-"""A merged chunk has at least this size, so no byte is merged twice."""
 
 _NUMBER_TYPE_BYTES: Final = frozenset(range(0xCA, 0xD4))
 """The first bytes of msgpack's multi-byte numbers."""
@@ -91,18 +92,21 @@ def split(kind: str, data: bytes, before: Layout | None) -> tuple[Layout, list[b
         chunks.append(chunk)
         offset += chunk.size_bytes
     if offset < len(data):
-        offset -= sum(chunks.pop().size_bytes for _ in range(_merge_count(chunks)))
+        offset -= sum(chunks.pop().size_bytes for _ in range(_merge_count(kind, chunks)))
     starts = range(offset, len(data), CHUNK_BYTES_MAX)
     new_chunks = [bytes(data[start : start + CHUNK_BYTES_MAX]) for start in starts]
     chunks += [Chunk(len(part), _digest(part), part) for part in new_chunks]
     return Layout(kind, data[:length_bytes], tuple(chunks)), new_chunks
 
 
-def _merge_count(chunks: list[Chunk]) -> int:
+def _merge_count(kind: str, chunks: list[Chunk]) -> int:
     """Return how many of the last chunks are rewritten together with the data that follows."""
-    if chunks and chunks[-1].size_bytes < CHUNK_BYTES_MIN:
+    bytes_min = ITEMS_CHUNK_BYTES_MIN if kind == SERIALIZED_LIST else CHUNK_BYTES_MIN
+    if chunks and chunks[-1].size_bytes < bytes_min:
         return 1
-    short = sum(chunk.size_bytes < _SHORT_BYTES for chunk in chunks[-SHORT_CHUNKS_MAX:])
+    # A merged chunk has at least this size, so no byte is merged twice.
+    merged_bytes = SHORT_CHUNKS_MAX * bytes_min
+    short = sum(chunk.size_bytes < merged_bytes for chunk in chunks[-SHORT_CHUNKS_MAX:])
     return short if short == SHORT_CHUNKS_MAX else 0
 
 
