@@ -146,7 +146,10 @@ export class StatehouseSaver extends BaseCheckpointSaver {
       const parent = this.#parents.get(graph, parentId);
       const isFirst = !parentId && metadata.source === "input";
       const [values, { text = "{}" }] = await Promise.all([
-        this.#codec.dumpChannels(channelsOf(checkpoint, isFirst ? newVersions : undefined)),
+        this.#codec.dumpChannels(
+          channelsOf(checkpoint, isFirst ? newVersions : undefined),
+          parent?.values,
+        ),
         new Codec(this.#defaultSerde, true).dump(metadata),
       ]);
       const request = { ...address, ...labelsOf(config), fields, metadata: text, inputs };
@@ -314,6 +317,7 @@ function channelsOf(checkpoint: Checkpoint, newVersions?: ChannelVersions): [str
 function labelsOf({ metadata = {}, tags = [] }: RunnableConfig) {
   const scalars = Object.entries(metadata).flatMap(([name, value]) => {
     const label = typeof value === "string" ? value.toWellFormed() : value;
+    if (name === "ls_integration") return []; // LangGraph adds it to every run.
     const isScalar = /^(string|boolean)$/.test(typeof label) || Number.isFinite(label);
     return isScalar ? [[name.toWellFormed(), label as string | number | boolean] as const] : [];
   });

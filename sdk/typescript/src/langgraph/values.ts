@@ -20,7 +20,7 @@ export class Codec {
   readonly #serde: SerializerProtocol;
   readonly #isDefault: boolean;
 
-  /** Only the default serializer is known to write a list as the JSON of its items. */
+  /** Only the default serializer is known to write compact, valid JSON. */
   constructor(serde: SerializerProtocol, isDefault: boolean) {
     this.#serde = serde;
     this.#isDefault = isDefault;
@@ -33,9 +33,12 @@ export class Codec {
   }
 
   /** Serialize channels. A list is split into its items, so that it is stored incrementally. */
-  async dumpChannels(channels: [string, unknown][]): Promise<Values> {
-    const dump = async ([name, value]: [string, unknown]) =>
-      [name, await (this.#isSplit(value) ? this.#dumpItems(value) : this.dump(value))] as const;
+  async dumpChannels(channels: [string, unknown][], parent: Values | undefined): Promise<Values> {
+    const dump = async ([name, value]: [string, unknown]): Promise<[string, SerializedValue]> => {
+      const whole = await this.dump(value);
+      if (!this.#isDefault || !whole.text?.startsWith("[")) return [name, whole];
+      return [name, { items: itemsOf(whole.text, parent?.get(name)?.items ?? []) }];
+    };
     return new Map(await Promise.all(channels.map(dump)));
   }
 
@@ -44,17 +47,36 @@ export class Codec {
     if (json === undefined) return this.#serde.loadsTyped(kind, fromBase64(data));
     return this.#serde.loadsTyped(kind, this.#isDefault ? json : new TextEncoder().encode(json));
   }
+}
 
-  #isSplit(value: unknown): value is unknown[] {
-    if (!this.#isDefault || !Array.isArray(value) || "toJSON" in value) return false;
-    // On their own, these items are serialized differently than in a list.
-    return !value.some((item) => item instanceof Uint8Array || /^(fun|sym)/.test(typeof item));
-  }
+const [QUOTE, BACKSLASH, COMMA, OPEN_LIST, CLOSE_LIST, OPEN_OBJECT, CLOSE_OBJECT] =
+  new TextEncoder().encode('"\\,[]{}');
 
-  async #dumpItems(list: unknown[]): Promise<SerializedValue> {
-    const items = await Promise.all(Array.from(list, (item) => this.#serde.dumpsTyped(item)));
-    return { items: items.map(([, bytes]) => utf8.decode(bytes)) };
+/** Split the JSON of a list, which usually begins with the expected items. */
+export function itemsOf(list: string, expected: readonly string[]): string[] {
+  const items: string[] = [];
+  let position = 1;
+  for (const item of expected) {
+    const end = position + item.length;
+    if (list.slice(position, end) !== item || (list[end] !== "," && list[end] !== "]")) break;
+    items.push(item);
+    position = end + 1;
   }
+  // Decoding copies each item. A slice would keep the whole text in memory.
+  const rest = new TextEncoder().encode(list.slice(position));
+  for (let index = 0, start = 0, depth = 0, isInString = false; index < rest.length; index++) {
+    const byte = rest[index];
+    if (byte === BACKSLASH) index++;
+    else if (byte === QUOTE) isInString = !isInString;
+    else if (isInString) continue;
+    else if (byte === OPEN_LIST || byte === OPEN_OBJECT) depth++;
+    else if (depth > 0 && (byte === CLOSE_LIST || byte === CLOSE_OBJECT)) depth--;
+    else if (depth === 0 && (byte === COMMA || byte === CLOSE_LIST) && index > start) {
+      items.push(utf8.decode(rest.subarray(start, index)));
+      start = index + 1;
+    }
+  }
+  return items;
 }
 
 function textOf(bytes: Uint8Array): string | undefined {
