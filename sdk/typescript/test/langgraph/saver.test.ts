@@ -1,0 +1,466 @@
+/** Real graphs on the saver, and what the rest of Statehouse makes of their threads. */
+import { mkdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { AIMessage, HumanMessage } from "@langchain/core/messages";
+import type { RunnableConfig } from "@langchain/core/runnables";
+import {
+  Annotation,
+  type BaseCheckpointSaver,
+  Command,
+  DeltaChannel,
+  entrypoint,
+  interrupt,
+  MemorySaver,
+  MessagesAnnotation,
+  Send,
+  START,
+  StateGraph,
+  task,
+} from "@langchain/langgraph";
+import { emptyCheckpoint, type SerializerProtocol } from "@langchain/langgraph-checkpoint";
+import { afterAll, beforeAll, describe, expect, test, vi } from "vitest";
+import type { ClientOptions } from "../../src/index.js";
+import { type SaverOptions, StatehouseSaver } from "../../src/langgraph/index.js";
+import {
+  connect,
+  gateway,
+  openConsole,
+  PACKAGE,
+  PYTHON,
+  python,
+  ROOT,
+  run,
+  runTypeScript,
+  startGateway,
+  temporaryDirectory,
+} from "../helpers.js";
+
+type Fetch = NonNullable<ClientOptions["fetch"]>;
+type Durability = "sync" | "async" | "exit";
+
+const SPLIT_EMOJI = "😀".slice(0, 1);
+const THREAD = { configurable: { thread_id: "t" } };
+
+let second: Awaited<ReturnType<typeof startGateway>>;
+beforeAll(async () => {
+  second = await startGateway(gateway.directory, gateway.token);
+});
+afterAll(() => second.stop());
+
+function newSaver({ fetch, ...options }: SaverOptions = {}): StatehouseSaver {
+  return new StatehouseSaver(connect({ fetch }), options);
+}
+
+/** Send every request to the other of two gateways. */
+function alternating(): Fetch {
+  let count = 0;
+  return (url, init) => fetch(count++ % 2 ? url.replace(gateway.url, second.url) : url, init);
+}
+
+/** Lose the first response to every write, so that the client repeats it. */
+function repeating(send: Fetch): Fetch {
+  const seen = new Set<string>();
+  return async (url, init) => {
+    const response = await send(url, init);
+    const key = new Headers(init.headers).get("idempotency-key");
+    if (key === null || seen.has(key)) return response;
+    seen.add(key);
+    await response.text();
+    throw new Error("the connection was reset");
+  };
+}
+
+/** Run Python code with `db`, a client in the saver's namespace, and return its `result`. */
+async function inPython(saver: StatehouseSaver, code: string) {
+  const program = `
+import json, sys
+from statehouse import Statehouse, conversations
+with Statehouse(sys.argv[1], namespace=sys.argv[2]) as db:
+${code.replace(/^ {4}/gm, " ")}
+ print(json.dumps(result))`;
+  return JSON.parse(await python(program, gateway.directory, saver.client.namespace));
+}
+
+async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
+  const all: T[] = [];
+  for await (const item of items) all.push(item);
+  return all;
+}
+
+/** Return each state of a thread, without the ids that differ between two runs. */
+async function historyOf(graph: Pick<ReturnType<typeof chat>, "getStateHistory">) {
+  const states = await collect(graph.getStateHistory(THREAD));
+  return states.map(({ values, next, metadata, tasks }) => ({
+    values,
+    next,
+    metadata,
+    tasks: tasks.map(({ name, result, error, interrupts }) => ({
+      name,
+      result,
+      error,
+      questions: interrupts.map(({ value }) => value),
+    })),
+  }));
+}
+
+function chat(checkpointer: BaseCheckpointSaver, reply = () => "North.") {
+  return new StateGraph(MessagesAnnotation)
+    .addNode("answer", () => ({ messages: [new AIMessage(reply())] }))
+    .addEdge(START, "answer")
+    .compile({ checkpointer });
+}
+
+async function textsOf(saver: BaseCheckpointSaver, config: RunnableConfig = THREAD) {
+  const { values } = await chat(saver).getState(config);
+  return (values.messages ?? []).map(({ content }: HumanMessage) => content);
+}
+
+const State = Annotation.Root({
+  log: Annotation<string[]>({ reducer: (old, added) => old.concat(added), default: () => [] }),
+  constant: Annotation<unknown>(),
+  text: Annotation<string>(),
+});
+
+/** Sends, an interrupt in a subgraph, a failure, a branch, and a copy of the first checkpoint. */
+async function playGraph(checkpointer: BaseCheckpointSaver, durability: Durability) {
+  let failures = 1;
+  const inner = new StateGraph(State)
+    .addNode("ask", () => ({ text: `${interrupt(`Sure? ${SPLIT_EMOJI}`)}` }))
+    .addEdge(START, "ask")
+    .compile();
+  const graph = new StateGraph(State)
+    .addNode("fan", () => {
+      if (failures-- > 0) throw new Error("out of stock");
+      return { log: [SPLIT_EMOJI] };
+    })
+    .addNode("work", ({ text }) => ({ log: [text] }))
+    .addNode("inner", inner)
+    .addEdge(START, "fan")
+    .addConditionalEdges("fan", () => ["a", "b"].map((text) => new Send("work", { text })))
+    .addEdge("work", "inner")
+    .compile({ checkpointer });
+  const config = { ...THREAD, durability, metadata: { note: SPLIT_EMOJI }, tags: [SPLIT_EMOJI] };
+  const odd = [new Map([[1, 2]]), new Uint8Array([0, 255]), undefined, null, "\ufeff\0"];
+  await expect(graph.invoke({ constant: odd }, config)).rejects.toThrow("out of stock");
+  await graph.invoke(null, config);
+  await graph.invoke(new Command({ resume: "yes" }), config);
+  await graph.invoke({ log: ["again"] }, config);
+  await graph.invoke(new Command({ resume: "no" }), config);
+  const states = await collect(graph.getStateHistory(THREAD));
+  const branch = await graph.updateState(states[2]?.config ?? {}, { text: "edited" }, "fan");
+  await graph.invoke(null, { ...branch, durability });
+  await graph.updateState(THREAD, { constant: "x".repeat(1_500_000) }, "inner");
+  await graph.updateState(states.at(-1)?.config ?? {}, null, "__copy__");
+  return historyOf(graph);
+}
+
+async function playDeltaChannel(checkpointer: BaseCheckpointSaver, durability: Durability) {
+  const append = (old: string[], writes: string[][]) => old.concat(...writes);
+  const log = () => new DeltaChannel<string[], string[]>(append, { snapshotFrequency: 3 });
+  const graph = new StateGraph(Annotation.Root({ log }))
+    .addNode("answer", () => ({ log: ["answer"] }))
+    .addEdge(START, "answer")
+    .compile({ checkpointer });
+  for (const text of "abcd") await graph.invoke({ log: [text] }, { ...THREAD, durability });
+  return historyOf(graph);
+}
+
+async function playFunctions(checkpointer: BaseCheckpointSaver, durability: Durability) {
+  const calls: number[] = [];
+  const double = task("double", (number: number) => calls.push(number) && 2 * number);
+  const flow = entrypoint({ name: "flow", checkpointer }, async (numbers: number[]) => {
+    const doubled = await Promise.all(numbers.map((number) => double(number)));
+    return [...doubled, interrupt("Sure?")];
+  });
+  await flow.invoke([1, 2], { ...THREAD, durability });
+  const result = await flow.invoke(new Command({ resume: "yes" }), { ...THREAD, durability });
+  return [result, calls];
+}
+
+describe.each<Durability>(["sync", "async", "exit"])("with the durability %s", (durability) => {
+  test.each([playGraph, playDeltaChannel, playFunctions].map((play) => [play.name, play] as const))(
+    "%s equals MemorySaver",
+    async (_, play) => {
+      const expected = await play(new MemorySaver(), durability);
+
+      expect(await play(newSaver(), durability)).toEqual(expected);
+    },
+  );
+
+  test("alternating gateways and repeated writes change nothing", async () => {
+    const saver = newSaver({ fetch: repeating(alternating()) });
+    const expected = await playGraph(new MemorySaver(), durability);
+
+    expect(await playGraph(saver, durability)).toEqual(expected);
+  });
+});
+
+test("metadata keeps half an emoji, and can be filtered by it", async () => {
+  const saver = newSaver();
+  const metadata = { source: "loop" as const, step: 0, parents: {}, note: SPLIT_EMOJI };
+  await saver.put(THREAD, emptyCheckpoint(), metadata, {});
+
+  const listed = await collect(saver.list(THREAD, { filter: { note: SPLIT_EMOJI } }));
+
+  expect(listed.map((saved) => saved.metadata)).toEqual([metadata]);
+});
+
+test("a message that is changed in place is stored", async () => {
+  const checkpointer = newSaver();
+  await chat(checkpointer).invoke({ messages: ["My card is 4242"] }, THREAD);
+  const redacting = new StateGraph(MessagesAnnotation)
+    .addNode("redact", ({ messages: [first] }) => {
+      if (first) first.content = "[redacted]";
+      return {};
+    })
+    .addEdge(START, "redact")
+    .compile({ checkpointer });
+
+  await redacting.invoke({ messages: ["Thanks"] }, { ...THREAD, durability: "sync" });
+
+  expect(await textsOf(checkpointer)).toEqual(["[redacted]", "North.", "Thanks"]);
+});
+
+test("a checkpoint whose parent was deleted meanwhile is sent whole", async () => {
+  const checkpointer = newSaver();
+  const graph = new StateGraph(MessagesAnnotation)
+    .addNode("answer", async () => {
+      await new StatehouseSaver(checkpointer.client).deleteThread("t");
+      return { messages: [new AIMessage("North.")] };
+    })
+    .addEdge(START, "answer")
+    .compile({ checkpointer });
+
+  await graph.invoke({ messages: ["Water?"] }, { ...THREAD, durability: "sync" });
+
+  expect(await textsOf(checkpointer)).toEqual(["Water?", "North."]);
+});
+
+test("a task's result is stored although the checkpoint that took it is rejected", async () => {
+  const saver = newSaver();
+  const [older, newer] = [emptyCheckpoint(), emptyCheckpoint()];
+  const metadata = { source: "loop" as const, step: 0, parents: {} };
+  const config = await saver.put(THREAD, newer, metadata, {});
+
+  const written = saver.putWrites(config, [["n", 1]], "a", "~__pregel_pull, count");
+  await expect(saver.put(config, older, metadata, {})).rejects.toThrow("was not stored");
+  await written;
+
+  expect((await saver.getTuple(THREAD))?.pendingWrites).toEqual([["a", "n", 1]]);
+});
+
+test("a host whose clock is a little behind waits for it", async () => {
+  const saver = newSaver();
+  const checkpoint = emptyCheckpoint();
+  await saver.put(THREAD, checkpoint, { source: "loop", step: 0, parents: {} }, {});
+  const now = Date.now.bind(Date);
+  const offsetMs = now() - Date.parse(checkpoint.ts) + 500;
+  const clock = vi.spyOn(Date, "now").mockImplementation(() => now() - offsetMs);
+  try {
+    await saver.getTuple(THREAD);
+    expect(emptyCheckpoint().id > checkpoint.id).toBe(true);
+  } finally {
+    clock.mockRestore();
+  }
+});
+
+test("another serializer's bytes are stored as they are", async () => {
+  const { serde: inner } = new MemorySaver();
+  const flip = (bytes: Uint8Array) => bytes.map((byte) => byte ^ 0xff);
+  const serde: SerializerProtocol = {
+    dumpsTyped: async (value) => ["msgpack", flip((await inner.dumpsTyped(value))[1])],
+    loadsTyped: (_, data) => inner.loadsTyped("json", flip(data as Uint8Array)),
+  };
+  const saver = newSaver({ serde });
+
+  for (const text of ["a", "b"]) await chat(saver).invoke({ messages: [text] }, THREAD);
+
+  expect(await textsOf(saver)).toEqual(["a", "North.", "b", "North."]);
+});
+
+test("a long listing is paged", async () => {
+  const saver = newSaver();
+  const ids: string[] = [];
+  for (let step = 0; step < 105; step++) {
+    const checkpoint = emptyCheckpoint();
+    ids.unshift(checkpoint.id);
+    await saver.put(THREAD, checkpoint, { source: "loop", step, parents: {} }, {});
+  }
+
+  for (const limit of [undefined, 102]) {
+    const listed = await collect(saver.list(THREAD, { limit }));
+    expect(listed.map(({ checkpoint }) => checkpoint.id)).toEqual(ids.slice(0, limit));
+  }
+});
+
+test.each([
+  ["one gateway", 60, () => fetch],
+  ["two gateways", 20, alternating],
+])("through %s, %i turns send and store 7.5 kB each at most", async (_, turns, makeFetch) => {
+  const send = makeFetch();
+  const sent: number[] = [];
+  const saver = newSaver({
+    fetch: (url, init) => {
+      sent.push(String(init.body).length);
+      return send(url, init);
+    },
+  });
+  const text = () =>
+    Array.from({ length: 14 }, () => crypto.randomUUID())
+      .join("")
+      .slice(0, 500);
+  const graph = chat(saver, text);
+
+  for (let turn = 0; turn < turns; turn++)
+    await graph.invoke({ messages: [new HumanMessage(text())] }, THREAD);
+
+  const [commits, storedBytes] = await inPython(
+    saver,
+    `
+    from statehouse._values.codec import encode
+    events = list(db.replay("t"))
+    values = [operation.value for event in events for operation in event.operations]
+    result = len(events), sum(len(encode(value).data) for value in values if value is not None)`,
+  );
+  expect(await textsOf(saver)).toHaveLength(2 * turns);
+  expect(storedBytes).toBeLessThanOrEqual(7500 * turns);
+  expect(sent.reduce((sum, size) => sum + size)).toBeLessThanOrEqual(7500 * turns);
+  // Three checkpoints and two results. How many share a commit depends on timing.
+  expect(commits).toBeLessThan(5 * turns);
+});
+
+describe("a thread", () => {
+  const config = { ...THREAD, metadata: { user_id: "u217" }, tags: ["support"] };
+
+  function refunds(checkpointer: BaseCheckpointSaver) {
+    return new StateGraph(MessagesAnnotation)
+      .addNode("look", () => ({ messages: [new AIMessage(`Order found ${SPLIT_EMOJI}`)] }))
+      .addNode("check", () => ({ messages: [new AIMessage("Stock checked")] }))
+      .addNode("pay", () => ({ messages: [new AIMessage(`Paid: ${interrupt("Pay 40?")}`)] }))
+      .addEdge(START, "look")
+      .addConditionalEdges("look", (state) => [new Send("check", state)])
+      .addEdge("check", "pay")
+      .compile({ checkpointer });
+  }
+
+  test("is in the inbox and the text search, with TypeScript to resume it", async () => {
+    const saver = newSaver({ fetch: repeating(alternating()) });
+    await refunds(saver).invoke(
+      {
+        messages: [
+          new HumanMessage({ contentBlocks: [{ type: "text", text: "Refund my kettle" }] }),
+        ],
+      },
+      config,
+    );
+    const page = await openConsole(gateway.consoleUrl);
+    const ns = `ns=${saver.client.namespace}`;
+
+    const inbox = await page(`/inbox?${ns}`);
+    expect(inbox).toContain("Pay 40?");
+    expect(inbox).toContain("await graph.invoke(new Command({ resume: answer }), config);");
+    expect(await page(`/threads?${ns}&where=user_id=u217&tag=support`)).toContain("my kettle");
+
+    await refunds(saver).invoke(new Command({ resume: "yes" }), config);
+    const { steps, attributes, code, types, found } = await inPython(
+      saver,
+      `
+    import contextlib, io
+    from statehouse.cli.main import run
+    from statehouse.integrations.langgraph import StatehouseSaver
+    steps = conversations.read(db, "t").steps
+    values = StatehouseSaver(db).get({"configurable": {"thread_id": "t"}})["channel_values"]
+    with contextlib.redirect_stdout(io.StringIO()) as found:
+        run(["--url", sys.argv[1], "--namespace", sys.argv[2], "threads", "--search", "stock"])
+    result = {
+        "steps": [[step.name, step.status, [f"{m.role}: {m.text[:11]}" for m in step.messages]] for step in steps],
+        "attributes": dict(db.get_attributes("t")),
+        "code": steps[-1].resume.code("copy"),
+        "types": [type(message).__name__ for message in values["messages"]],
+        "found": found.getvalue(),
+    }`,
+    );
+    expect(steps).toEqual([
+      ["input", "completed", ["user: Refund my k"]],
+      ["look", "completed", ["assistant: Order found"]],
+      ["check", "completed", ["assistant: Stock check"]],
+      ["pay", "interrupted", []],
+      ["pay", "completed", ["assistant: Paid: yes"]],
+    ]);
+    expect(attributes).toMatchObject({ framework: ["langgraph"], user_id: ["u217"] });
+    expect(attributes).not.toHaveProperty("status");
+    expect(code).toBe('await graph.invoke(newInput, { configurable: { thread_id: "copy" } });');
+    expect(types).toEqual(["HumanMessage", "AIMessage", "AIMessage", "AIMessage"]);
+    expect(found).toContain("**Stock** checked");
+  });
+
+  test("that has failed is in the inbox with its error", async () => {
+    const saver = newSaver();
+    const graph = chat(saver, () => {
+      throw new RangeError("out of stock");
+    });
+    await expect(graph.invoke({ messages: ["Hi"] }, config)).rejects.toThrow("out of stock");
+
+    const inbox = await (await openConsole(gateway.consoleUrl))(
+      `/inbox?ns=${saver.client.namespace}`,
+    );
+
+    expect(inbox).toContain("RangeError: out of stock");
+    expect(inbox).toContain("await graph.invoke(null, config);");
+  });
+
+  test("can be forked at a step, and `forget` erases it with the fork", async () => {
+    const saver = newSaver();
+    const copy = { configurable: { thread_id: "copy" } };
+    for (const text of ["a", "b"]) await chat(saver).invoke({ messages: [text] }, config);
+    await inPython(
+      saver,
+      `
+    db.fork("t", "copy", at=conversations.read(db, "t").steps[1].resume.commit_ts)
+    result = None`,
+    );
+
+    await chat(saver).invoke({ messages: ["c"] }, copy);
+    expect(await textsOf(saver, copy)).toEqual(["a", "North.", "c", "North."]);
+
+    const status = await inPython(
+      saver,
+      `
+    import contextlib
+    from statehouse.cli.main import run
+    with contextlib.redirect_stdout(sys.stderr):
+        options = ["--url", sys.argv[1], "--namespace", sys.argv[2]]
+        result = run([*options, "forget", "user_id=u217", "--yes", "--reason", "request"])`,
+    );
+    expect([status, await textsOf(saver), await textsOf(saver, copy)]).toEqual([0, [], []]);
+  });
+
+  test.each([false, true])("leaves history unless eraseOnDelete is set (%s)", async (erases) => {
+    const saver = newSaver({ eraseOnDelete: erases });
+    await chat(saver).invoke({ messages: ["my secret"] }, config);
+
+    await saver.deleteThread("t");
+
+    const history = await inPython(
+      saver,
+      `\n    result = repr([op.value for event in db.replay() for op in event.operations])`,
+    );
+    expect(await saver.getTuple(THREAD)).toBeUndefined();
+    expect(history.includes("my secret")).toBe(!erases);
+  });
+});
+
+test("the first example in the docs stores its thread in a directory", async () => {
+  const page = readFileSync(join(ROOT, "docs/integrations/langgraph-js.md"), "utf8");
+  const file = join(PACKAGE, "build/langgraph-js.ts");
+  mkdirSync(join(PACKAGE, "build"), { recursive: true });
+  writeFileSync(file, /^```ts\n(.*?)^```$/ms.exec(page)?.[1] ?? "");
+  const directory = temporaryDirectory();
+
+  await runTypeScript(file, directory);
+
+  const command = ["-P", "-m", "statehouse.cli", "--url", join(directory, "agent-data")];
+  const { stdout } = await run(PYTHON, [...command, "threads", "user_id=u217"]);
+  expect(stdout).toContain("scout");
+  rmSync(directory, { recursive: true });
+});
