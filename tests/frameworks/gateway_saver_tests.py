@@ -137,7 +137,6 @@ def test_values_of_a_replaced_or_deleted_parent_are_asked_for(gateway):
         {"metadata": '{"serialized":1}'},
         {"metadata": '{"a":NaN}'},
         {"metadata": '{"counters_since_delta_snapshot":1}'},
-        {"thread_id": "store/ada", "parent_etag": None},
     ],
 )
 def test_an_invalid_put_writes_nothing(gateway, db, fields):

@@ -195,7 +195,7 @@ def test_pickles_are_imported_without_unpickling(statehouse, tmp_path):
 def test_skipped_items_are_listed_and_the_rest_is_copied(statehouse, tmp_path):
     file = tmp_path / "checkpoints.db"
     with SqliteSaver.from_conn_string(str(file)) as official:
-        for name in ("corrupt", "store/ada", "whole"):
+        for name in ("corrupt", "chat/ada", "whole"):
             agent(official).invoke({"messages": ["Where is water?"]}, thread(name))
         official.conn.executescript("""
             UPDATE checkpoints SET checkpoint = substr(checkpoint, 1, 40)
@@ -205,9 +205,11 @@ def test_skipped_items_are_listed_and_the_rest_is_copied(statehouse, tmp_path):
         """)
     code, output = run(file)
     assert code == 1
-    for name in ("thread corrupt: checkpoint", "thread store/ada", "store_vectors", "table legacy"):
+    for name in ("thread corrupt: checkpoint", "store_vectors", "table legacy"):
         assert name in output
-    assert agent(StatehouseSaver()).get_state(thread("whole")).interrupts
+    assert "chat/ada" not in output
+    for name in ("chat/ada", "whole"):
+        assert agent(StatehouseSaver()).get_state(thread(name)).interrupts
 
 
 def test_store_items_keep_their_times_and_never_replace_newer_ones(statehouse, tmp_path):

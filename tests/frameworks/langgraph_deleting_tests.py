@@ -6,6 +6,7 @@ import pytest
 from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.postgres import PostgresSaver
+from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import (
     LostValueError,
     StatehouseSaver,
@@ -19,8 +20,10 @@ from statehouse import (
     StaleOwnerError,
     Statehouse,
     StatehouseError,
+    conversations,
 )
 from tests.frameworks.langgraph_tests import THREAD, chat, two_steps, with_deltas
+from tests.frameworks.provenance_tests import refund_agent
 
 COPY_THREAD = {"configurable": {"thread_id": "copy"}}
 
@@ -97,23 +100,26 @@ def test_an_emptied_thread_is_removed_but_no_other_empty_agent(client, saver):
     assert client.list_agents() == ["other"]
 
 
-def test_agents_of_other_integrations_are_rejected_as_threads(url, client, saver):
-    config = {"configurable": {"thread_id": "store/ada", "checkpoint_id": "1"}}
-    two_steps(saver).invoke({"log": []}, THREAD)
-    with StatehouseStore(url, namespace=client.namespace) as store:
-        store.put(("ada", "langgraph", "checkpoint"), "likes", {"text": "tea"})
-        for operation in (
-            lambda: saver.put(config, empty_checkpoint(), {}, {}),
-            lambda: saver.put_writes(config, [("log", 1)], "task"),
-            lambda: saver.delete_thread("store/ada"),
-            lambda: saver.prune(["store/ada"]),
-            lambda: saver.copy_thread("store/ada", "copy"),
-            lambda: saver.copy_thread("t", "store/bob"),
-            lambda: saver.claim("store/ada").__enter__(),
-        ):
-            with pytest.raises(InvalidRequestError, match="not a valid thread id"):
-                operation()
-        assert len(store.search(())) == len(client.list_keys("store/ada")) == 1
+def test_a_thread_never_uses_the_agent_of_another_integration(client):
+    Chat("ada", client).append({"role": "user", "content": "hi"})
+    chat_events = list(client.replay("chat/ada"))
+    saver, store = StatehouseSaver(client, erase_on_delete=True), StatehouseStore(client)
+    graph = refund_agent().compile(checkpointer=saver, store=store)
+    config, copy = ({"configurable": {"thread_id": name}} for name in ("chat/ada", "store/policy"))
+    with saver.claim("chat/ada"):
+        pass
+    state = graph.invoke({"messages": ["set_limit 5"]}, config, durability="exit")
+    saver.prune(["chat/ada"])
+    saver.copy_thread("chat/ada", "store/policy")
+    assert graph.get_state(config).values == graph.get_state(copy).values == state
+    (listed,) = StatehouseSaver(client).list(config)
+    assert listed.config["configurable"]["thread_id"] == "chat/ada"
+    writer = conversations.written_by(client, "store/policy", ":limit")
+    threads = {item.agent_id: item.thread_id for item in conversations.find_threads(client)}
+    assert (threads[writer.agent_id], threads["chat/ada"]) == ("chat/ada", "ada")
+    saver.delete_thread("chat/ada")
+    assert client.list_agents() == ["chat/ada", "store/policy"]
+    assert (list(client.replay("chat/ada")), len(store.search(()))) == (chat_events, 1)
 
 
 def test_a_cycle_of_parents_ends_the_delta_history(saver):

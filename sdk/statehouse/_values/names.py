@@ -32,7 +32,13 @@ def fit_name(name: str, bytes_max: int = NAME_BYTES_MAX) -> str:
     data = name.encode(errors="surrogatepass")
     if len(data) <= bytes_max and not _INVALID_CHARACTERS.search(name):
         return name
-    return f"{fit_prefix(name, bytes_max)}%%{sha256(data).hexdigest()[:32]}"
+    return hashed_name(name, bytes_max)
+
+
+def hashed_name(name: str, bytes_max: int = NAME_BYTES_MAX) -> str:
+    """Return the shortened form of a name, even if it is valid."""
+    digest = sha256(name.encode(errors="surrogatepass")).hexdigest()
+    return f"{fit_prefix(name, bytes_max)}%%{digest[:32]}"
 
 
 def fit_prefix(prefix: str, bytes_max: int = NAME_BYTES_MAX) -> str:

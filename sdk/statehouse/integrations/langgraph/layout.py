@@ -19,6 +19,7 @@ from statehouse._values.names import (
     is_shortened,
     name_or_segment,
 )
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 from statehouse.limits import NAME_BYTES_MAX
 
 BACKGROUND_TASKS: Final = "after_tasks"
@@ -128,7 +129,7 @@ class GraphKeys:
     def __post_init__(self) -> None:
         is_segment = is_shortened(self.ns) and "/" not in self.ns
         segment = self.ns if is_segment else fit_segment(quoted(self.ns), _NS_BYTES_MAX)
-        object.__setattr__(self, "thread", fit_name(self.thread_id))
+        object.__setattr__(self, "thread", thread_agent(self.thread_id))
         object.__setattr__(self, "segment", segment)
 
     @property
@@ -143,7 +144,8 @@ class GraphKeys:
         A copied thread keeps its own id, although its records name the original.
         """
         thread_id, ns = names or (self.thread_id, self.ns)
-        return type(self)(thread_id if fit_name(thread_id) == self.thread else self.thread_id, ns)
+        is_own = thread_agent(thread_id) == self.thread
+        return type(self)(thread_id if is_own else self.thread_id, ns)
 
     @classmethod
     def of(cls, config: dict[str, Any]) -> Self:

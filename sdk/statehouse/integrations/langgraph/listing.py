@@ -8,7 +8,6 @@ from typing import Any, Final
 from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Scan
-from statehouse._values.names import fit_name
 from statehouse.conversations.tagging import (
     CONDITIONS_MAX,
     FRAMEWORK,
@@ -31,6 +30,7 @@ from statehouse.integrations.langgraph.reader import Match, load_channel
 from statehouse.integrations.langgraph.records import Codec
 from statehouse.integrations.langgraph.store_filters import field_at
 from statehouse.integrations.langgraph.tagging import NAME, SORT_KEY_LAG_US_MAX
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 
 _ROOT_CHECKPOINTS: Final = GraphKeys("", "").checkpoints
 _FIRST_BATCH_THREADS_MAX: Final = 16
@@ -172,7 +172,7 @@ async def find(
     if (thread_id := configurable.get("thread_id")) is None:
         await listing.search_all_threads(client)
     else:
-        await listing.search(client, [fit_name(str(thread_id))])
+        await listing.search(client, [thread_agent(thread_id)])
     return listing.matches
 
 

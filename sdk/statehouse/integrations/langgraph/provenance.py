@@ -11,6 +11,7 @@ from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations.langgraph.layout import BACKGROUND_TASKS, GraphKeys
 from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs, Task
 from statehouse.integrations.langgraph.store_layout import WRITER_NAME_CHARS_MAX
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 
 
 class StepName(NamedTuple):
@@ -58,8 +59,10 @@ class CallingStep:
             inputs.add_write(task, commit_ts)
 
     def names(self) -> dict[str, str]:
-        """Return the `extra` metadata that names the thread and step."""
+        """Return the `extra` metadata that names the thread's agent and the step."""
         names = self.name._asdict()
+        if self.name.thread_id is not None:
+            names["thread_id"] = thread_agent(self.name.thread_id)
         if self.recorder is not None and (task := self.recorder[1]).has_returned:
             innermost_first = sorted(task.checkpoints, key=len, reverse=True)
             names[BACKGROUND_TASKS] = " ".join(map(task.id_in, innermost_first))

@@ -33,7 +33,6 @@ from statehouse import (
     PermissionDeniedError,
     Scan,
 )
-from statehouse._values.names import fit_name
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.bridge import location_of, run_blocking
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
@@ -64,7 +63,7 @@ from statehouse.integrations.langgraph.records import Codec, pack_records
 from statehouse.integrations.langgraph.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph.step_inputs import Inputs, StepInputs
 from statehouse.integrations.langgraph.tagging import Tagger, labels_of
-from statehouse.integrations.langgraph.thread_ids import check_thread_id
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 from statehouse.integrations.langgraph.writer import GraphState
 
 Config = dict[str, Any]
@@ -132,12 +131,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         Yields:
             A saver that may write the thread. Other writers get `StaleOwnerError`.
-
-        Raises:
-            InvalidRequestError: The thread id is reserved for another integration.
         """
-        check_thread_id(_agent_id(thread_id))
-        with self._clients.blocking.claim(_agent_id(thread_id), **options) as claim:
+        with self._clients.blocking.claim(thread_agent(thread_id), **options) as claim:
             yield self._with_claim(claim)
 
     @asynccontextmanager
@@ -151,8 +146,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         Yields:
             A saver that may write the thread.
         """
-        check_thread_id(_agent_id(thread_id))
-        async with self._client.claim(_agent_id(thread_id), **options) as claim:
+        async with self._client.claim(thread_agent(thread_id), **options) as claim:
             yield self._with_claim(claim)
 
     def _with_claim(self, claim: Claim | AsyncClaim) -> Self:
@@ -178,7 +172,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         commit: CheckpointCommit | None = None,
     ) -> Config:
         graph = GraphKeys.of(config)
-        check_thread_id(graph.thread)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
         labels = labels_of(graph, config, full_metadata)
@@ -251,7 +244,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         is_async: bool = False,
     ) -> None:
         graph = GraphKeys.of(config)
-        check_thread_id(graph.thread)
         checkpoint_id = config["configurable"]["checkpoint_id"]
         prefix = graph.task_writes(checkpoint_id, task_id)
         inputs = self._task_inputs(config, graph, task_id)
@@ -351,8 +343,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     # -- deleting and copying -------------------------------------------------------------------
 
     async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
-        thread = _agent_id(thread_id)
-        check_thread_id(thread)
+        thread = thread_agent(thread_id)
         # Removing the agent would release this saver's own claim.
         holds_claim = self._claim is not None and self._claim.agent_id == thread
         delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
@@ -367,9 +358,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await deletion.delete_for_runs(client, self.codec, self._begin, run_ids, erase)
 
     async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
-        source, target = _agent_id(source_id), _agent_id(target_id)
-        for thread in (source, target):
-            check_thread_id(thread)
+        source, target = thread_agent(source_id), thread_agent(target_id)
         if await client.list_keys(source, prefix=CHECKPOINTS, limit=1):
             with suppress(AgentNotFoundError):  # It was deleted meanwhile.
                 await client.fork(source, target, actor="langgraph")
@@ -382,11 +371,10 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             raise TypeError("thread_ids must be a sequence of ids, not a str; nothing was deleted")
         if strategy not in ("keep_latest", "delete"):
             raise InvalidRequestError(f"strategy is {strategy!r}; use 'keep_latest' or 'delete'")
-        for thread_id in map(_agent_id, thread_ids):
+        for thread_id in map(thread_agent, thread_ids):
             if strategy == "delete":
                 await self._delete_thread(client, thread_id)
             else:
-                check_thread_id(thread_id)
                 erase = self._erase_on_delete
                 await deletion.prune(client, self.codec, self._begin, thread_id, erase)
 
@@ -464,8 +452,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             The config of the stored checkpoint.
 
         Raises:
-            InvalidRequestError: The thread id is reserved for another integration, or the
-                checkpoint's id is older than its parent's or than one from a clock that is ahead.
+            InvalidRequestError: The checkpoint's id is older than its parent's, or than one from a
+                clock that is ahead.
             StaleOwnerError: Another client has claimed the thread.
         """
         return self._clients.run(self._put, config, checkpoint, metadata, new_versions)
@@ -487,7 +475,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             task_path: The task's path in the graph.
 
         Raises:
-            InvalidRequestError: The thread id is reserved for another integration.
             StaleOwnerError: Another client has claimed the thread.
         """
         self._clients.run(self._put_writes, config, writes, task_id, task_path)
@@ -506,7 +493,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             thread_id: The thread.
 
         Raises:
-            InvalidRequestError: The thread id is reserved for another integration.
             StaleOwnerError: Another client has claimed the thread.
         """
         self._clients.run(self._delete_thread, thread_id)
@@ -536,9 +522,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         Args:
             source_thread_id: The existing thread.
             target_thread_id: The new thread.
-
-        Raises:
-            InvalidRequestError: The thread id is reserved for another integration.
         """
         self._clients.run(self._copy_thread, source_thread_id, target_thread_id)
 
@@ -616,10 +599,6 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         # Branches reuse version numbers; the random suffix distinguishes them.
         number = 0 if current is None else int(str(current).partition(".")[0])
         return f"{number + 1:010}.{self._random.getrandbits(32):08x}"
-
-
-def _agent_id(thread_id: Any) -> str:
-    return fit_name(str(thread_id))
 
 
 def _task_result(reason: str, packed: Sequence[Packed]) -> TaskResult | None:

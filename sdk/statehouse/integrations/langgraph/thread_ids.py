@@ -1,17 +1,15 @@
-"""Rejects thread ids that name another integration's agent: ids often come from user requests."""
+"""Keeps threads out of the agents of other integrations: ids often come from user requests."""
 
 from typing import Final
 
-from statehouse import InvalidRequestError
+from statehouse._values.names import fit_name, hashed_name
 
-RESERVED_PREFIXES: Final = ("chat/", "claude/", "google-adk/", "openai-agents/", "store/")
+_RESERVED_PREFIXES: Final = ("chat/", "claude/", "google-adk/", "openai-agents/", "store/")
 
 
-def check_thread_id(thread: str) -> None:
-    """Raise InvalidRequestError for a reserved id."""
-    if thread.startswith(RESERVED_PREFIXES):
-        raise InvalidRequestError(
-            f"{thread!r} is not a valid thread id: names that begin with"
-            f" {thread.partition('/')[0]}/ belong to another integration. Nothing was written;"
-            " choose another id"
-        )
+def thread_agent(thread_id: object) -> str:
+    """Return the agent of a thread, which is normally its id. An agent id maps to itself."""
+    name = str(thread_id)
+    if name.startswith(_RESERVED_PREFIXES):
+        return hashed_name(f"langgraph/{name}")
+    return fit_name(name)

@@ -128,8 +128,7 @@ export class StatehouseSaver extends BaseCheckpointSaver {
   /**
    * Store a checkpoint atomically, and return its config.
    *
-   * @throws InvalidRequestError if the thread id is reserved for another integration, or the
-   *   checkpoint's id is older than its parent's.
+   * @throws InvalidRequestError if the checkpoint's id is older than its parent's.
    */
   async put(
     config: RunnableConfig,

@@ -7,7 +7,6 @@ from itertools import groupby
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
-from statehouse._values.names import fit_name
 from statehouse.conversations.tagging import Labels
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts
@@ -29,7 +28,7 @@ from statehouse.integrations.langgraph.layout import (
 from statehouse.integrations.langgraph.reader import read_channels
 from statehouse.integrations.langgraph.records import RawCodec
 from statehouse.integrations.langgraph.tagging import Tagger
-from statehouse.integrations.langgraph.thread_ids import check_thread_id
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 
 _CODEC: Final = RawCodec()
 
@@ -38,7 +37,6 @@ async def copy_thread(
     client: AsyncStatehouse, source: SaverTables, thread: str, counts: Counts
 ) -> None:
     """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
-    check_thread_id(fit_name(thread))
     ids = [
         (GraphKeys(thread, ns), checkpoint_id)
         for ns, checkpoint_id in source.checkpoint_ids(thread)
@@ -61,7 +59,7 @@ async def _was_continued(
     client: AsyncStatehouse, source: SaverTables, thread: str, ids: list[tuple[GraphKeys, str]]
 ) -> bool:
     """Whether the thread in Statehouse has checkpoints or newer writes that the source lacks."""
-    keys = await client.list_keys(fit_name(thread), prefix=CHECKPOINTS)
+    keys = await client.list_keys(thread_agent(thread), prefix=CHECKPOINTS)
     stored_ids = [GraphKeys.of_checkpoint(thread, key) for key in keys]
     if not set(ids).issuperset(stored_ids):
         return True
