@@ -74,6 +74,7 @@ nav:
       - Examples:
           - examples/research-agent.md
           - examples/langgraph-refunds.md
+          - examples/langgraph-js-refunds.md
           - examples/chat-refunds.md
           - examples/ai-sdk-refunds.md
   - Frameworks:
