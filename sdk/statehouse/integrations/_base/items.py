@@ -44,27 +44,64 @@ async def append_items(
     client assigns them in two cases: the items are too large to be appended, or the last key is
     numbered above the current commit_ts, as after loading another cluster's dump.
     """
+    values, fits = _values_of(items, attachments)
     last_key_options: dict[str, Any] = {"limit": 1, "reverse": True}
     last = await client.scan_prefix(agent_id, prefix, preview_bytes=0, **last_key_options)
     is_ahead = last and _position(prefix, last[0].key) > last[0].served_at
+    seen = [row.key for row in last]
+    if fits and not is_ahead:
+        return Appended("".join(seen), _buffer(tx, agent_id, prefix, values, None))
+    # Read again in the transaction, so that concurrent writers conflict.
+    previous = await tx.list_keys(agent_id, prefix=prefix, **last_key_options)
+    current_commit_ts = (await client.get_state(agent_id, prefix, preview_bytes=0)).served_at
+    position = max([current_commit_ts, *(_position(prefix, key) for key in seen + previous)]) + 1
+    return Appended("".join(previous), _buffer(tx, agent_id, prefix, values, position))
+
+
+async def repeat_items(
+    client: AsyncStatehouse,
+    tx: AsyncTransaction,
+    agent_id: str,
+    prefix: str,
+    items: Sequence[Any],
+    attachments: Sequence[bytes],
+    *,
+    commit_ts: int,
+) -> Appended:
+    """Buffer what `append_items` buffered for a commit, if that had the same items.
+
+    The transaction reads nothing, so the node compares it with the commit of its idempotency key.
+    """
+    values, fits = _values_of(items, attachments)
+    events = client.replay(agent_id, commit_ts, commit_ts, prefix=prefix, preview_bytes=0)
+    written = [row async for event in events for row in event.operations if row.key]
+    assigned = [_position(prefix, row.key) for row in written if row.action != "append"]
+    position = max(assigned, default=None if fits else 0)
+    return Appended("", _buffer(tx, agent_id, prefix, values, position))
+
+
+def _values_of(items: Sequence[Any], attachments: Sequence[bytes] | None) -> tuple[list[Any], bool]:
+    """Return the values to write, and whether they are small enough for `tx.append`."""
     values, sizes = [], []
     for item, attachment in zip(items, attachments or [b""] * len(items), strict=True):
         value, data = encoded(item)
         values.append(Attached(value, attachment) if attachment else value)
         sizes.append(len(data) + len(attachment))
-    seen = [row.key for row in last]
-    if not is_ahead and sum(sizes) <= BYTES_MAX and max(sizes, default=0) <= _APPENDED_BYTES_MAX:
+    return values, sum(sizes) <= BYTES_MAX and max(sizes, default=0) <= _APPENDED_BYTES_MAX
+
+
+def _buffer(
+    tx: AsyncTransaction, agent_id: str, prefix: str, values: list[Any], position: int | None
+) -> list[str]:
+    """Write values at a position and return their keys, or without one, let the server append."""
+    if position is None:
         for value in values:
             tx.append(agent_id, prefix, value)
-        return Appended("".join(seen), [])
-    # Read again in the transaction, so that concurrent writers conflict.
-    previous = await tx.list_keys(agent_id, prefix=prefix, **last_key_options)
-    current_commit_ts = (await client.get_state(agent_id, prefix, preview_bytes=0)).served_at
-    position = max([current_commit_ts, *(_position(prefix, key) for key in seen + previous)]) + 1
+        return []
     keys = [f"{prefix}{position:016}-{index:04}" for index in range(len(values))]
     for key, value in zip(keys, values, strict=True):
         tx.put(agent_id, key, value)
-    return Appended("".join(previous), keys)
+    return keys
 
 
 def _position(prefix: str, key: str) -> int:

@@ -96,8 +96,9 @@ class Chat(ClientOwner):
             Otherwise each chat opens its own connections, so share a client between many chats.
         erase_on_delete: Whether `delete` and `pop` also erase the messages that they remove from
             history, and from forks of the chat.
-        metadata: What `find_threads` finds the chat by, such as `{"user_id": "u217"}`. If this or
-            `tags` is given, the next write replaces the stored metadata and tags.
+        metadata: What `find_threads` finds the chat by, such as `{"user_id": "u217"}`. Values are
+            strings, numbers or booleans. If this or `tags` is given, the next write replaces the
+            stored metadata and tags.
         tags: Tags to find the chat by.
         **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
     """
@@ -166,7 +167,7 @@ class Chat(ClientOwner):
             TooLargeError: There are too many messages, or they are too large. Nothing was written.
             ConflictError: The last message is not `after`. Nothing was written.
             IdempotencyKeyError: The key was used for something else. Nothing was written.
-            AlreadyCommittedError: The key was used, and those messages were erased or trimmed.
+            AlreadyCommittedError: The key was used, and its messages were erased or trimmed.
             OutcomeUnknownError: It may have committed. Retry with `error.transaction.commit()`.
         """
         step = self.step(after=after, **metadata)

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar, TypeVar
 
 from statehouse import (
@@ -13,9 +14,9 @@ from statehouse import (
 )
 from statehouse._values.names import NAMES, fit_name, is_shortened
 from statehouse.conversations import tag_thread
-from statehouse.conversations.tagging import ThreadStatus
+from statehouse.conversations.tagging import ThreadStatus, as_label
 from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
-from statehouse.integrations._base.items import append_items
+from statehouse.integrations._base.items import append_items, repeat_items
 from statehouse.integrations.chat.layout import FRAMEWORK, ITEMS, Details
 from statehouse.integrations.chat.messages import StoredMessage, from_stored
 
@@ -82,6 +83,13 @@ class MessageLog:
     def __post_init__(self) -> None:
         if isinstance(self.tags, str):
             raise InvalidRequestError(f"tags must be a list of strings, such as [{self.tags!r}]")
+        for name, value in (self.metadata or {}).items():
+            # Left out, it would hide the chat from a request to forget its user.
+            if value is not None and as_label(value) is None:
+                raise InvalidRequestError(
+                    f"metadata[{name!r}] must be a string, a number or a boolean, got a"
+                    f" {type(value).__name__}; convert it with str()"
+                )
 
     @property
     def agent_id(self) -> str:
@@ -124,12 +132,17 @@ class MessageLog:
         messages: Sequence[StoredMessage],
         *,
         in_step: bool = False,
+        repeat_of: int = 0,
     ) -> list[str]:
-        """Buffer messages. Return their keys, or none if the commit assigns them."""
+        """Buffer messages. Return their keys, or none if the commit assigns them.
+
+        `repeat_of` is the commit that has already used the transaction's idempotency key.
+        """
         items = [message.data for message in messages]
         details = [Details(in_step, self.language, message.binary) for message in messages]
         attachments = [entry.attachment() for entry in details]
-        appended = await append_items(client, tx, self.agent_id, ITEMS, items, attachments)
+        append = partial(repeat_items, commit_ts=repeat_of) if repeat_of else append_items
+        appended = await append(client, tx, self.agent_id, ITEMS, items, attachments)
         if appended.previous_key:
             # This leads `explain` from an answer to the earlier step that read a memory.
             tx.link(self.agent_id, appended.previous_key)

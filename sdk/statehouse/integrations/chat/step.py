@@ -6,7 +6,7 @@ everything, and builds its transaction only to commit.
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Unpack
+from typing import Any, Final, Unpack, cast
 
 from statehouse import (
     AlreadyCommittedError,
@@ -20,18 +20,19 @@ from statehouse import (
     SearchHit,
     StateResult,
     TransactionFinishedError,
+    TrimmedError,
 )
 from statehouse._values import codec
-from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.chat.layout import HAS_WRITES, ITEMS
 from statehouse.integrations.chat.log import ChatCommit, MessageLog
 from statehouse.integrations.chat.messages import StoredMessage, to_stored
-from statehouse.models.diff import same
 from statehouse.models.events import WriteFields
 
 _Action = Callable[[AsyncTransaction], object]
+
+_UNREACHABLE_VERSION: Final = 2**62
 
 
 class BaseStep:
@@ -207,16 +208,30 @@ class BaseStep:
             if not self._messages:
                 raise InvalidRequestError(
                     "there is no message to append; nothing was written. A step stores its reads"
-                    " and writes with its messages, so append at least one"
+                    " and writes with its messages: append one, or use a transaction instead"
                 )
         self._is_open = False
         try:
+            self.result = await self._commit_once(client)
+        except OutcomeUnknownError as error:
+            error.transaction = self
+            raise
+        finally:
+            # Until a transaction was sent, an error must not lose what the model has produced.
+            self._is_open = self.result is None and self._tx is None
+        return cast("ChatCommit", self.result)
+
+    async def _commit_once(self, client: AsyncStatehouse) -> ChatCommit:
+        try:
             outcome = await retry_conflicts(client, lambda: self._attempt(client))
-        except AlreadyCommittedError as error:
-            outcome = await self._first_commit(client, error)
+        except (AlreadyCommittedError, IdempotencyKeyError) as error:
+            self._tx = None
+            try:
+                return await self._compare(client, error.commit_ts)
+            except TrimmedError:
+                raise error from None
         if isinstance(outcome, ConflictError):
             raise outcome
-        self.result = outcome
         return outcome
 
     async def _attempt(self, client: AsyncStatehouse) -> ChatCommit | ConflictError:
@@ -231,9 +246,6 @@ class BaseStep:
                         tx.abort()
                         return conflict
                     self._keys, self._tx = await self._fill(client, tx), tx
-        except OutcomeUnknownError as error:
-            error.transaction = self
-            raise
         except ConflictError as error:
             chat = client.namespace, self._log.agent_id
             if all(
@@ -264,28 +276,25 @@ class BaseStep:
             " nothing was written: read the chat again"
         )
 
-    async def _fill(self, client: AsyncStatehouse, tx: AsyncTransaction) -> list[str]:
+    async def _fill(
+        self, client: AsyncStatehouse, tx: AsyncTransaction, repeat_of: int = 0
+    ) -> list[str]:
         """Buffer the step. The messages come first, so their keys are the first results."""
         actions = [*self._reads, *self._writes]
-        keys = await self._log.add(client, tx, self._messages, in_step=bool(actions))
+        keys = await self._log.add(
+            client, tx, self._messages, in_step=bool(actions), repeat_of=repeat_of
+        )
         for action in actions:
             action(tx)
         return keys
 
-    async def _first_commit(
-        self, client: AsyncStatehouse, repeat: AlreadyCommittedError
-    ) -> ChatCommit:
-        """Answer a repeat that read the chat's last key, which the node does not compare."""
-        at = repeat.commit_ts
-        events = [event async for event in client.replay(self._log.agent_id, at, at, prefix=ITEMS)]
-        items = [item for event in events for item in event.operations if item.key]
-        if any(item.erased or item.trimmed for item in items):
-            raise repeat
-        stored = [item.value for item in items]
-        if not same(stored, [encoded(message.data)[0] for message in self._messages]):
-            raise IdempotencyKeyError(
-                f"this idempotency key already committed at commit_ts {at}, with different"
-                " messages; this call wrote nothing: use a new key for a new request",
-                at,
-            ) from None
-        return ChatCommit(at, [item.key for item in items], is_duplicate=True)
+    async def _compare(self, client: AsyncStatehouse, commit_ts: int) -> ChatCommit:
+        """Have the node compare the step with the commit that used its idempotency key.
+
+        It compares only a transaction that reads nothing, and ignores its conditions.
+        """
+        async with self._begin(client) as tx:
+            # Should the key have expired meanwhile, this must still not write.
+            tx.require(self._log.agent_id, ITEMS, version=_UNREACHABLE_VERSION)
+            keys = await self._fill(client, tx, commit_ts)
+        return ChatCommit(tx.commit_ts, keys or tx.results[: len(self._messages)], tx.is_duplicate)

@@ -6,6 +6,8 @@ tests/frameworks/generic_operations_tests.py has its forks, erasure and owned ke
 import asyncio
 import math
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from uuid import uuid4
 
 import pytest
 from statehouse._calls.commit import PendingCommit
@@ -23,6 +25,7 @@ from statehouse import (
     OutcomeUnknownError,
     TooLargeError,
     TransactionFinishedError,
+    UnavailableError,
     conversations,
 )
 from tests.helpers.chat_messages import FORMATS
@@ -87,6 +90,8 @@ def test_what_cannot_be_stored_is_rejected_before_anything_is_written(statehouse
         step.put("policy", "limit", 1)
     with pytest.raises(InvalidRequestError, match="non-empty string"):
         Chat(None, statehouse)
+    with pytest.raises(InvalidRequestError, match=r"'user_id'.*UUID"):
+        Chat("ben", statehouse, metadata={"user_id": uuid4()})
     with pytest.raises(KeyError), chat.step() as step:  # noqa: PT012
         step.put("policy", "limit", 1)
         step.append(user("a"))
@@ -173,6 +178,41 @@ def test_a_repeated_idempotency_key_returns_the_first_commit(statehouse, chat, t
     except AlreadyCommittedError as error:
         assert error.commit_ts == first.commit_ts  # noqa: PT017
     assert chat.messages() == []
+
+
+@pytest.mark.parametrize(("text", "after"), [("a", ""), (LARGE, None)], ids=["after", "large"])
+def test_an_idempotency_key_with_other_writes_is_no_success(statehouse, chat, text, after):
+    def commit(chat, orders):
+        with chat.step(after=after, idempotency_key="k") as step:
+            step.append(user(text))
+            for order, amount in orders.items():
+                step.put("orders", order, amount)
+        return step.result
+
+    first = commit(chat, {"1": 80})
+    for orders in ({"1": 800}, {"2": 80}, {"1": 80, "2": 80}, {}):
+        with pytest.raises(IdempotencyKeyError):
+            commit(chat, orders)
+    with pytest.raises(IdempotencyKeyError):
+        commit(Chat("other", statehouse), {"1": 80})
+    chat.delete()
+    assert commit(chat, {"1": 80}) == replace(first, is_duplicate=True)
+    assert (statehouse.list_agents(), statehouse.get_state("orders", "1").version) == (
+        ["orders"],
+        1,
+    )
+
+
+def test_a_step_that_failed_before_it_was_sent_can_be_committed_again(chat, monkeypatch):
+    async def fail(*_):
+        raise UnavailableError("no leader")
+
+    with monkeypatch.context() as patch, pytest.raises(UnavailableError), chat.step() as step:  # noqa: PT012
+        patch.setattr("statehouse.integrations.chat.log.append_items", fail)
+        step.append(assistant("an expensive answer"))
+    assert step.commit().keys == chat.read().keys
+    with pytest.raises(TransactionFinishedError):
+        step.commit()
 
 
 def test_a_commit_whose_response_was_lost_can_be_repeated(chat, monkeypatch):
