@@ -12,7 +12,7 @@ import pytest
 from statehouse.gateway.call_table import CALLS
 
 from statehouse import Grant, Statehouse
-from tests.frameworks.gateway_requests import EXAMPLES, SECRET, populate
+from tests.frameworks.gateway_requests import EXAMPLES, SECRET, THREAD, checkpoint, populate
 from tests.helpers.gateway import put, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 
@@ -128,6 +128,38 @@ def test_a_scope_limits_commits_which_record_their_user(https, secure, admin):
     assert [event.user for event in admin.replay("billing-7")] == ["admin", "invoicer"]
     receipt = https.call("state/get", agent_id="payroll", key="key")["receipt"]
     assert gateway.error("commit", {"operations": [], "read_set": {"keys": [receipt]}}) == DENIED
+
+
+@pytest.mark.parametrize("erase", [False, True])
+@pytest.mark.parametrize("has_other_keys", [False, True])
+def test_a_repeated_deletion_spares_a_new_thread(https, erase, has_other_keys):
+    gateway = https._replace(namespace=f"repeat-{erase}-{has_other_keys}")
+    if has_other_keys:
+        gateway.put("thread", "own", 1)
+    for checkpoint_id in "12":
+        gateway.call("langgraph/checkpoints/put", **checkpoint(checkpoint_id))
+        body = THREAD | {"erase": erase}
+        assert gateway.request("langgraph/threads/delete", body, idempotency_key="k").status == 200
+        found = gateway.call("langgraph/checkpoints/get", **THREAD)
+        assert (SECRET in json.dumps(found)) == (checkpoint_id == "2")
+
+
+def test_an_erasure_with_a_key_needs_only_the_permission_to_erase(https, secure):
+    token = secure.create_user("eraser", Grant.on("erased/*", "erase"))
+    https._replace(namespace="erased").put("scout", "key", SECRET)
+    gateway = https._replace(namespace="erased", token=token)
+    body = {"agent_id": "scout", "everything": True, "timeout": 0}
+    first, second = (gateway.request("agents/erase", body, idempotency_key="k") for _ in range(2))
+    assert (first.status, first.body["commit_ts"]) == (200, second.body["commit_ts"])
+
+
+def test_an_error_after_some_commits_does_not_claim_that_nothing_was_written(https, admin):
+    https.call("chats/append", chat_id="held", messages=[{"content": SECRET}])
+    admin.fork("chat/held", "chat/copy")
+    with admin.claim("chat/held"):
+        assert https.error("chats/delete", {"chat_id": "held"})[2] == "no"
+        error = https.error("chats/delete", {"chat_id": "held", "erase": True})
+    assert (admin.list_agents(prefix="chat/"), error[2]) == (["chat/held"], "unknown")
 
 
 def test_revocation_ends_a_watch(https, secure, admin, tokens):

@@ -194,6 +194,52 @@ def test_forks_and_merges_can_be_repeated(gateway):
     assert len(gateway.call("state/get", agent_id="scout", key="route")["value"]) == 3
 
 
+def repeatable(gateway, name, **body):
+    return lambda: gateway.request(name, body, idempotency_key="k")
+
+
+def test_a_repeated_merge_or_fork_does_no_more_than_the_first(gateway, client):
+    gateway.put("scout", "route", "north")
+    fork = repeatable(gateway, "agents/fork", agent_id="scout", new_agent_id="trial")
+    merge = repeatable(gateway, "agents/merge", source="trial", target="scout")
+    forked = fork().body
+    gateway.put("trial", "route", "east")
+    commit_ts = merge().body["commit_ts"]
+    gateway.put("trial", "route", "over the cliff")
+    repeat = merge().body
+    assert (repeat["reason"], repeat["commit_ts"]) == ("AlreadyCommitted", commit_ts)
+    assert client.get("scout", "route") == "east"
+    client.remove_agent("trial")
+    assert fork().body == forked
+    assert client.list_agents() == ["scout"]
+
+
+@pytest.mark.parametrize("selection", [{"key": "key"}, {"everything": True, "remove": True}])
+def test_a_repeated_erasure_spares_later_values_and_forks(gateway, client, selection):
+    gateway.put("scout", "key", "old")
+    client.fork("scout", "copy")
+    gateway.put("copy", "key", "old")
+    options = selection | {"forks": True, "timeout": 0}
+    erase = repeatable(gateway, "agents/erase", agent_id="scout", **options)
+    commit_ts = erase().body["commit_ts"]
+    gateway.put("scout", "key", "new")
+    client.fork("scout", "later")
+    head = gateway.put("later", "key", "new")
+    assert erase().body["commit_ts"] == commit_ts
+    assert client.head().commit_ts == head
+    assert repeatable(gateway, "agents/erase", agent_id="later", **options)().status == 200
+    assert (client.get("scout", "key"), client.get("later", "key")) == ("new", None)
+
+
+@pytest.mark.parametrize("erase", [False, True])
+def test_a_repeated_deletion_spares_a_new_chat(gateway, erase):
+    delete = repeatable(gateway, "chats/delete", chat_id="ada", erase=erase)
+    for text in ("old", "new"):
+        gateway.call("chats/append", chat_id="ada", messages=[{"content": text}])
+        assert delete().status == 200
+    assert gateway.call("chats/read", chat_id="ada")["messages"] == [{"content": "new"}]
+
+
 def test_a_commit_stores_its_own_traceparent_only(gateway, client):
     body = {"operations": [put("scout", "key", 1)]}
     for headers in ({"traceparent": TRACEPARENT}, {}, {"traceparent": "nonsense"}):

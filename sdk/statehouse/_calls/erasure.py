@@ -9,6 +9,7 @@ from statehouse_proto.v2 import history_pb2 as wire
 from statehouse import errors
 from statehouse._calls import cluster
 from statehouse._calls.erasure_progress import wait_until_cleared
+from statehouse._calls.idempotency import StepKey, check_unused, step_key
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import requests
@@ -82,10 +83,13 @@ async def erase(
     members = (await cluster.status(session, None)).members
     forks: list[ErasureStatus] = []
     try:
+        await check_unused(session, _key(request))
         # Forks first: after a crash the agent is still there, and the call can be repeated.
         for fork in _forks_to_erase(request, preview):
             forks += await _erase_fork(session, request, fork)
         result = await _erase_agent(session, request, preview.own)
+    except errors.AlreadyCommittedError as repeat:
+        result = _result(request, wire.ErasureReach(agent_id=request.agent_id), repeat.commit_ts)
     except errors.StatehouseError as error:
         if forks:
             names = ", ".join(repr(fork.agent) for fork in forks[:5])
@@ -155,26 +159,32 @@ def _forks_to_erase(request: ErasureRequest, preview: _Preview) -> list[wire.Era
 async def _erase_fork(
     session: Session, request: ErasureRequest, fork: wire.ErasureReach
 ) -> list[ErasureStatus]:
-    """Erase one fork. If permission is denied, return nothing, so it is reported as a copy."""
+    """Erase one fork. If it is denied or a repeat, return nothing: its values are copies."""
     request = request._replace(agent_id=fork.agent_id)
     agent_preview = (await _preview(session, request)).own
     try:
         return [await _erase_agent(session, request, agent_preview)]
-    except errors.PermissionDeniedError:
+    except (errors.PermissionDeniedError, errors.AlreadyCommittedError):
         return []
 
 
 async def _erase_agent(
     session: Session, request: ErasureRequest, agent_preview: wire.ErasureReach
 ) -> ErasureStatus:
-    return _result(request, agent_preview, await _commit(session, request, agent_preview))
+    removes = request.remove and not agent_preview.removed
+    return _result(request, agent_preview, await _commit(session, request, removes))
 
 
-async def _commit(
-    session: Session, request: ErasureRequest, agent_preview: wire.ErasureReach
-) -> int:
-    agent_id, removes = request.agent_id, request.remove and not agent_preview.removed
+def _key(request: ErasureRequest) -> StepKey | None:
+    change = request.change
+    selection = change.key, change.prefix, change.before, request.forks, request.remove
+    return step_key(request.namespace, "erase", request.agent_id, *selection)
+
+
+async def _commit(session: Session, request: ErasureRequest, removes: bool) -> int:
+    agent_id = request.agent_id
     tx = BaseTransaction(request.namespace, None, request.metadata, request.claims)
+    tx._idempotency_key = _key(request)
     tx._buffer_system_change(agent_id, request.change)
     if removes:
         tx._buffer_system_change(agent_id, RemovalChange())
@@ -185,7 +195,7 @@ async def _commit(
         if not removes:
             raise
     # Another client has already removed the agent.
-    return await _commit(session, request._replace(remove=False), agent_preview)
+    return await _commit(session, request, removes=False)
 
 
 def _result(

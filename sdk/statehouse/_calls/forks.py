@@ -1,6 +1,7 @@
 """Creates forks."""
 
 from statehouse._calls import history
+from statehouse._calls.idempotency import check_unused
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._session.session import Session
 from statehouse._wire import requests
@@ -14,6 +15,8 @@ async def fork(
 ) -> ForkPoint:
     """Create a new agent from another agent's state."""
     requests.checked_name(new_agent_id, "new_agent_id")
+    tx._mark_step("fork", agent_id, new_agent_id, str(at))
+    await check_unused(session, tx._idempotency_key)
     point = await history.resolve(session, requests.resolve(tx.namespace, agent_id, at))
     tx._buffer_system_change(new_agent_id, ForkChange(agent_id, point.commit_ts))
     description = f"the fork {new_agent_id!r} of {agent_id!r}"

@@ -12,6 +12,7 @@ from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors
 from statehouse._calls import history, ownership, reads, replay
+from statehouse._calls.idempotency import StepKey, check_unused, step_key
 from statehouse._calls.transaction import BaseTransaction, committed
 from statehouse._merge.ancestry import (
     Ancestor,
@@ -59,6 +60,7 @@ class MergeRequest(NamedTuple):
 
 async def merge_agents(session: Session, request: MergeRequest) -> Merge:
     """Run a merge, restarting it if the target is written concurrently."""
+    await check_unused(session, _key(request))
     source_ts = None
     if request.source_at is not None:
         point = requests.resolve(request.namespace, request.source, request.source_at)
@@ -76,6 +78,13 @@ async def merge_agents(session: Session, request: MergeRequest) -> Merge:
                 raise
             merging.learn_versions(error)
         await session.sleep(pause_s)
+
+
+def _key(request: MergeRequest) -> StepKey | None:
+    if request.dry_run or not request.atomic:
+        return None
+    names = request.source, request.target, request.prefix, str(request.source_at)
+    return step_key(request.namespace, "merge", *names)
 
 
 class _MergeState:
@@ -380,6 +389,7 @@ class _MergeState:
         request, versions = self._request, self._label_versions
         metadata = _metadata(request.metadata, base, source)
         tx = BaseTransaction(request.namespace, None, metadata, request.claims)
+        tx._idempotency_key = _key(request)
         ttls = await self._ttls(step, source)
         for merged in step.written:
             if merged.value is ABSENT:

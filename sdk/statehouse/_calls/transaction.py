@@ -18,7 +18,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import errors, limits
 from statehouse._calls import reads, search
 from statehouse._calls.commit import PendingCommit, pending_commit
-from statehouse._calls.idempotency import IdempotencyKey
+from statehouse._calls.idempotency import IdempotencyKey, note_commit, step_key
 from statehouse._calls.provenance import Provenance
 from statehouse._session.session import Session
 from statehouse._values import codec
@@ -664,7 +664,7 @@ class BaseTransaction:
         """Commit, or return the response of an earlier commit with the same idempotency key."""
         # After a read, the writes and the caller's result depend on state that the first commit
         # may not have seen, so they say nothing about whether the request is the same.
-        has_read = self._read_at is not None
+        has_read = self._read_at is not None or key.is_step
         try:
             response = await self._send(session)
         except errors.IdempotencyKeyError as error:
@@ -684,11 +684,17 @@ class BaseTransaction:
             if self._read_at is None:
                 self._read_at = unused_at
 
+    def _mark_step(self, *names: object) -> bool:
+        """Make this a step of the current `keyed_request`. Return whether there is one."""
+        self._idempotency_key = step_key(self.namespace, *names)
+        return self._idempotency_key is not None
+
     def _check_no_idempotency_key(self, method: str) -> None:
-        if self._idempotency_key is not None:
+        if self._idempotency_key is not None and not self._idempotency_key.is_step:
             raise errors.InvalidRequestError(f"{method}() cannot be combined with idempotency_key")
 
     def _record_commit(self, response: state.CommitResponse) -> int:
+        note_commit()
         if self._results is not None:
             for result in response.results:
                 if result.operation not in self._results:

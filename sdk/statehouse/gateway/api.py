@@ -10,6 +10,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from starlette.types import Receive, Scope, Send
 
 from statehouse import AsyncStatehouse, InvalidRequestError, PermissionDeniedError, __version__
+from statehouse._calls.idempotency import keyed_request
 from statehouse.gateway import encoding, openapi
 from statehouse.gateway.bodies import Budget, Reservation
 from statehouse.gateway.call import Call, Caller
@@ -147,12 +148,17 @@ class Api:
         query = exchange.scope["query_string"]
         return await self.watches.serve(client, query, last_id, exchange.receive, exchange.send)
 
-    def _call(self, exchange: Exchange, call: Call, caller: Caller, request: Any) -> Awaitable[Any]:
-        if call.writes:
-            if self._read_only:
-                raise PermissionDeniedError("this gateway was started with --read-only")
+    async def _call(self, exchange: Exchange, call: Call, caller: Caller, request: Any) -> Any:
+        if not call.writes:
+            return await call.handler(caller, request)
+        if self._read_only:
+            raise PermissionDeniedError("this gateway was started with --read-only")
+        with keyed_request(caller.idempotency_key) as commits:
             exchange.writer = caller
-        return call.handler(caller, request)
+            try:
+                return await call.handler(caller, request)
+            finally:
+                caller.may_have_written |= commits.has_committed
 
 
 def _unquoted(namespace: str) -> str:

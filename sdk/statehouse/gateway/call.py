@@ -34,8 +34,8 @@ class Caller:
         client: A client with the caller's token, in the namespace of the URL. Its commits store the
             request's `traceparent`.
         idempotency_key: The `Idempotency-Key` header.
-        may_have_written: A handler that makes several commits sets this after the first, so that a
-            later error does not claim that nothing was written.
+        may_have_written: Whether an error must not claim that nothing was written. Each commit sets
+            it. A handler does so only for writes that another task commits for it.
     """
 
     client: AsyncStatehouse
@@ -64,7 +64,8 @@ class Call:
         handler: `async def handler(caller: Caller, request: Request) -> Response`. Its types and
             docstring are the OpenAPI entry. It raises the SDK's errors, or a `GatewayError`.
         writes: Whether it can write. Unless it is `idempotent`, the handler must then commit at
-            most once for each `caller.idempotency_key`.
+            most once for each `caller.idempotency_key`. Forks, merges, removals and erasures do
+            so on their own; a transaction must be given the key.
         idempotent: Whether repeating it writes nothing twice, even without a key.
     """
 

@@ -262,9 +262,7 @@ export interface paths {
         put?: never;
         /**
          * Merge the changes of `source` into `target`, in one commit.
-         * @description A repeat finds those changes already merged.
-         *
-         *     Repeating this call is safe, so it needs no `Idempotency-Key`.
+         * @description A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`.
          */
         post: operations["agents_merge"];
         delete?: never;
@@ -284,9 +282,8 @@ export interface paths {
         put?: never;
         /**
          * Erase values permanently, from all history and all disks.
-         * @description A repeat also erases what was written in between, unless `before` is set.
-         *
-         *     Repeating this call is safe, so it needs no `Idempotency-Key`.
+         * @description A repeat with the same `Idempotency-Key` erases nothing. It returns the first `commit_ts`, and
+         *     the nodes' progress.
          */
         post: operations["agents_erase"];
         delete?: never;
@@ -403,10 +400,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /**
-         * Delete a LangGraph thread, and remove its agent unless that has other keys.
-         * @description Repeating this call is safe, so it needs no `Idempotency-Key`.
-         */
+        /** Delete a LangGraph thread, and remove its agent unless that has other keys. */
         post: operations["langgraph_threads_delete"];
         delete?: never;
         options?: never;
@@ -487,10 +481,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /**
-         * Remove a chat, if it exists. What its steps wrote to other agents stays.
-         * @description Repeating this call is safe, so it needs no `Idempotency-Key`.
-         */
+        /** Remove a chat, if it exists. What its steps wrote to other agents stays. */
         post: operations["chats_delete"];
         delete?: never;
         options?: never;
@@ -2741,6 +2732,8 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -2772,6 +2765,8 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -2951,6 +2946,8 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /** @description Such as "default". */
@@ -3076,6 +3073,8 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /** @description Such as "default". */

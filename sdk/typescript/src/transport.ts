@@ -220,6 +220,7 @@ export class Transport {
       }
     } catch (error) {
       const key = exchange.idempotencyKey;
+      if (error instanceof StatehouseError && error.reason === "AlreadyCommitted") throw error;
       throw mayHaveWritten && key !== undefined ? new OutcomeUnknownError(key, error) : error;
     }
   }

@@ -47,6 +47,13 @@ test.each([
   expect((await client.put("a", "k", 1, { idempotencyKey })).version).toBe(1);
 });
 
+test("a merge whose response was lost is reported as committed", async () => {
+  const client = connect({
+    fetch: withFaults(lostResponse, refuse(409, "AlreadyCommitted", "no")),
+  });
+  await expect(client.merge("b", "a")).rejects.toMatchObject({ reason: "AlreadyCommitted" });
+});
+
 test("the gateway's unknown outcome is passed on", async () => {
   const client = connect({ fetch: withFaults(refuse(500, "Internal", "unknown")) });
   await expect(client.put("a", "k", 1)).rejects.toThrow(OutcomeUnknownError);

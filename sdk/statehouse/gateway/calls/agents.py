@@ -1,18 +1,23 @@
 """`agents/*`: listing, forking, merging and erasing agents."""
 
-from hashlib import sha256
-from typing import Annotated, Final, TypedDict, cast
+from contextlib import suppress
+from typing import Annotated, TypedDict, cast
 
 import msgspec
 
-from statehouse import AgentExistsError, AsyncStatehouse, ErasureStatus, ForkPoint, FoundAgent
+from statehouse import (
+    AlreadyCommittedError,
+    ErasureStatus,
+    ForkPoint,
+    FoundAgent,
+    PermissionDeniedError,
+    TrimmedError,
+)
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, Write, point
 from statehouse.gateway.shapes import StoredValue
+from statehouse.models.events import ForkChange
 from statehouse.models.merge import StrategyName
-
-_KEY_DIGEST: Final = "idempotency_key.sha256"
-"""The entry of a fork's `extra` by which a repeated request recognizes it."""
 
 
 class ListAgentsRequest(Body):
@@ -68,29 +73,17 @@ class ForkRequest(Write):
 
 async def fork(caller: Caller, request: ForkRequest) -> ForkPoint:
     """Create an agent that starts with another's state and history, without copying them."""
-    metadata, digest = request.commit_metadata(), None
-    if caller.idempotency_key is not None:
-        digest = sha256(caller.idempotency_key.encode()).hexdigest()
-        metadata["extra"] = request.extra | {_KEY_DIGEST: digest}
-    names = request.agent_id, request.new_agent_id
+    client, names = caller.client, (request.agent_id, request.new_agent_id)
     try:
-        return await caller.client.fork(*names, point(request.at), **metadata)
-    except AgentExistsError:
-        if digest and (earlier := await _fork_with_key(caller.client, *names, digest)):
-            return earlier
+        return await client.fork(*names, point(request.at), **request.commit_metadata())
+    except AlreadyCommittedError as repeat:
+        forked_at = repeat.commit_ts
+        with suppress(PermissionDeniedError, TrimmedError):
+            events = client.replay(request.new_agent_id, forked_at, forked_at)
+            for event in [event async for event in events]:
+                if isinstance(change := event.operations[0].system_change, ForkChange):
+                    return ForkPoint(names[1], names[0], change.commit_ts, forked_at)
         raise
-
-
-async def _fork_with_key(
-    client: AsyncStatehouse, parent_id: str, agent_id: str, digest: str
-) -> ForkPoint | None:
-    ancestry = (await client.lineage(agent_id)).ancestry
-    if not ancestry or ancestry[0].parent_id != parent_id:
-        return None
-    created = ancestry[0].forked_at
-    events = [event async for event in client.replay(agent_id, created, created)]
-    is_same = any(event.metadata.extra.get(_KEY_DIGEST) == digest for event in events)
-    return ancestry[0] if is_same else None
 
 
 class MergeRequest(Write):
@@ -139,7 +132,7 @@ class Merge(TypedDict):
 async def merge(caller: Caller, request: MergeRequest) -> Merge:
     """Merge the changes of `source` into `target`, in one commit.
 
-    A repeat finds those changes already merged.
+    A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`.
     """
     result = await caller.client.merge(
         request.source,
@@ -174,14 +167,9 @@ class EraseRequest(Write):
 async def erase(caller: Caller, request: EraseRequest) -> ErasureStatus:
     """Erase values permanently, from all history and all disks.
 
-    A repeat also erases what was written in between, unless `before` is set.
+    A repeat with the same `Idempotency-Key` erases nothing. It returns the first `commit_ts`, and
+    the nodes' progress.
     """
-
-    def on_progress(_: ErasureStatus) -> None:
-        caller.may_have_written = True
-
-    # Each fork is erased in a commit of its own.
-    caller.may_have_written = request.forks and not request.dry_run
     return await caller.client.erase(
         request.agent_id,
         key=request.key,
@@ -192,7 +180,7 @@ async def erase(caller: Caller, request: EraseRequest) -> ErasureStatus:
         remove=request.remove,
         dry_run=request.dry_run,
         timeout=request.timeout,
-        on_progress=on_progress,
+        on_progress=lambda _: None,  # Otherwise a long wait is logged.
         **request.commit_metadata(),
     )
 
@@ -201,6 +189,6 @@ CALLS = [
     Call("agents/list", list_agents),
     Call("agents/find", find),
     Call("agents/fork", fork, writes=True),
-    Call("agents/merge", merge, writes=True, idempotent=True),
-    Call("agents/erase", erase, writes=True, idempotent=True),
+    Call("agents/merge", merge, writes=True),
+    Call("agents/erase", erase, writes=True),
 ]

@@ -127,5 +127,5 @@ async def delete(caller: Caller, request: ChatDeleteRequest) -> ChatDeleteRespon
 CALLS = [
     Call("chats/append", append, writes=True),
     Call("chats/read", read),
-    Call("chats/delete", delete, writes=True, idempotent=True),
+    Call("chats/delete", delete, writes=True),
 ]

@@ -330,7 +330,6 @@ async def delete_thread(caller: Caller, request: ThreadDeleteRequest) -> Done:
     saver = _saver(caller)
     await saver.adelete_thread(request.thread_id)
     if request.erase:
-        caller.may_have_written = True
         await saver.erase_deleted(request.thread_id)
     return Done()
 
@@ -379,5 +378,5 @@ CALLS: Final = [
     Call("langgraph/checkpoints/put", put, writes=True, idempotent=True),
     Call("langgraph/checkpoints/put_writes", put_writes, writes=True),
     Call("langgraph/checkpoints/delta_history", delta_history),
-    Call("langgraph/threads/delete", delete_thread, writes=True, idempotent=True),
+    Call("langgraph/threads/delete", delete_thread, writes=True),
 ]

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from statehouse import (
+    AlreadyCommittedError,
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
@@ -39,15 +40,21 @@ async def delete_thread(client: AsyncStatehouse, begin: Begin, thread: str) -> N
 
     async def attempt() -> None:
         tx = begin(client, thread, reason="thread deleted")
+        tx._mark_step("remove", thread)
         first = await tx.list_keys(thread, limit=1)
         last = await tx.list_keys(thread, limit=1, reverse=True)
         if not all(key.startswith(THREAD_KEYS) for key in first + last):
             await delete_thread_keys(client, begin, thread)
+            # That takes any number of commits, so an empty one tells a repeat that it is done.
+            done = client.begin_transaction(actor="langgraph", reason="thread deleted")
+            if done._mark_step("remove", thread):
+                await done.commit()
         elif first or await _is_emptied_thread(client, thread):
             tx.remove_agent(thread)
             await tx.commit()
 
-    await retry_conflicts(client, attempt)
+    with suppress(AlreadyCommittedError):
+        await retry_conflicts(client, attempt)
 
 
 async def _is_emptied_thread(client: AsyncStatehouse, agent_id: str) -> bool:
