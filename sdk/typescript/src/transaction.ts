@@ -1,5 +1,5 @@
 /** Serializable transactions, by optimistic concurrency control. */
-import { ConflictError, invalidRequest } from "./errors.js";
+import { ConflictError, invalidRequest, OutcomeUnknownError } from "./errors.js";
 import { checkedLimit, rangePages } from "./listing.js";
 import {
   type Entry,
@@ -57,6 +57,8 @@ export async function transact<Result>(
   const { attempts = 100, timeoutMs = transport.timeoutMs } = options;
   if (!(attempts >= 1)) throw invalidRequest(`attempts must be at least 1, not ${attempts}`);
   const deadline = performance.now() + timeoutMs;
+  // Shared by all attempts, so that at most one of them commits.
+  const idempotencyKey = options.idempotencyKey ?? crypto.randomUUID();
   for (let attempt = 1; ; attempt++) {
     const tx = new Attempt(transport, options);
     let result: Result;
@@ -66,7 +68,7 @@ export async function transact<Result>(
       tx.finish();
     }
     try {
-      await tx.commit(options);
+      await tx.commit({ ...options, idempotencyKey });
       return result;
     } catch (error) {
       const pauseMs = backoffMs(attempt - 1) * Math.random();
@@ -155,7 +157,15 @@ class Attempt implements Transaction {
     if (operations.length === 0) return;
     const read_set = { keys: [...this.#keys.values()], ranges: [...this.#ranges.values()] };
     const request = { operations, read_set, reads: this.#hits, ...metadataOf(options) };
-    await this.#transport.call("commit", request, options);
+    try {
+      await this.#transport.call("commit", request, options);
+    } catch (error) {
+      // The node checks the idempotency key before the read set, so no earlier request has
+      // committed. One that is still on its way has the same outdated reads.
+      const isConflict =
+        error instanceof OutcomeUnknownError && error.cause instanceof ConflictError;
+      throw isConflict ? error.cause : error;
+    }
   }
 
   async #range(name: "state/scan" | "state/keys", agentId: string, range: KeyRange) {

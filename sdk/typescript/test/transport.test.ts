@@ -54,6 +54,26 @@ test("a merge whose response was lost is reported as committed", async () => {
   await expect(client.merge("b", "a")).rejects.toMatchObject({ reason: "AlreadyCommitted" });
 });
 
+test.each([false, true])(
+  "transact settles a lost commit that another has overtaken (it had committed: %s)",
+  async (hasCommitted) => {
+    const other = connect();
+    let late = async () => new Response();
+    const overtaken: Fault = async (send) => {
+      late = send;
+      if (hasCommitted) await (await send()).text();
+      await other.put("a", "k", ((await other.get<number>("a", "k")) ?? 0) + 10);
+      throw new TypeError("fetch failed");
+    };
+    const fetch = withFaults((send) => send(), overtaken);
+    await connect({ namespace: other.namespace, fetch }).transact(async (tx) => {
+      tx.put("a", "k", ((await tx.get<number>("a", "k")) ?? 0) + 1);
+    });
+    await (await late()).text();
+    expect(await other.getState("a", "k")).toMatchObject({ value: 11, version: 2 });
+  },
+);
+
 test("the gateway's unknown outcome is passed on", async () => {
   const client = connect({ fetch: withFaults(refuse(500, "Internal", "unknown")) });
   await expect(client.put("a", "k", 1)).rejects.toThrow(OutcomeUnknownError);
