@@ -18,12 +18,13 @@ from types import ModuleType
 from typing import Final
 
 from scripts.bench import chart, machine, pages, tables
-from scripts.bench.errors import SaturatedError
+from scripts.bench.errors import SaturatedError, SkippedError
 from scripts.bench.results import Report
 from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
     "conversations": "a LangGraph turn in conversations of 10 to 500 turns",
+    "typescript": "a LangGraph.js turn through the gateway; needs Node.js",
     "agents": "1,000 LangGraph agents that pause between turns",
     "fleet": "commits and gets of 64 independent clients",
     "tls": "commits of 64 independent clients, with and without TLS",
@@ -92,6 +93,9 @@ def _run_section(name: str, section: ModuleType, options: argparse.Namespace) ->
     started_s = time.monotonic()
     try:
         report = _measure(section, options)
+    except SkippedError as error:
+        log(f"skipping {name}: {error}")
+        return True
     except SaturatedError as error:
         log(f"{name} is not published: {error}")
         return False

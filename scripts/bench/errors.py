@@ -7,3 +7,7 @@ class BenchmarkError(Exception):
 
 class SaturatedError(BenchmarkError):
     """A sample of latencies was taken while all CPUs were busy, and is not published."""
+
+
+class SkippedError(Exception):
+    """A section needs a program that is not installed. The message says what to install."""
