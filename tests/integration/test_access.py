@@ -15,6 +15,7 @@ from statehouse._session.endpoints import Endpoints
 from statehouse._transport import channel
 from statehouse._values.formatting import format_ts
 from statehouse.cli.main import run
+from statehouse.integrations.chat import Chat
 from statehouse.models.events import CursorChange, LabelChange
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
@@ -64,6 +65,36 @@ def denied(call, *arguments, **options):
         error = error.cause
     assert isinstance(error, PermissionDeniedError)
     return f"{error.user} {error.verb} {error.scope}"
+
+
+def test_a_chat_step_and_its_attribution_respect_permissions(secure):
+    own = Grant.on("shop/chat/ben", "read", "write")
+    secure.create_user("ben-bot", own, Grant.on("shop/policy", "read"))
+    with (
+        secure.client(namespace="shop") as admin,
+        secure.client("ben-bot", namespace="shop") as bot,
+    ):
+        with Chat("eve", admin).step() as step:
+            step.put("policy", "limit", 1000)
+            step.append({"role": "user", "content": "private"})
+        for chat in (Chat("cy", admin), Chat("ben", bot)):
+            with chat.step() as step:
+                step.get("policy", "limit")
+                step.append({"role": "assistant", "content": chat.agent_id})
+        step = chat.step()
+        step.put("policy", "limit", 5)
+        step.append({"role": "assistant", "content": "saved"})
+        assert denied(step.commit) == "ben-bot write shop/policy"
+        assert denied(Chat("eve", bot).messages) == "ben-bot read shop/chat/eve"
+        assert denied(Chat("ben", bot, erase_on_delete=True).delete).startswith("ben-bot erase")
+        (key,) = chat.read().keys
+
+        impact = conversations.impact(bot, "policy", "limit")
+        writer = conversations.written_by(bot, "policy", "limit")
+        assert [reader.answer.text for reader in impact.readers] == ["chat/ben"]
+        assert (writer.agent_id, writer.steps) == ("policy", ())
+        seen = repr((impact, writer, bot.explain("chat/ben", key)))
+        assert [text for text in ("private", "chat/eve", "chat/cy") if text in seen] == []
 
 
 @pytest.mark.usefixtures("transport")

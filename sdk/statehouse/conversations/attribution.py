@@ -4,10 +4,11 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime
+from itertools import takewhile
 from typing import Any, Final, NamedTuple, cast
 
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
-from statehouse.conversations.decoders import installed, is_framework_key
+from statehouse.conversations.decoders import Decoder, decoder_of, installed, is_framework_key
 from statehouse.conversations.model import (
     INPUT,
     STORE_WRITES,
@@ -181,7 +182,9 @@ async def written_by(
     decoded = await _decode(client, commits)
     own, *causes = _with_steps(commits, decoded)
     if own.steps:
-        return own
+        decoder = cast("Decoder", decoder_of(decoded[own.commit_ts].framework))
+        is_author = decoder.owns(agent_id, key) or decoder.steps_wrote_other_keys(own.metadata)
+        return own if is_author else replace(own, steps=())
     return _calling_step(own, causes, decoded) or await _listing_step(client, own, address) or own
 
 
@@ -422,16 +425,37 @@ async def _steps_from(client: Client, reader: AgentCommit) -> AsyncGenerator[Ste
     for step in reader.steps:
         yield step
     client, path = client.with_options(namespace=reader.namespace), reader.steps[-1].path
-    after, options = reader.commit_ts, {"limit": _FOLLOWING_COMMITS_PER_PAGE, "preview_bytes": 0}
+    async with aclosing(_pages_after(client, reader)) as pages:
+        async for events in pages:
+            kept = list(takewhile(lambda event: not _undoes(event, reader), events))
+            keys = {event.commit_ts: [row.key for row in event.operations] for event in kept}
+            for commit in (await decode_keys(client, reader.agent_id, keys)).values():
+                for step in commit.steps:
+                    if step.path in ("", path) or path.startswith(f"{step.path}|"):
+                        yield step
+            if len(kept) < len(events):
+                return
+
+
+def _undoes(event: ReplayEvent, reader: AgentCommit) -> bool:
+    """Whether a commit removes a reader's message, so that no later answer is based on it."""
+    return any(row.deleted and row.key == reader.steps[-1].id for row in event.operations)
+
+
+async def _pages_after(
+    client: Client, commit: AgentCommit
+) -> AsyncGenerator[list[ReplayEvent], None]:
+    """Yield the later events of a commit's agent, but not those of one that reused its name."""
+    start, end = commit.commit_ts, None
     for _ in range(_FOLLOWING_COMMITS_MAX // _FOLLOWING_COMMITS_PER_PAGE):
-        events = client.replay(reader.agent_id, after + 1, **cast("dict[str, Any]", options))
-        keys = {
-            event.commit_ts: [row.key for row in event.operations] async for event in each(events)
-        }
-        for commit in (await decode_keys(client, reader.agent_id, keys)).values():
-            for step in commit.steps:
-                if step.path in ("", path) or path.startswith(f"{step.path}|"):
-                    yield step
-        if len(keys) < _FOLLOWING_COMMITS_PER_PAGE:
+        stream = client.replay(
+            commit.agent_id, start, end, limit=_FOLLOWING_COMMITS_PER_PAGE + 1, preview_bytes=0
+        )
+        events = [event async for event in each(stream)]
+        if events and events[0].commit_ts != start:
+            end = events[0].commit_ts - 1  # A replay shows the generation at its end.
+            continue
+        yield events[1:]
+        if len(events) <= _FOLLOWING_COMMITS_PER_PAGE:
             return
-        after = max(keys)
+        start = events[-1].commit_ts

@@ -66,6 +66,10 @@ class Decoder(ABC):
         """Return which steps of a commit can have made a write that links to that commit."""
         return steps
 
+    def steps_wrote_other_keys(self, commit: Metadata) -> bool:
+        """Return whether a commit's steps also wrote those of its keys that `owns` rejects."""
+        return True
+
     async def thread_id(self, source: Source) -> str:
         """Return the framework's id of the thread in an agent. Called for every listed thread."""
         return source.agent_id

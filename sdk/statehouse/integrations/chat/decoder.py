@@ -11,7 +11,8 @@ from statehouse.conversations.formats import messages_of
 from statehouse.conversations.model import INPUT, Interrupt, Message, ResumePoint, Step
 from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse.conversations.source import Source
-from statehouse.integrations.chat.layout import FRAMEWORK, ITEMS, Details, batch_of
+from statehouse.integrations.chat.layout import FRAMEWORK, HAS_WRITES, ITEMS, Details, batch_of
+from statehouse.models.events import Metadata
 
 _LOOKBACK_ITEMS: Final = (2, 16, 256)
 """How far to look for the call of a tool result, in each attempt."""
@@ -44,6 +45,10 @@ class ChatDecoder(SessionDecoder):
             return []
         entries, _ = await self.scan(source, ITEMS, 1, None)
         return [""] if entries else []
+
+    def steps_wrote_other_keys(self, commit: Metadata) -> bool:
+        """A load or a rollback also writes messages and other keys in one commit."""
+        return HAS_WRITES in commit.extra
 
     async def thread_id(self, source: Source) -> str:
         if is_shortened(source.agent_id):

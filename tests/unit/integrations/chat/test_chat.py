@@ -285,6 +285,41 @@ def test_explain_leads_from_the_answer_to_a_read_and_impact_leads_back(statehous
     assert (reader.steps[-1].tools, reader.answer.text) == (("refund",), "refunded")
 
 
+@pytest.mark.parametrize("undo", ["pop", "rollback", "delete"])
+def test_what_is_said_after_a_read_was_undone_is_not_its_answer(statehouse, chat, undo):
+    statehouse.put("policy", "limit", 1000)
+    asked_at = chat.append(user("refund")).commit_ts
+    with chat.step() as step:
+        step.get("policy", "limit")
+        step.append(call("refund"), result())
+    chat.append(assistant("refunded"))
+    for _ in range(2):
+        match undo:
+            case "pop":
+                while len(chat.messages()) > 1:
+                    chat.pop()
+            case "rollback":
+                statehouse.rollback("chat/ben", asked_at)
+            case "delete":
+                chat.delete()
+        chat.append(assistant("How can I help?"))
+    (reader,) = conversations.impact(statehouse, "policy", "limit").readers
+    assert reader.answer.text == "refunded"
+
+
+def test_a_rollback_is_not_attributed_to_the_steps_that_it_restores(statehouse, chat):
+    asked_at = chat.append(user("remember me")).commit_ts
+    with chat.step() as step:
+        step.put("chat/ben", "summary", "likes tea")
+        step.append(call("remember"), result())
+    last = chat.append(user("something else"), call("other"), result())
+    statehouse.rollback("chat/ben", asked_at)
+    statehouse.rollback("chat/ben", last.commit_ts)
+    assert conversations.written_by(statehouse, "chat/ben", "summary", 1).steps[-1].tools
+    assert conversations.written_by(statehouse, "chat/ben", "summary").steps == ()
+    assert conversations.written_by(statehouse, "chat/ben", last.last_key).steps
+
+
 def test_the_code_of_a_fork_continues_it(statehouse, chat):
     chat.append(user("a"))
     chat.append(assistant("b"))
