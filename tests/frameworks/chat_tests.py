@@ -1,12 +1,16 @@
 """Chats with the objects of the providers' SDKs, with the documented recipes, and with `forget`."""
 
 import ast
+import json
+import warnings
 from datetime import UTC, datetime
 from inspect import CO_COROUTINE
 from pathlib import Path
 
 import anthropic
+import httpx2
 import openai
+import pydantic
 import pytest
 from agents import Agent, ModelResponse, RunContextWrapper, Runner, Usage, function_tool
 from agents.tracing import set_tracing_disabled
@@ -42,18 +46,52 @@ async def run_recipe(page, marker, **names):
     return names
 
 
-def test_the_objects_of_the_sdks_are_stored_as_the_provider_sent_them(statehouse):
-    completions, claude = FORMATS["openai-completions"][1], FORMATS["anthropic"][1]
-    item = FORMATS["openai-responses"][2]
-    blocks = anthropic.types.Message.construct(**claude).content
-    assert isinstance(blocks[1], anthropic.types.ToolUseBlock)
-    chat = Chat("ben", statehouse)
-    chat.append(
-        openai.types.chat.ChatCompletionMessage.model_validate(completions),
-        ResponseFunctionToolCall.model_validate(item),
-        {"role": "assistant", "content": blocks},
-    )
-    assert chat.messages() == [completions, item, claude]
+class Provider:
+    """Connects an SDK's client to a fixed response, and keeps the bodies of its requests."""
+
+    def __init__(self, response):
+        self.requests = []
+
+        def respond(request):
+            self.requests.append(json.loads(request.content))
+            return httpx2.Response(200, json=response)
+
+        transport = httpx2.MockTransport(respond)
+        self.options = {"api_key": "none", "http_client": httpx2.Client(transport=transport)}
+
+
+class Verdict(pydantic.BaseModel):
+    refund: bool
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # From the SDK's own request.
+@pytest.mark.parametrize("name", ["openai-completions", "openai-responses", "anthropic"])
+def test_an_sdk_sends_the_same_for_stored_messages_as_for_its_own_objects(statehouse, name):
+    def ask(messages):
+        if name == "anthropic":
+            create = anthropic.Anthropic(**provider.options).messages.create
+            content = create(model="m", max_tokens=9, messages=messages).content
+            return [{"role": "assistant", "content": content}]
+        client = openai.OpenAI(**provider.options)
+        if name == "openai-responses":
+            return client.responses.create(model="m", input=messages).output
+        reply = client.chat.completions.parse(model="m", messages=messages, response_format=Verdict)
+        return [reply.choices[0].message]
+
+    message = FORMATS["openai-completions"][1] | {"content": '{"refund": true}', "refusal": None}
+    responses = {
+        "openai-completions": {"choices": [{"finish_reason": "tool_calls", "message": message}]},
+        "openai-responses": {"output": [FORMATS["openai-responses"][2]]},
+        "anthropic": FORMATS["anthropic"][1],
+    }
+    provider, chat = Provider(responses[name]), Chat("ben", statehouse)
+    replies = ask([])
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        chat.append(*replies)
+    ask(replies)
+    ask(chat.messages())
+    assert provider.requests[1] == provider.requests[2]
+    assert conversations.read(statehouse, "chat/ben").messages[0].tool_calls[0].name == "refund"
 
 
 async def test_the_step_of_an_openai_session_records_what_its_tools_read(client):

@@ -77,9 +77,10 @@ def _as_json(value: Any, path: Path, binary: list[Path]) -> Any:
             return [_as_json(part, (*path, index), binary) for index, part in enumerate(value)]
         case _ if callable(getattr(value, "model_dump", None)):
             # As the SDKs of OpenAI and Anthropic do when such an object is passed back to them.
+            # The result of their `parse` does not match its own annotations, hence no warnings.
             exclude = getattr(value, "__api_exclude__", None)
             fields = value.model_dump(
-                mode="json", by_alias=True, exclude_unset=True, exclude=exclude
+                mode="json", by_alias=True, exclude_unset=True, exclude=exclude, warnings=False
             )
             return _as_json(fields, path, binary)
     problem = "a name that is not a string" if isinstance(value, Mapping) else type(value).__name__
