@@ -6,7 +6,7 @@ everything, and builds its transaction only to commit.
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Final, Unpack, cast
+from typing import Any, Final, Unpack
 
 from statehouse import (
     AlreadyCommittedError,
@@ -219,7 +219,7 @@ class BaseStep:
         finally:
             # Until a transaction was sent, an error must not lose what the model has produced.
             self._is_open = self.result is None and self._tx is None
-        return cast("ChatCommit", self.result)
+        return self.result
 
     async def _commit_once(self, client: AsyncStatehouse) -> ChatCommit:
         try:
