@@ -446,11 +446,12 @@ async def _pages_after(
     client: Client, commit: AgentCommit
 ) -> AsyncGenerator[list[ReplayEvent], None]:
     """Yield the later events of a commit's agent, but not those of one that reused its name."""
-    start, end = commit.commit_ts, None
+    start, end, step_id = commit.commit_ts, None, commit.steps[-1].id
+    # Retention trims a session's attributes but not its items, whose replay thus stays complete.
+    prefix = step_id[: step_id.find("/") + 1] if step_id in commit.keys else ""
+    options: dict[str, Any] = {"limit": _FOLLOWING_COMMITS_PER_PAGE + 1, "preview_bytes": 0}
     for _ in range(_FOLLOWING_COMMITS_MAX // _FOLLOWING_COMMITS_PER_PAGE):
-        stream = client.replay(
-            commit.agent_id, start, end, limit=_FOLLOWING_COMMITS_PER_PAGE + 1, preview_bytes=0
-        )
+        stream = client.replay(commit.agent_id, start, end, prefix=prefix, **options)
         events = [event async for event in each(stream)]
         if events and events[0].commit_ts != start:
             end = events[0].commit_ts - 1  # A replay shows the generation at its end.

@@ -10,6 +10,7 @@ from uuid import uuid4
 import msgspec
 import pytest
 from statehouse.conversations.source import Source
+from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph.decoder.serialization import loads, message_of, split_items
 from statehouse.testing import Server
 
@@ -200,6 +201,10 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
         with Statehouse(node.url) as client:
             load_recording(client, *CHAT_AGENTS)
             expected = texts(conversations.read(client, "chat-list"))
+            client.put("policy", "limit", 100)
+            with Chat("ben", client).step() as step:
+                step.append({"role": "user", "content": str(step.get("policy", "limit"))})
+            Chat("ben", client).append({"role": "assistant", "content": "refunded"})
             client.retention.set(versions=1)
         node.kill()
         node.clock_offset_s = 2 * 24 * 3600
@@ -214,6 +219,8 @@ def test_trimmed_history_leaves_the_current_messages(tmp_path):
             for agent in CHAT_AGENTS:
                 assert texts(conversations.read(client, agent)) == expected
                 assert conversations.decode_commits(client, agent, client.replay(agent))
+            (reader,) = conversations.impact(client, "policy", "limit").readers
+            assert reader.answer.text == "refunded"
 
 
 def test_a_removed_session_has_no_conversation(client):
