@@ -4,6 +4,7 @@ import os
 from contextlib import suppress
 from functools import cache
 from importlib import metadata
+from pathlib import Path
 
 from statehouse._shared.version import __version__
 
@@ -16,7 +17,7 @@ def version() -> str:
     with suppress(metadata.PackageNotFoundError):
         installed = metadata.distribution(DISTRIBUTION)
         # An editable install has no files, and keeps its version when the checkout is updated.
-        if installed.locate_file("statehouse_server").exists():
+        if Path(str(installed.locate_file("statehouse_server"))).exists():
             return installed.version
     return __version__
 
