@@ -135,6 +135,7 @@ nav:
       - metrics.md
       - limits.md
       - platforms.md
+      - compatibility.md
       - conformance.md
   - Operations:
       - operations.md

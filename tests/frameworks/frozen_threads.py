@@ -1,6 +1,10 @@
 """Writes each integration's data for tests/compat/freeze.py, in a namespace named after it."""
 
 import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
 
 from google.adk.memory.memory_entry import MemoryEntry
 from google.genai import types
@@ -9,6 +13,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
+from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.mcp_server.graph import Graph
@@ -22,6 +27,11 @@ INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "model": "bag-
 MEMORIES = ("memories", "ada")
 LONG_NAME = "a long name " * 100
 LARGE_MESSAGE = "a pasted document " * 70_000
+CHAT = [
+    {"role": "user", "content": [{"text": "parcel is lost"}, {"image": {"bytes": b"\x89PNG"}}]},
+    {"role": "assistant", "content": [{"type": "tool_use", "id": "c", "name": "pay", "input": {}}]},
+    {"role": "tool", "tool_call_id": "c", "content": "paid"},
+]
 
 
 def encrypting_saver(client):
@@ -48,6 +58,7 @@ def write_langgraph(client):
         data.refund_graph(saver, channel).invoke(question, data.config(f"waiting-{channel}"))
     data.chat(saver, "chat-delta", 6, "delta", durability="exit")
     data.chat(saver, LONG_NAME, 1)
+    data.chat(saver, "store/memories", 1)
     data.chat(encrypting_saver(client), "encrypted", 1)
     data.chat_graph(saver).invoke({"messages": [LARGE_MESSAGE]}, data.config("large"))
     data.nested(saver, "nested")
@@ -56,6 +67,18 @@ def write_langgraph(client):
     store.put(MEMORIES, LONG_NAME, {"text": "allergic to peanuts"})
     config = data.config("remembering") | {"metadata": {"user_id": "ada"}, "tags": ["support"]}
     memory_graph(client).invoke({"messages": ["any pets?"]}, config)
+
+
+def write_chat(client):
+    client.put("policy", "limit", 80)
+    chat = Chat("ben", client, metadata={"user_id": "ben"}, tags=["support"])
+    chat.append(CHAT[0], idempotency_key="message-1")
+    with chat.step(run_id="refund") as step:
+        step.put("orders", "1043", {"refunded": step.get("policy", "limit")})
+        step.append(*CHAT[1:])
+    chat.append({"role": "user", "content": "taken back"})
+    chat.pop()
+    Chat(LONG_NAME, client).append({"role": "user", "content": LARGE_MESSAGE})
 
 
 def write_memory_tool(client):
@@ -93,12 +116,24 @@ async def write_async(url):
             await writer(client)
 
 
+def write_typescript(url, now):
+    subprocess.run(
+        ["node", "--import", "tsx", "test/langgraph/frozen-threads.ts", url, now.isoformat()],
+        cwd=Path(__file__).parents[2] / "sdk/typescript",
+        env=os.environ | {"STATEHOUSE_PYTHON": sys.executable},
+        check=True,
+        timeout=300,
+    )
+
+
 def write(url, now):
     """`now` is the time to which the clocks were set."""
     for namespace, writer in (
+        ("chat", write_chat),
         ("langgraph", write_langgraph),
         ("anthropic_memory", write_memory_tool),
     ):
         with Statehouse(url, namespace) as client:
             writer(client)
     asyncio.run(write_async(url))
+    write_typescript(url, now)

@@ -1,7 +1,8 @@
 """The version of the layout in which an integration stores its data.
 
 A record without a version has layout 1, the only one so far. A later layout must name itself in the
-records that it writes, so that this release rejects them instead of misreading them.
+records that it writes, so that this release rejects them instead of misreading them. See
+docs/compatibility.md#formats.
 """
 
 from collections.abc import Mapping

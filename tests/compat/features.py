@@ -1,0 +1,196 @@
+"""Uses every feature that stores something, for freeze.py. A new feature gets a few lines here."""
+
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+from statehouse._calls import uploads
+from statehouse._values import manifests
+from statehouse_proto.v2 import state_pb2
+
+from statehouse import (
+    Attached,
+    ConflictError,
+    Grant,
+    Ownership,
+    Queue,
+    Quota,
+    Statehouse,
+    recorder,
+)
+from tests.helpers.embeddings import EMBEDDER
+from tests.helpers.waiting import eventually
+
+LARGE_TEXT = "A manual that does not fit into one part. " * 30_000
+ODD_KEY = "ünïcode, % and 🙂"
+TEN_YEARS = timedelta(days=3650)
+DAY = timedelta(days=1)
+
+
+def write_first_commits(client: Statehouse) -> None:
+    client.put("policy", "limit", {"amount": 80}, actor="ops", reason="launch")
+    client.put("scout", "goal", "water")
+    client.labels.set("scout", "start")
+
+
+def write_first_day(client: Statehouse) -> None:
+    for write in (_values, _provenance, _branches, _timers, _coordination, _retained_history):
+        write(client)
+
+
+def _values(client: Statehouse) -> None:
+    with client.begin_transaction() as tx:
+        tx.put("scout", "goal", {"find": "food", "tries": [2**63, -1, 0.5, None, True]})
+        tx.put("scout", "photo", bytes(range(256)), if_absent=True)
+        tx.put("scout", ODD_KEY, "")
+        tx.put("scout", "note", "temporary")
+        tx.append("scout", "log/", "left camp")
+        tx.increment("scout", "steps", 3)
+        tx.create("scout", "name", "Scout")
+        tx.put("scout", "greeting", "in another namespace", namespace="other")
+        tx.label("scout", "fed")
+    client.create("scout", "name", "skipped")
+    client.delete("scout", "note")
+    client.labels.set("scout", "mistake")
+    client.labels.delete("scout", "mistake")
+    client.append("scout", "log/", "paid once", idempotency_key="payment-1")
+    client.put("library", "manual", Attached(LARGE_TEXT, b"index"))
+    client.put("library", "scan", bytes(1_100_000))
+    with suppress(ConflictError), client.begin_transaction() as tx:
+        tx.put("library", "scan", bytes(1_100_001), if_version=7)
+    client.put("ada", "memory/1", EMBEDDER.embed("walks her dog"))
+    client.put("ada", "memory/2", "allergic to peanuts")
+    client.backfill_embeddings("ada", EMBEDDER)
+    client.set_attributes("scout", {"user": "ada", "tag": ["north", "dry"]}, sort_key=7)
+    with client.begin_transaction() as tx:
+        tx.update_attributes("scout", set={"tier": "gold"}, add={"tag": ["far"]})
+        tx.own("diary", Ownership("diary", ["day/*"], history=["day/"]))
+        tx.put("diary", "day/1", "dry")
+
+
+def _provenance(client: Statehouse) -> None:
+    limit = client.get_state("policy", "limit")
+    metadata = {"actor": "bot", "reason": "refund", "run_id": "refund-1", "tool_call_id": "c1"}
+    with client.begin_transaction(caused_by=1, extra={"model": "scripted"}, **metadata) as tx:
+        tx.get("scout", "goal")
+        tx.scan_prefix("scout", "log/")
+        tx.require("ada", "memory/1", unchanged_since=client.head().commit_ts)
+        tx.observe("policy", limit, rank=1)
+        tx.link("ada", "memory/")
+        tx.put("orders", "1043", {"refunded": 80})
+    client.put("policy", "limit", {"amount": 50}, actor="ops")
+
+
+def _branches(client: Statehouse) -> None:
+    client.fork("scout", "scout-2")
+    client.put("scout-2", "route", "north")
+    client.delete("scout-2", "steps")
+    client.merge("scout-2", "scout")
+    client.revert("scout-2", client.put("scout-2", "route", "south"))
+    client.fork("scout-2", "scout-3")
+    client.put("scout-3", "route", "west")
+    client.rollback("scout-3", client.head().commit_ts - 1)
+    for name in ("retired", "reused"):
+        client.put(name, "generation", 1)
+        client.fork(name, f"{name}-fork")
+        client.remove_agent(name)
+    client.put("reused", "generation", 2)
+    client.put("eve", "card", "erased card")
+    client.put("eve", "scan", b"erased scan " * 100_000)
+    client.set_attributes("eve", {"user": "eve"})
+    client.fork("eve", "eve-2")
+    client.put("ben", "card", "erased card")
+    client.put("ben", "name", "Ben")
+
+
+def _timers(client: Statehouse) -> None:
+    client.put("cache", "expired", 1, ttl=timedelta(hours=1))
+    client.put("cache", "touched", 2, ttl=TEN_YEARS)
+    client.touch("cache", "touched")
+    # The lease and the upload are abandoned.
+    client.lease("jobs", "expired", timedelta(hours=1), holder="worker-1").acquire()
+    value = state_pb2.UploadValue(
+        namespace="default", agent_id="library", key="draft", manifest=manifests.encode(b"1", False)
+    )
+    client._session.run(uploads.upload, [uploads.LargeValue(value, b"1")])
+
+
+def _coordination(client: Statehouse) -> None:
+    with client.lease("jobs", "released", 30, holder="worker-1") as lease:
+        acquired_s = lease.renewed_s
+        with client.begin_transaction() as tx:
+            tx.require(lease)
+            tx.put("jobs", "report", "fenced")
+        eventually(lambda: lease.renewed_s > acquired_s, description="a renewal")
+    with client.subscribe("mailer", "scout", start=0) as subscription:
+        subscription.ack(next(iter(subscription)))
+
+    client.effect("billing", "run-1", "charge", lambda: {"receipt": 17}, arguments={"amount": 80})
+    with suppress(TimeoutError):
+        client.effect("billing", "run-1", "declined", _fail, failures=(TimeoutError,))
+    with suppress(TimeoutError):
+        client.effect("billing", "run-1", "unknown", _fail)
+
+    queue = Queue(client, "tasks", attempts=1)
+    queue.put("dead")
+    with suppress(TimeoutError), queue.claim():
+        _fail()
+    queue.put("ready")
+    queue.put("delayed", delay=30 * DAY)
+
+    with recorder.record("recorded", "trip", client=client):
+        recorded_agent()
+
+
+def _fail() -> None:
+    raise TimeoutError("no response")
+
+
+@recorder.tool
+def weather(city: str) -> dict[str, object]:
+    return {"city": city, "degrees": 31}
+
+
+def recorded_agent() -> list[object]:
+    return [weather("Rome"), recorder.now().isoformat(), recorder.random_numbers().random()]
+
+
+def _retained_history(client: Statehouse) -> None:
+    sensors = client.with_options(namespace="sensors")
+    for reading in range(6):
+        sensors.put("probe", "reading", reading)
+        if reading == 1:
+            sensors.labels.set("probe", "pinned")
+    sensors.retention.set(agents="probe", versions=2, max_age=DAY)
+
+
+def write_last_day(client: Statehouse) -> None:
+    """The first day's timers are due, and its history is old enough to trim."""
+    sensors = client.with_options(namespace="sensors")
+    eventually(
+        lambda: any(version.trimmed for version in sensors.history("probe", "reading")),
+        description="a retention pass",
+    )
+    client.lease("jobs", "held", DAY, holder="worker-2").acquire()
+    client.claim("claimed", DAY, holder="worker-2").acquire()
+
+
+def erase(client: Statehouse) -> None:
+    client.erase("eve", everything=True, forks=True, remove=True, reason="asked to be forgotten")
+    client.erase("ben", key="card")
+
+
+def write_access(admin: Statehouse) -> str:
+    """Return the token of the user `bot`."""
+    grants = [Grant.on("default/bot*", "read", "write"), Grant.on("other/scout", "read")]
+    admin.auth.set_role("bots", grants, Quota(1000, 2000, 3_000_000, 4))
+    admin.auth.set_user("bot", ["bots"])
+    admin.auth.create_token("bot", expires_at=datetime(2035, 1, 1, tzinfo=UTC))
+    admin.auth.revoke_certificate("c0ffee")
+    return admin.auth.create_token("bot")
+
+
+def change_access(admin: Statehouse) -> None:
+    admin.auth.set_role("auditors", [Grant.on("*", "read")])
+    admin.auth.set_user("former", ["auditors"])
+    admin.auth.remove_user("former")
+    admin.auth.revoke_certificates_before("user/former", datetime(2025, 1, 1, tzinfo=UTC))

@@ -1,0 +1,155 @@
+"""The data that each release wrote, which all later releases must read. See freeze.py."""
+
+import dataclasses
+import json
+import os
+import tarfile
+import time
+from collections.abc import Iterator, Mapping
+from datetime import datetime, timedelta
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+from statehouse import Statehouse, conversations
+from tests.helpers.embeddings import EMBEDDER
+
+DIRECTORY = Path(__file__).parents[1] / "data" / "formats"
+RELEASES = ("0.3.0",)
+
+_SHOWN_BYTES_MAX = 200
+_real_time_ns = time.time_ns
+_CLOCK = """\
+import time
+real_time_ns = time.time_ns
+time.time_ns = lambda: real_time_ns() + {offset_ns}
+"""
+
+
+class Frozen:
+    """A copy of a release's archive, which a test may change."""
+
+    def __init__(self, release: str, path: Path) -> None:
+        self.path = path
+        with tarfile.open(DIRECTORY / release / "data.tar.xz") as archive:
+            archive.extractall(path, filter="tar")
+        self.facts = self.json("facts.json")
+        self.written_at = datetime.fromisoformat(self.facts["written_at"])
+
+    def json(self, name: str) -> Any:
+        return json.loads((self.path / name).read_text("utf-8"))
+
+    def set_clock(self, monkeypatch: Any, later: timedelta = timedelta(minutes=1)) -> None:
+        """Make the data this old, whatever today's date is."""
+        set_clock(monkeypatch, self.path / "clock", self.written_at + later)
+
+
+def set_clock(monkeypatch: Any, scratch: Path, now: datetime, startup_code: str = "") -> None:
+    """Set the wall clock of this process, and of the Python processes that it starts."""
+    offset_ns = int(now.timestamp() * 1e9) - _real_time_ns()
+    monkeypatch.setattr(time, "time_ns", lambda: _real_time_ns() + offset_ns)
+    # A new directory each time, because Python would reuse the bytecode of an equally large file.
+    directory = scratch / str(offset_ns)
+    directory.mkdir(parents=True)
+    (directory / "sitecustomize.py").write_text(_CLOCK.format(offset_ns=offset_ns) + startup_code)
+    monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+
+
+def contents(client: Statehouse) -> dict[str, Any]:
+    """Read everything through the public API, as JSON."""
+    namespaces = {
+        name: _namespace(client.with_options(namespace=name)) for name in client.list_namespaces()
+    }
+    access = client.auth.describe()
+    return _plain(
+        {
+            "namespaces": namespaces,
+            "access": {name: getattr(access, name) for name in ("users", "roles")},
+            "audit log": client.auth.audit_log(),
+            "found": client.find_agents({"user": "ada"}),
+            "similar": [
+                hit.key for hit in client.search("ada", "hound", embedder=EMBEDDER, mode="semantic")
+            ],
+            "run": list(client.replay(run_id="refund-1")),
+            "caused": list(client.replay(caused_by=1)),
+            "explanation": client.explain("orders", "1043"),
+            "impact": client.impact("policy", "limit", 1),
+            "blame": client.blame("scout"),
+            "at a label": client.snapshot("scout", at="start").records,
+            "unknown effects": client.effects.list_unknown("billing"),
+        }
+    )
+
+
+def _namespace(client: Statehouse) -> dict[str, Any]:
+    return {
+        "events": list(client.replay(with_proof=True)),
+        "agents": {name: _agent(client, name) for name in client.list_agents()},
+        "removed": client.list_agents(removed=True),
+        "threads": [
+            (thread.agent_id, thread.status) for thread in conversations.find_threads(client)
+        ],
+        "cursors": client.cursors.list(),
+        "leases": client.leases.list(),
+        "rules": client.retention.list(),
+    }
+
+
+def _agent(client: Statehouse, name: str) -> dict[str, Any]:
+    records = client.snapshot(name).records
+    result = {
+        "records": records,
+        "ttls": client.get_ttls(name, list(records)) if records else {},
+        "lineage": client.lineage(name),
+        "labels": client.labels.list(name),
+        "attributes": client.get_attributes(name),
+        "ownerships": client.ownerships.list(name),
+        "conversations": {
+            path: [
+                (message.role, message.text, [call.name for call in message.tool_calls])
+                for message in conversations.read(client, name, path=path).messages
+            ]
+            for path in conversations.list_paths(client, name)
+        },
+    }
+    if client.namespace == "default":
+        result["history"] = {key: list(client.history(name, key)) for key in records}
+    return result
+
+
+def _plain(value: Any) -> Any:
+    """Convert a result to JSON, with digests in place of long values."""
+    match value:
+        case bytes() | str() if len(value) > _SHOWN_BYTES_MAX:
+            data = value.encode(errors="surrogatepass") if isinstance(value, str) else value
+            return f"{len(value)} long, SHA-256 {sha256(data).hexdigest()}"
+        case bytes():
+            return f"bytes {value.hex()}"
+        case str() | datetime() | timedelta():
+            return f"{value}"
+        case Mapping():
+            return {str(name): _plain(part) for name, part in value.items()}
+        case list() | tuple():
+            return [_plain(part) for part in value]
+        case _ if dataclasses.is_dataclass(value):
+            # `served_at` describes the read, not the data.
+            names = [field.name for field in dataclasses.fields(value) if field.name != "served_at"]
+            return {name: _plain(getattr(value, name)) for name in names if name[0] != "_"}
+    return value
+
+
+def differences(expected: Any, actual: Any, path: str = "") -> Iterator[str]:
+    """Describe how a result differs from a frozen one. A later release may add fields."""
+    if isinstance(expected, dict) and isinstance(actual, dict):
+        # These hold data, not fields.
+        is_closed = path.endswith(("/agents", "/records", "/value", "/attributes"))
+        for name in expected | actual if is_closed else expected:
+            if name in expected and name in actual:
+                yield from differences(expected[name], actual[name], f"{path}/{name}")
+            else:
+                yield f"{path}/{name} is {'missing' if name in expected else 'unexpected'}"
+    elif isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
+        for index, pair in enumerate(zip(expected, actual, strict=True)):
+            yield from differences(*pair, f"{path}/{index}")
+    elif type(expected) is not type(actual) or expected != actual:
+        yield f"{path} is {actual!r:.300}, not {expected!r:.300}"

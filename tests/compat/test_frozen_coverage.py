@@ -1,0 +1,148 @@
+"""The frozen data is unchanged, and uses everything that a node can store.
+
+After adding a table, a command or an operation, use it in features.py and freeze a new release: see
+docs/compatibility.md#changing-a-format.
+"""
+
+import pkgutil
+from contextlib import closing
+from hashlib import sha256
+from typing import get_args
+
+import msgspec
+import pytest
+from msgspec import inspect
+from statehouse_cluster.disk.entries import APPLICATION
+from statehouse_cluster.disk.files import RealFiles
+from statehouse_cluster.disk.journal import Journal
+from statehouse_cluster.raft.configuration import Change, decode_change
+from statehouse_cluster.raft.log import MEMBERSHIP
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.attributes import Attributes
+from statehouse_server.core.feature_levels import FEATURE_LEVEL, LEVEL_MIN
+from statehouse_server.core.keys import Table
+from statehouse_server.core.model import Action, Expectation, Kind, Submission, Transaction
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.files.directory import database_in_use
+
+from statehouse import integrations
+from tests.compat import frozen, peer_messages
+
+pytestmark = pytest.mark.essential
+
+CHECKSUMS = {
+    "0.3.0/data.tar.xz": "44cf1adf2412109a7fb5c4e211d9b06d5fbfc1c963a80ce1d0dfe7604cd32c17",
+    "0.3.0/interfaces.txt": "9c937690b534fa246b42a5c530ecd6617dbfcbebebfd37c3148bb6ecf17b8d50",
+}
+"""Never change one: users have data like this. If a test fails, the code must change."""
+
+
+@pytest.fixture(scope="module")
+def latest(tmp_path_factory):
+    return frozen.Frozen(frozen.RELEASES[-1], tmp_path_factory.mktemp("frozen"))
+
+
+@pytest.fixture(scope="module")
+def entries(latest):
+    """The payloads in the Raft logs."""
+    payloads = []
+    for name in ("crashed", "member"):
+        with closing(Journal(latest.path / name / "journal", RealFiles(), report=print)) as journal:
+            view = journal.view(journal.first_index, journal.last_index + 1)
+            payloads += [entry.payload for entry in view]
+    return payloads
+
+
+@pytest.fixture(scope="module")
+def commands(entries):
+    """Their bodies, submissions and transactions."""
+    bodies = [codec.decode_entry_body(item[1:]) for item in entries if item[:1] == APPLICATION]
+    submissions = [codec.decode_submission(data) for body in bodies for data in body.submissions]
+    encoded = filter(None, (submission.transaction for submission in submissions))
+    return [*bodies, *submissions, *map(codec.decode_transaction, encoded)]
+
+
+@pytest.fixture(scope="module")
+def rows(latest):
+    database = Database(database_in_use(latest.path / "embedded/state"))
+    try:
+        return {table: list(database.forward(table, b"", b"")) for table in Table}
+    finally:
+        database.release()
+
+
+def test_frozen_files_are_unchanged():
+    files = (path for path in frozen.DIRECTORY.rglob("*") if path.is_file())
+    assert {
+        path.relative_to(frozen.DIRECTORY).as_posix(): sha256(path.read_bytes()).hexdigest()
+        for path in files
+    } == CHECKSUMS
+    assert {name.partition("/")[0] for name in CHECKSUMS} == set(frozen.RELEASES)
+
+
+def test_every_table_has_rows(rows):
+    assert [table.name for table in Table if not rows[table]] == []
+
+
+def declared_fields(kind):
+    """Yield the name of each field in a msgspec type, at any depth."""
+    if isinstance(kind, inspect.StructType):
+        for field in kind.fields:
+            yield f"{kind.cls.__name__}.{field.name}"
+            yield from declared_fields(field.type)
+    elif isinstance(kind, inspect.UnionType):
+        for member in kind.types:
+            yield from declared_fields(member)
+    elif isinstance(kind, inspect.CollectionType):
+        yield from declared_fields(kind.item_type)
+
+
+def used_fields(value):
+    """Yield the name of each field that does not have its default."""
+    if isinstance(value, msgspec.Struct):
+        defaults = dict(zip(value.__struct_fields__[::-1], value.__struct_defaults__[::-1]))  # noqa: B905
+        for name, part in msgspec.structs.asdict(value).items():
+            if name not in defaults or part != defaults[name]:
+                yield f"{type(value).__name__}.{name}"
+                yield from used_fields(part)
+    elif isinstance(value, tuple):
+        for part in value:
+            yield from used_fields(part)
+
+
+def test_every_command_and_field_is_in_a_log(commands):
+    kinds = inspect.multi_type_info([codec.EntryBody, Submission, Transaction])
+    unused = {name for kind in kinds for name in declared_fields(kind)}
+    unused -= set(used_fields(tuple(commands)))
+    assert unused == ({"EntryBody.level"} if FEATURE_LEVEL == LEVEL_MIN else set())
+
+
+def test_every_membership_change_is_in_a_log(entries):
+    used = {decode_change(item[1:])[0] for item in entries if item[:1] == MEMBERSHIP}
+    assert set(Change) - used == ({Change.RAISE_LEVEL} if FEATURE_LEVEL == LEVEL_MIN else set())
+
+
+def test_every_kind_of_operation_is_in_a_log(commands):
+    transactions = [command for command in commands if isinstance(command, Transaction)]
+    operations = [operation for item in transactions for operation in item.operations]
+    conditions = [condition for item in transactions for condition in item.preconditions]
+    # Expirations and whole `Attributes` are only results of other commands.
+    assert {operation.action for operation in operations} == set(Action) - {Action.EXPIRE}
+    assert {operation.kind for operation in operations} == set(Kind)
+    assert {condition.expectation for condition in conditions} == set(Expectation)
+    assert {
+        type(system_records.record_of(operation))
+        for operation in operations
+        if system_records.is_system_record(operation.agent_id, operation.key)
+        and operation.action != Action.RENEW
+    } == set(get_args(system_records.SystemRecord)) - {Attributes}
+
+
+def test_every_integration_has_a_namespace(latest):
+    packages = {module.name for module in pkgutil.iter_modules(integrations.__path__)}
+    namespaces = latest.json("expected/embedded.json")["namespaces"]
+    assert packages - namespaces.keys() == {"_base", "importers"}
+
+
+def test_every_peer_message_is_frozen(latest):
+    assert latest.facts["peer messages"].keys() == peer_messages.samples().keys()

@@ -1,0 +1,258 @@
+"""This release reads, verifies and continues the data that every release wrote."""
+
+import json
+import shutil
+import signal
+import subprocess
+from contextlib import closing, contextmanager
+from datetime import timedelta
+
+import pytest
+from statehouse.cli.main import run as statehousectl
+from statehouse.recorder import Run, replay
+from statehouse.testing import LocalCluster
+from statehouse.testing.processes import DAEMON
+from statehouse_cluster.disk.files import RealFiles
+from statehouse_cluster.disk.journal import Journal
+from statehouse_cluster.interfaces import Member
+from statehouse_cluster.recovery import make_sole_member
+from statehouse_server.core.keys import Table
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.files.directory import database_in_use
+from statehouse_server.storage.state_store import StateStore
+
+from statehouse import (
+    EffectFailedError,
+    EffectUnknownError,
+    LeaseHeldError,
+    ManagedKeyError,
+    PermissionDeniedError,
+    Queue,
+    StaleOwnerError,
+    Statehouse,
+    StatehouseError,
+    TrimmedError,
+    conversations,
+)
+from tests.compat import features, frozen
+from tests.helpers import embedded
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
+
+
+@pytest.fixture(params=frozen.RELEASES)
+def data(request, tmp_path, monkeypatch):
+    copy = frozen.Frozen(request.param, tmp_path / "frozen")
+    copy.set_clock(monkeypatch)
+    return copy
+
+
+@pytest.fixture
+def client(data):
+    with Statehouse(str(data.path / "embedded")) as client:
+        yield client
+
+
+def check(client, data, name):
+    expected = data.json(f"expected/{name}.json")
+    assert list(frozen.differences(expected, frozen.contents(client))) == []
+    check_integrity(client)
+
+
+def check_integrity(client):
+    *_, result = client.integrity.verify()
+    assert result.ok, result
+
+
+def finish_tasks(queue):
+    values = []
+    while task := queue.claim():
+        with task, queue.client.begin_transaction() as tx:
+            task.done(tx)
+        values.append(task.value)
+    return values
+
+
+def statehoused(*arguments):
+    command = [*DAEMON[:-2], *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+
+@contextmanager
+def serving(node):
+    """Yield a client of a server without authentication."""
+    node.start([])
+    try:
+        eventually(lambda: node.report().serving)
+        with Statehouse(node.client_address) as client:
+            yield client
+    finally:
+        node.signal(signal.SIGKILL)
+        assert node.wait_for_exit(60)
+
+
+@pytest.mark.essential
+def test_directory_is_read_as_written(client, data):
+    check(client, data, "embedded")
+    # A few results that do not rest on what the generator read.
+    assert client.get("library", "manual") == features.LARGE_TEXT
+    assert client.get("scout", features.ODD_KEY) == ""
+    assert client.get("scout", "goal", at="start") == "water"
+    assert client.get("scout", "route") == client.get("scout-3", "route") == "north"
+    assert [client.get(name, "generation") for name in ("reused", "reused-fork")] == [2, 1]
+    assert client.get_state("ben", "card", version=1).erased
+    assert client.list_keys("cache") == ["touched"]
+    sensors = client.with_options(namespace="sensors")
+    assert sensors.get("probe", "reading", at="pinned") == 1
+    with pytest.raises(TrimmedError):
+        sensors.get_state("probe", "reading", version=3)
+
+
+def test_directory_can_be_continued(client, data):
+    head = client.head()
+    first = client.list_keys("scout", prefix="log/")[-1]
+    assert client.append("scout", "log/", "paid once", idempotency_key="payment-1") == first
+    assert client.head().commit_ts == head.commit_ts
+    assert client.increment("scout", "steps") == 1
+    assert client.touch("cache", "touched") == ["touched"]
+    client.put("scout-2", "route", "east")
+    client.merge("scout-2", "scout")
+    assert client.get("scout", "route") == "east"
+    client.transact(lambda tx: tx.update_attributes("scout", set={"user": "bo"}))
+    assert [len(client.find_agents({"user": user})) for user in ("ada", "bo")] == [2, 1]
+    with pytest.raises(LeaseHeldError):
+        client.lease("jobs", "held", timeout=0).acquire()
+    with pytest.raises(StaleOwnerError):
+        client.put("claimed", "key", 1)
+    with pytest.raises(ManagedKeyError):
+        client.ownerships.check("diary", ["day/1"])
+    with client.subscribe("mailer", "scout") as subscription:
+        assert next(iter(subscription)).operations[0].system_change.name == "start"
+
+    def effect(name, **options):
+        return client.effect("billing", "run-1", name, lambda: pytest.fail("it ran"), **options)
+
+    assert effect("charge", arguments={"amount": 80}) == {"receipt": 17}
+    for name, error in (("declined", EffectFailedError), ("unknown", EffectUnknownError)):
+        with pytest.raises(error):
+            effect(name)
+    queue = Queue(client, "tasks")
+    assert finish_tasks(queue) == ["ready"]
+    assert [letter.value for letter in queue.list_dead_letters()] == ["dead"]
+
+    client.erase("library", key="manual")
+    assert client.get_state("library", "manual", version=1).erased
+    client.integrity.verify_consistency(head)
+    check_integrity(client)
+
+
+def test_timers_of_the_directory_still_fire(data, monkeypatch):
+    data.set_clock(monkeypatch, later=features.TEN_YEARS + timedelta(days=1))
+    with Statehouse(str(data.path / "embedded")) as client:
+        eventually(lambda: not client.list_keys("cache") and not client.leases.list())
+        assert finish_tasks(Queue(client, "tasks")) == ["ready", "delayed"]
+
+
+def tables_of(directory):
+    """All rows, except those with the members or the text of errors."""
+    database = Database(database_in_use(directory / "state"))
+    try:
+        compared = set(Table) - {Table.META, Table.RESULTS}
+        return {table.name: list(database.forward(table, b"", b"")) for table in compared}
+    finally:
+        database.release()
+
+
+def test_crashed_directory_recovers(data):
+    with Statehouse(str(data.path / "crashed")) as client:
+        check(client, data, "embedded")
+
+
+def test_log_produces_the_same_rows(data):
+    """Otherwise the members would diverge during a rolling upgrade."""
+    crashed = data.path / "crashed"
+    with (
+        closing(Journal(crashed / "journal", RealFiles(), report=print)) as journal,
+        closing(StateStore(crashed / "state", now_us=lambda: 0)) as store,
+    ):
+        assert store.head.commit_ts == 3
+        make_sole_member(journal, store, Member("n1", "uuid", "", ""))
+    replayed, original = tables_of(crashed), tables_of(data.path / "embedded")
+    assert [name for name in original if replayed[name] != original[name]] == []
+
+
+def test_member_starts_and_enforces_its_permissions(data, tmp_path):
+    cluster = SecureCluster(tmp_path / "cluster", nodes=2)
+    node = cluster.nodes[1]
+    shutil.copytree(data.path / "member", node.data)
+    with serving(node) as client:
+        check(client, data, "member")
+
+    cluster.ca.issue_user("bot", data.facts["token"])
+    cluster.start(node, "--log-level", "info")
+    try:
+        eventually(lambda: node.log.read_text().count("now=serving") == 2)
+        with Statehouse(
+            node.client_address, credentials=cluster.directory / "certs/bot.toml"
+        ) as bot:
+            key = bot.append("bot", "log/", "paid once", idempotency_key="payment-1")
+            assert bot.list_keys("bot") == [key]
+            bot.put("bot", "note", 1)
+            with pytest.raises(PermissionDeniedError):
+                bot.get("scout", "goal")
+    finally:
+        node.signal(signal.SIGKILL)
+        assert node.wait_for_exit(60)
+
+
+def restored(tmp_path, *arguments):
+    node = LocalCluster(tmp_path / "restored", nodes=1).node(1)
+    addresses = "--listen", node.client_address, "--peer-listen", node.peer_address
+    result = statehoused("restore", *arguments, "--name", "n1", "--data", node.data, *addresses)
+    assert result.returncode == 0, result.stderr
+    return serving(node)
+
+
+def test_incremental_backup_is_restored(data, tmp_path):
+    assert statehousectl(["backup", "verify", str(data.path / "incremental.backup")]) == 0
+    with restored(tmp_path, data.path / "incremental.backup", "--no-erasures") as client:
+        check(client, data, "backup")
+        assert client.get("cleo", "card") == "erased after the backups"
+        assert client.increment("scout", "steps") == 1
+
+
+def test_full_backup_is_restored_with_later_erasures(data, tmp_path):
+    erasures = "--erased", data.path / "erasures.jsonl"
+    with restored(tmp_path, data.path / "full.backup", *erasures) as client:
+        assert client.get("scout", "goal")["find"] == "food"
+        assert client.get_state("cleo", "card", version=1).erased
+        check_integrity(client)
+
+
+def test_exported_files_are_read(client, data):
+    assert statehousectl(["verify", "--file", str(data.path / "history.jsonl")]) == 0
+    url = "--url", str(data.path / "embedded")
+    assert statehousectl([*url, "load", "refund-list", str(data.path / "dump.json")]) == 0
+    original, loaded = (
+        [message.text for message in conversations.read(reader, "refund-list").messages]
+        for reader in (client.with_options(namespace="langgraph"), client)
+    )
+    assert loaded == original != []
+    results = []
+    for run in (Run.load("recorded", "trip", client), Run.read(data.path / "run.json")):
+        with replay(run):
+            results.append(features.recorded_agent())
+    assert results[0] == results[1]
+
+
+def test_directory_of_a_later_release_is_rejected_unchanged(data):
+    directory = data.path / "embedded"
+    identity = json.loads((directory / "identity.json").read_text())
+    (directory / "identity.json").write_text(json.dumps(identity | {"format_version": 99}))
+    (directory / "LOCK").touch()
+    before = embedded.contents(directory)
+    message = "has format version 99, but this release reads"
+    with pytest.raises(StatehouseError, match=message), Statehouse(str(directory)) as client:
+        client.health()
+    assert message in statehoused("--data", directory, "--name", "n1").stderr
+    assert embedded.contents(directory) | {"LOCK": ""} == before | {"LOCK": ""}

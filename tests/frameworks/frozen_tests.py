@@ -1,0 +1,197 @@
+"""The frameworks resume the threads that every release stored."""
+
+import agents
+import pydantic_ai
+import pytest
+from claude_agent_sdk import query
+from google.adk.agents import LlmAgent
+from google.adk.runners import Runner as GoogleRunner
+from google.genai import types
+from langgraph.types import Command
+from pydantic_ai.messages import ModelResponse, TextPart
+from pydantic_ai.models.function import FunctionModel
+from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
+from statehouse.integrations.chat import Chat
+from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.mcp_server.graph import Graph
+from statehouse.integrations.mcp_server.memory import Memory
+from statehouse.integrations.openai_agents import StatehouseSession
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+
+from statehouse import AsyncStatehouse, Statehouse, conversations
+from tests.compat import frozen
+from tests.frameworks import conversation_data as data
+from tests.frameworks import frozen_threads as threads
+
+REFUND = ["parcel is lost", "", "paid", "refund granted"]
+
+
+@pytest.fixture(scope="module", params=frozen.RELEASES)
+def url(request, tmp_path_factory):
+    copy = frozen.Frozen(request.param, tmp_path_factory.mktemp("frozen"))
+    directory = str(copy.path / "embedded")
+    with pytest.MonkeyPatch.context() as patches:
+        copy.set_clock(patches)
+        # An open client keeps the node running.
+        with Statehouse(directory) as client:
+            client.health()
+            yield directory
+
+
+@pytest.fixture
+def langgraph(url):
+    with Statehouse(url, "langgraph") as client:
+        yield client
+
+
+def texts(state):
+    return [message.text for message in state["messages"]]
+
+
+async def stored_texts(client, agent_id):
+    return [message.text for message in (await conversations.read(client, agent_id)).messages]
+
+
+@pytest.mark.parametrize("channel", data.CHANNELS)
+def test_langgraph_resumes_an_interrupt(langgraph, channel):
+    graph = data.refund_graph(StatehouseSaver(langgraph), channel)
+    config = data.config(f"waiting-{channel}")
+    assert [item.value for item in graph.get_state(config).interrupts] == [
+        {"approve": {"amount": 80}}
+    ]
+    with pytest.raises(RuntimeError, match="bank is closed"):
+        graph.invoke(Command(resume=True), config)
+    assert texts(graph.invoke(None, config)) == REFUND
+    history = list(graph.get_state_history(data.config(f"refund-{channel}")))
+    assert [texts(state.values) for state in history[:2]] == [["", "paid", "refund sent"], REFUND]
+
+
+@pytest.mark.parametrize(
+    ("thread", "channel", "count"),
+    [
+        ("chat-delta", "delta", 12),
+        (threads.LONG_NAME, "list", 2),
+        ("large", "list", 2),
+        ("store/memories", "list", 2),
+    ],
+    ids=["delta", "long name", "large", "reserved name"],
+)
+def test_langgraph_continues_a_chat(langgraph, thread, channel, count):
+    graph = data.chat_graph(StatehouseSaver(langgraph), channel)
+    messages = texts(graph.invoke({"messages": ["more"]}, data.config(thread)))
+    assert messages[1] == f"answer to {messages[0]}"
+    assert messages[count:] == ["more", "answer to more"]
+
+
+def test_langgraph_continues_an_encrypted_chat(langgraph):
+    graph = data.chat_graph(threads.encrypting_saver(langgraph))
+    assert texts(graph.invoke({"messages": ["more"]}, data.config("encrypted")))[2] == "more"
+
+
+def test_langgraph_store_keeps_its_items_and_their_provenance(langgraph):
+    store = StatehouseStore(langgraph, index=threads.INDEX)
+    assert store.get(threads.MEMORIES, threads.LONG_NAME).value == {"text": "allergic to peanuts"}
+    assert store.list_namespaces() == [threads.MEMORIES]
+    writer = conversations.written_by(langgraph, "store/memories", "ada/:asked", 1)
+    assert writer.agent_id == "remembering"
+    readers = conversations.impact(langgraph, "store/memories", "ada/:pet", 1)
+    assert "remembering" in str(readers)
+    (found,) = conversations.find_threads(langgraph, metadata={"user_id": "ada"}, tags=["support"])
+    assert found.agent_id == "remembering"
+    state = threads.memory_graph(langgraph).invoke({"messages": ["?"]}, data.config("remembering"))
+    assert texts(state) == ["any pets?", "walks her dog", "?", "walks her dog"]
+
+
+def test_chat(url):
+    with Statehouse(url, "chat") as client:
+        chat = Chat("ben", client, metadata={"user_id": "ben"}, tags=["support"])
+        more = {"role": "user", "content": "more"}
+        chat.append(threads.CHAT[0], idempotency_key="message-1")
+        chat.append(more)
+        assert chat.messages() == [*threads.CHAT, more]
+        assert Chat(threads.LONG_NAME, client).messages()[0]["content"] == threads.LARGE_MESSAGE
+        assert conversations.written_by(client, "orders", "1043").agent_id == "chat/ben"
+        (found,) = conversations.find_threads(client, metadata={"user_id": "ben"})
+        assert found.agent_id == "chat/ben"
+
+
+async def test_openai_agents(url):
+    async with AsyncStatehouse(url, "openai_agents") as client:
+        session = StatehouseSession("refund", client)
+        agent = agents.Agent(
+            "desk", model=data.OpenAIModel(), tools=[agents.function_tool(data.pay)]
+        )
+        result = await agents.Runner.run(agent, "more", session=session)
+        assert result.input[0]["content"] == "parcel is lost"
+        assert (await stored_texts(client, "openai-agents/refund"))[8:] == ["more", *REFUND[1:]]
+
+
+async def test_google_adk(url):
+    names = {"user_id": "ada", "session_id": "refund"}
+    async with AsyncStatehouse(url, "google_adk") as client:
+        sessions = StatehouseSessionService(client)
+        before = await sessions.get_session(app_name="shop", **names)
+        assert (before.state["user:tier"], before.state["reply"]) == ("gold", "refund granted")
+        agent = LlmAgent(name="desk", model=data.GoogleModel(model="m"), tools=[data.pay])
+        runner = GoogleRunner(app_name="shop", agent=agent, session_service=sessions)
+        async for _ in runner.run_async(new_message=types.UserContent("parcel is lost"), **names):
+            pass
+        after = await sessions.get_session(app_name="shop", **names)
+        assert after.events[:-4] == before.events != []
+        memory = StatehouseMemoryService(client)
+        found = await memory.search_memory(app_name="shop", user_id="ada", query="dog")
+        assert [item.content.parts[0].text for item in found.memories] == ["walks her dog"]
+
+
+async def test_pydantic_ai(url):
+    async with AsyncStatehouse(url, "pydantic_ai") as client:
+        store = StatehouseConversationStore(client)
+        conversation = await store.load("refund")
+        (call,) = conversation.messages[-1].tool_calls
+        agent = pydantic_ai.Agent(
+            FunctionModel(lambda *_: ModelResponse([TextPart("approved")])),
+            tools=[pydantic_ai.Tool(data.ask_manager, requires_approval=True)],
+        )
+        approval = pydantic_ai.DeferredToolResults(approvals={call.tool_call_id: True})
+        await store.save(await agent.run(conversation=conversation, deferred_tool_results=approval))
+        messages = await stored_texts(client, "pydantic-ai")
+        assert (messages[:4], messages[-1]) == (REFUND, "approved")
+
+
+class FixedSession(data.FixedSession):
+    async def load(self, key):
+        return await super().load(key | {"project_key": "shop", "session_id": "refund"})
+
+
+async def test_claude(url):
+    async with AsyncStatehouse(url, "claude") as client:
+        store = FixedSession(client)
+        session_id = (await store.load({}))[0]["sessionId"]
+        before = await stored_texts(client, "claude/shop/refund")
+        with data.claude_options() as options:
+            resumed = options(session_store=store, resume=session_id)
+            async for _ in query(prompt="more", options=resumed):
+                pass
+        assert before[0] == "parcel is lost"
+        # The model calls no tool, because it has seen the earlier result.
+        assert await stored_texts(client, "claude/shop/refund") == [*before, "more", REFUND[-1]]
+
+
+def test_anthropic_memory_tool(url):
+    with Statehouse(url, "anthropic_memory") as client:
+        tool, path = StatehouseMemoryTool(client), "/memories/trip.md"
+        tool.call({"command": "str_replace", "path": path, "old_str": "north", "new_str": "east"})
+        assert "Water: east" in tool.call({"command": "view", "path": path})
+
+
+async def test_mcp_server(url):
+    async with AsyncStatehouse(url, "mcp_server") as client:
+        memory, graph = Memory(client, "facts"), Graph(client, "graph")
+        await memory.remember("user/name", "Ada L.")
+        assert [fact["value"] for fact in await memory.recall()] == ["Ada L."]
+        assert len(await memory.history("user/name")) == 2
+        await graph.add_observations([{"entityName": "A", "contents": ["has a dog"]}])
+        stored = await graph.read_graph()
+        assert stored["entities"][0]["observations"] == ["a customer", "has a dog"]
+        assert stored["relations"] == [{"from": "A", "to": "B", "relationType": "knows"}]
