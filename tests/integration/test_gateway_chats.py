@@ -72,12 +72,15 @@ def test_half_an_emoji_survives_and_pages_join_up(gateway, statehouse):
     keys += Chat(chat_id, statehouse).append(cut | {"file": b"\xff", "score": math.inf}).keys
     last = gateway.call("chats/read", chat_id=chat_id, limit=2)
     assert last["messages"] == [cut, cut | {"file": "/w==", "score": None}]
-    first = gateway.call("chats/read", chat_id=chat_id, before=last["earlier"])
+    chat = Chat(chat_id, statehouse)
+    statehouse.delete(chat.agent_id, keys[0])
+    at = last["served_at"]
+    first = gateway.call("chats/read", chat_id=chat_id, before=last["earlier"], at=at)
     assert (first, last["keys"]) == (
-        {"messages": [HI], "keys": keys[:1], "earlier": None},
+        {"messages": [HI], "keys": keys[:1], "earlier": None, "served_at": at},
         keys[1:],
     )
-    assert gateway.call("history/conversation", agent_id=Chat(chat_id, statehouse).agent_id)
+    assert gateway.call("history/conversation", agent_id=chat.agent_id)
 
 
 def test_a_key_that_is_not_a_message_is_a_typed_error(gateway, statehouse):

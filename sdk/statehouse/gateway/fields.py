@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from statehouse import InvalidRequestError
+from statehouse import AsyncStatehouse, InvalidRequestError
 from statehouse.gateway.call import Body, Count
 from statehouse.models.events import MetadataFields
 from statehouse.models.state import At
@@ -31,6 +31,11 @@ def point(at: int | str | None) -> At | None:
         raise InvalidRequestError(
             f"{at!r:.60} is not a time with an offset, such as 2026-01-31T12:00:00Z"
         ) from None
+
+
+async def commit_at(client: AsyncStatehouse, agent_id: str, at: int | str | None) -> int:
+    """Resolve a point, which even an empty result must report."""
+    return at if isinstance(at, int) else int((await client.as_of(point(at), agent_id)).commit_ts)
 
 
 class Write(Body, kw_only=True):

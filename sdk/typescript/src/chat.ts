@@ -64,19 +64,22 @@ export class Chat<Message extends object = Record<string, unknown>> {
     return (await this.read(options)).messages;
   }
 
-  /** Return the messages with their keys. */
+  /** Return the messages with their keys, from one snapshot. */
   async read(options: ChatReadOptions = {}): Promise<ChatPage<Message>> {
     const count = checkedLimit(options.limit);
     const messages: Message[] = [];
     const keys: string[] = [];
     let { before } = options;
-    do {
-      const request = { chat_id: this.id, limit: Math.min(count - keys.length, PAGE_SIZE), before };
+    let at: number | undefined;
+    while (keys.length < count) {
+      const limit = Math.min(count - keys.length, PAGE_SIZE);
+      const request = { chat_id: this.id, limit, before, at };
       const page = await this.client.transport.call("chats/read", request, options);
       messages.unshift(...(page.messages as Message[]));
       keys.unshift(...page.keys);
-      before = page.earlier ?? undefined;
-    } while (before !== undefined && keys.length < count);
+      [before, at] = [page.earlier ?? undefined, page.served_at];
+      if (before === undefined) break;
+    }
     return { messages, keys, lastKey: keys.at(-1) ?? "", earlier: before };
   }
 

@@ -2268,7 +2268,7 @@ export interface components {
         };
         /**
          * ChatReadRequest
-         * @description `before` is the `earlier` of the page that was read last.
+         * @description For the previous page, pass `earlier` as `before`, and `served_at` as `at`.
          */
         ChatReadRequest: {
             /** @description Its agent is `chat/<chat_id>`. */
@@ -2280,6 +2280,11 @@ export interface components {
             limit?: number;
             /** @default null */
             before?: string | null;
+            /**
+             * @description A commit_ts, an RFC 3339 time with an offset, or a label.
+             * @default null
+             */
+            at?: number | string | null;
         };
         /**
          * ChatReadResponse
@@ -2289,6 +2294,7 @@ export interface components {
             messages: Record<string, unknown>[];
             keys: string[];
             earlier: string | null;
+            served_at: number;
         };
         /**
          * ChatDeleteRequest

@@ -17,9 +17,25 @@ describe("Chat", () => {
     const page = await chat.read({ limit: 2 });
     expect(page).toMatchObject({ messages: messages.slice(-2), lastKey });
     expect(await chat.messages({ limit: 1, before: page.earlier })).toEqual([user("1097")]);
+    expect(await chat.messages({ limit: 0 })).toEqual([]);
     await expect(chat.append([user("late")], { after: "" })).rejects.toThrow(ConflictError);
     await chat.delete();
     expect(await chat.read()).toMatchObject({ messages: [], lastKey: "" });
+  });
+
+  test("all pages are from one snapshot", async () => {
+    const client = connect();
+    const chat = new Chat("ben", client);
+    const messages = Array.from({ length: 1001 }, (_, index) => user(String(index)));
+    const { lastKey } = await chat.append(messages.slice(0, 1));
+    await chat.append(messages.slice(1));
+    const fetch = withFaults(
+      (send) => send(),
+      async (send) => (await client.delete("chat/ben", lastKey)) && send(),
+    );
+    const reader = new Chat("ben", connect({ namespace: client.transport.namespace, fetch }));
+    expect(await reader.messages()).toEqual(messages);
+    expect(await reader.messages()).toEqual(messages.slice(1));
   });
 
   test("half an emoji and large integers are kept, and bytes become Base64", async () => {

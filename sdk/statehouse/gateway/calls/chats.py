@@ -8,7 +8,7 @@ import msgspec
 from statehouse import AsyncTransaction
 from statehouse.gateway.call import Body, Call, Caller
 from statehouse.gateway.calls.commit import Delete, Precondition, Put
-from statehouse.gateway.fields import Limit, Write
+from statehouse.gateway.fields import Limit, Point, Write, commit_at
 from statehouse.gateway.receipts import Receipt
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations.chat.log import MessageLog
@@ -45,11 +45,12 @@ class ChatAppendResponse(msgspec.Struct):
 
 
 class ChatReadRequest(Body):
-    """`before` is the `earlier` of the page that was read last."""
+    """For the previous page, pass `earlier` as `before`, and `served_at` as `at`."""
 
     chat_id: ChatId
     limit: Limit = 100
     before: str | None = None
+    at: Point = None
 
 
 class ChatReadResponse(msgspec.Struct):
@@ -58,6 +59,7 @@ class ChatReadResponse(msgspec.Struct):
     messages: list[dict[str, Any]]
     keys: list[str]
     earlier: str | None
+    served_at: int
 
 
 class ChatDeleteRequest(Body):
@@ -114,8 +116,9 @@ async def read(caller: Caller, request: ChatReadRequest) -> ChatReadResponse:
     """
     client, log = Clients(caller.client).aio, MessageLog(request.chat_id)
     message_in = partial(data_in, parse_constant=lambda _: None)
-    page = await log.page(client, request.limit, request.before, message_in)
-    return ChatReadResponse(page.messages, page.keys, page.earlier)
+    served_at = await commit_at(client, log.agent_id, request.at)
+    page = await log.page(client, request.limit, request.before, message_in, at=served_at)
+    return ChatReadResponse(page.messages, page.keys, page.earlier, served_at)
 
 
 async def delete(caller: Caller, request: ChatDeleteRequest) -> ChatDeleteResponse:

@@ -8,7 +8,7 @@ from msgspec import UNSET, UnsetType
 
 from statehouse import AsyncStatehouse, Preview, StateResult, TooLargeError
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
-from statehouse.gateway.fields import Limit, Point, point
+from statehouse.gateway.fields import Limit, Point, commit_at, point
 from statehouse.gateway.receipts import RangeReceipt, Receipt
 from statehouse.limits import GET_MANY_KEYS_MAX, VALUE_BYTES_MAX
 
@@ -142,7 +142,7 @@ async def scan(caller: Caller, request: RangeRequest) -> ScanResponse:
     A page of large values may have fewer than `limit` records, though more follow.
     """
     client, agent_id = caller.client, request.agent_id
-    served_at = await _commit_ts(client, agent_id, request.at)
+    served_at = await commit_at(client, agent_id, request.at)
     results = await client.scan_prefix(
         agent_id,
         request.prefix,
@@ -173,7 +173,7 @@ class KeysResponse(msgspec.Struct):
 async def keys(caller: Caller, request: RangeRequest) -> KeysResponse:
     """List the keys with a prefix that have a value, in bytewise order."""
     client = caller.client
-    served_at = await _commit_ts(client, request.agent_id, request.at)
+    served_at = await commit_at(client, request.agent_id, request.at)
     names = await client.list_keys(
         request.agent_id,
         prefix=request.prefix,
@@ -184,11 +184,6 @@ async def keys(caller: Caller, request: RangeRequest) -> KeysResponse:
     )
     last = names[-1] if len(names) == request.limit else None
     return KeysResponse(names, last, served_at, request.receipt(client.namespace, last, served_at))
-
-
-async def _commit_ts(client: AsyncStatehouse, agent_id: str, at: int | str | None) -> int:
-    """Resolve a point, which even an empty result must report."""
-    return at if isinstance(at, int) else int((await client.as_of(point(at), agent_id)).commit_ts)
 
 
 class StateSearchRequest(Body):
@@ -217,7 +212,7 @@ class StateSearchResponse(msgspec.Struct):
 async def search(caller: Caller, request: StateSearchRequest) -> StateSearchResponse:
     """Find the records of an agent that best match keywords, best first."""
     client, agent_id = caller.client, request.agent_id
-    served_at = await _commit_ts(client, agent_id, request.at)
+    served_at = await commit_at(client, agent_id, request.at)
     limit = request.offset + request.limit
     found = await client.search(
         agent_id, request.query, prefix=request.prefix, at=served_at, limit=limit

@@ -97,11 +97,15 @@ class MessageLog:
         return fit_name(f"{self.framework}/{self.id}")
 
     async def last_rows(
-        self, client: AsyncStatehouse, limit: int | None, before: str | None = None
+        self,
+        client: AsyncStatehouse,
+        limit: int | None,
+        before: str | None = None,
+        at: int | None = None,
     ) -> list[StateResult]:
         """Read the last messages before a key, oldest first."""
         rows = await client.scan_prefix(
-            self.agent_id, ITEMS, limit=limit, reverse=True, after=before or ""
+            self.agent_id, ITEMS, at=at, limit=limit, reverse=True, after=before or ""
         )
         return rows[::-1]
 
@@ -115,11 +119,12 @@ class MessageLog:
         limit: int | None,
         before: str | None,
         message_in: Callable[[StateResult], Any] = from_stored,
+        at: int | None = None,
     ) -> ChatPage:
         """Read the last messages before a key, and find out whether there are earlier ones."""
         if limit is not None and (type(limit) is not int or limit < 1):
             raise InvalidRequestError(f"limit must be at least 1, got {limit!r}")
-        rows = await self.last_rows(client, limit and limit + 1, before)
+        rows = await self.last_rows(client, limit and limit + 1, before, at)
         has_earlier = limit is not None and len(rows) > limit
         rows = rows[1:] if has_earlier else rows
         keys = [row.key for row in rows]
