@@ -94,11 +94,16 @@ class BaseStep:
             namespace: Overrides the client's namespace.
 
         Raises:
+            ConflictError: It has a condition, and the step has already written the key, as a
+                parallel tool call may have. The step stays usable.
             InvalidValueError: The value cannot be stored. The step stays usable.
             TransactionFinishedError: The step has ended.
         """
         self._check_open()
-        stored = self._written[self._address(agent_id, key, namespace)] = codec.encode(value)
+        address = self._address(agent_id, key, namespace)
+        if if_absent or if_version is not None or if_unchanged_since is not None:
+            self._check_unwritten(address)
+        stored = self._written[address] = codec.encode(value)
         self._writes.append(
             lambda tx: tx.put(
                 agent_id,
@@ -131,10 +136,14 @@ class BaseStep:
             namespace: Overrides the client's namespace.
 
         Raises:
+            ConflictError: As for `put`.
             TransactionFinishedError: The step has ended.
         """
         self._check_open()
-        self._written[self._address(agent_id, key, namespace)] = None
+        address = self._address(agent_id, key, namespace)
+        if if_version is not None or if_unchanged_since is not None:
+            self._check_unwritten(address)
+        self._written[address] = None
         self._writes.append(
             lambda tx: tx.delete(
                 agent_id,
@@ -168,6 +177,15 @@ class BaseStep:
     def _check_open(self) -> None:
         if not self._is_open:
             raise TransactionFinishedError("this step has ended; begin a new one")
+
+    def _check_unwritten(self, address: tuple[str, str, str]) -> None:
+        """The node checks conditions against the stored key, so it would miss the step's write."""
+        if address in self._written:
+            _, agent_id, key = address
+            raise ConflictError(
+                f"this step has already written key {key!r} of {agent_id!r}; this write was not"
+                " buffered: read the key again in the next step"
+            )
 
     async def _get_state(
         self, client: AsyncStatehouse, agent_id: str, key: str, namespace: str | None

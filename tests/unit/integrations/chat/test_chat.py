@@ -141,6 +141,18 @@ def test_a_failed_condition_stores_nothing(statehouse, chat):
     assert (chat.messages(), statehouse.get("policy", "limit")) == ([], 2)
 
 
+def test_of_parallel_tools_that_update_one_version_only_one_succeeds(statehouse, chat):
+    with chat.step() as step:
+        step.put("stock", "sold", "first", if_version=0)
+        for condition in ({"if_version": 0}, {"if_absent": True}, {"if_unchanged_since": 1}):
+            with pytest.raises(ConflictError, match="already written"):
+                step.put("stock", "sold", "second", **condition)
+        with pytest.raises(ConflictError, match="already written"):
+            step.delete("stock", "sold", if_version=0)
+        step.append(assistant("sold one"))
+    assert statehouse.get("stock", "sold") == "first"
+
+
 @pytest.mark.parametrize("text", ["small", LARGE], ids=["small", "large"])
 def test_of_concurrent_appends_all_succeed_unless_they_follow_the_same_key(chat, text):
     def append(**options):
