@@ -4,7 +4,7 @@
  * A step lasts as long as a model call, so its reads are observations, not preconditions.
  */
 import type { Statehouse } from "./client.js";
-import { invalidRequest, OutcomeUnknownError } from "./errors.js";
+import { ConflictError, invalidRequest, OutcomeUnknownError } from "./errors.js";
 import { parse, reject, stringify, toBase64 } from "./json.js";
 import {
   metadataOf,
@@ -27,7 +27,12 @@ export interface StepOptions extends WriteOptions {
 
 /** The condition of a step's write. */
 export interface StepCondition {
-  /** Commit the step only if the key has this version. 0 means that it was never written. */
+  /**
+   * Commit the step only if the key has this version. 0 means that it was never written.
+   *
+   * If the step has already written the key, as a parallel tool call may have, the write throws a
+   * `ConflictError` at once, and the step stays usable.
+   */
   ifVersion?: number | undefined;
 }
 
@@ -155,8 +160,13 @@ export class ChatStep<Message extends object = Record<string, unknown>> implemen
 
   #write(operation: Operation, { ifVersion: version }: StepCondition): void {
     this.#checkOpen();
-    this.#writes.add(operation);
     const { agent_id, key } = operation;
+    if (version !== undefined && this.#writes.record(agent_id, key)) {
+      const name = `key ${JSON.stringify(key)} of ${JSON.stringify(agent_id)}`;
+      const advice = "this write was not buffered: read the key again in the next step";
+      throw new ConflictError("Conflict", `this step has already written ${name}; ${advice}`);
+    }
+    this.#writes.add(operation);
     if (version !== undefined) this.#preconditions.push({ agent_id, key, version });
   }
 
@@ -165,7 +175,8 @@ export class ChatStep<Message extends object = Record<string, unknown>> implemen
   }
 }
 
-function bytesAsText(part: unknown): unknown {
+/** Return bytes as Base64, and any other part of a message unchanged. */
+export function bytesAsText(part: unknown): unknown {
   if (part instanceof ArrayBuffer) return toBase64(new Uint8Array(part));
   return part instanceof Uint8Array ? toBase64(part) : part;
 }

@@ -6,7 +6,13 @@
  */
 import { invalidRequest } from "./errors.js";
 import type { SearchHit, SearchRange, StateRecord, Value, ValueOptions } from "./records.js";
-import type { ChatStep, StepCondition, StepOptions, StepState } from "./step.js";
+import {
+  bytesAsText,
+  type ChatStep,
+  type StepCondition,
+  type StepOptions,
+  type StepState,
+} from "./step.js";
 import { Cancellation } from "./waiting.js";
 
 /** The options of a turn. Its metadata is stored with every step. */
@@ -92,16 +98,18 @@ export class ChatTurn implements StepState {
   /**
    * Confirm that the whole turn is stored. Call it once the AI SDK's call or stream has ended.
    *
-   * @throws The error of a failed commit; or InvalidRequestError if no step has finished, or writes
-   *   are left over from one that did not.
+   * @throws The error of a failed commit. If no step has finished, or writes are left over from one
+   *   that did not: the reason of the aborted `signal`, or else an InvalidRequestError.
    */
   async finish(): Promise<void> {
     await this.#commits;
     this.#cancellation.release();
     if (this.#currentStep().hasWrites || !this.#hasSeenStep) {
+      this.#options.signal?.throwIfAborted();
       throw invalidRequest(
-        "the turn's last step did not finish, so its messages and writes were not stored; pass" +
-          " `...turn.hooks` to the AI SDK, and call finish() after its call or stream has ended",
+        "the turn's last step did not finish, so its messages and writes were not stored. Unless" +
+          " the model failed, pass `...turn.hooks` to the AI SDK, and call finish() after its call" +
+          " or stream has ended",
       );
     }
   }
@@ -118,7 +126,7 @@ export class ChatTurn implements StepState {
       if (stepNumber === 0) this.#storedCount = 0;
       const added = response.messages.slice(this.#storedCount);
       if (added.length === 0) return;
-      this.#step.append(added);
+      this.#step.append(asSent(added));
       const { lastKey } = await this.#step.commit();
       this.#storedCount += added.length;
       this.#step = this.#begin(this.#options.after === undefined ? undefined : lastKey);
@@ -128,6 +136,20 @@ export class ChatTurn implements StepState {
       (this.#options.onError ?? logFailure)(error);
     }
   }
+}
+
+/**
+ * Return messages as a provider sends them to the model, which is with `JSON.stringify`.
+ *
+ * The tools have already run, so a NaN in a result must not cost the step its record.
+ */
+function asSent(messages: readonly object[]): object[] {
+  function replace(this: Record<string, unknown>, name: string, part: unknown): unknown {
+    const text = bytesAsText(this[name]); // A Buffer's `part` is the result of its `toJSON`.
+    if (typeof text === "string") return text;
+    return typeof part === "bigint" ? String(part) : part;
+  }
+  return JSON.parse(JSON.stringify(messages, replace));
 }
 
 function logFailure(error: unknown): void {

@@ -175,6 +175,49 @@ describe.each<[string, (turn: ChatTurn) => Promise<ModelMessage[]>]>([
   });
 });
 
+/** Run a turn of `streamText` whose tool calls run a function. */
+function stream(turn: ChatTurn, execute: () => unknown) {
+  const tools = { copy: tool({ inputSchema: z.object({}), execute }) };
+  return streamText({ ...optionsFor(turn), tools, onError() {} }).consumeStream();
+}
+
+test("of parallel tools that update one version, only one succeeds", async () => {
+  const client = connect();
+  const chat = new Chat("ben", client);
+  const turn = chat.turn();
+  await stream(turn, async () => {
+    const { value = 0, version } = await turn.getState<number>("stock", "sold");
+    turn.put("stock", "sold", value + 1, { ifVersion: version });
+    return "sold one";
+  });
+  await turn.finish();
+  const results = JSON.stringify(await chat.messages()).match(/sold one|already written/g);
+  expect(results?.sort()).toEqual(["already written", "sold one", "sold one"]);
+  expect(await client.get("stock", "sold")).toBe(2);
+});
+
+test("a tool's result is stored as the model receives it", async () => {
+  const chat = new Chat<any>("ben", connect());
+  const turn = chat.turn();
+  const bytes = Buffer.from("abc");
+  await stream(turn, () => [Number.NaN, undefined, new Set([1]), new Date(0), 7n, bytes]);
+  await turn.finish();
+  const { value } = (await chat.messages())[1].content[0].output;
+  expect(value).toEqual([null, null, {}, "1970-01-01T00:00:00.000Z", "7", "YWJj"]);
+});
+
+test("a turn that is aborted within a step ends with the signal's reason", async () => {
+  const client = connect();
+  const controller = new AbortController();
+  const turn = new Chat("ben", client).turn({ signal: controller.signal });
+  await stream(turn, () => {
+    turn.put("stock", "sold", 1);
+    controller.abort(new Error("the customer left"));
+  });
+  await expect(turn.finish()).rejects.toThrow("the customer left");
+  expect(await client.get("stock", "sold")).toBeUndefined();
+});
+
 test("a turn whose hook was not passed does not finish", async () => {
   const turn = new Chat("ben", connect()).turn();
   await generateText({ ...optionsFor(turn), onStepFinish: undefined });
