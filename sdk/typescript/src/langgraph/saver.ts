@@ -129,6 +129,7 @@ export class StatehouseSaver extends BaseCheckpointSaver {
    * Store a checkpoint atomically, and return its config.
    *
    * @throws InvalidRequestError if the checkpoint's id is older than its parent's.
+   * @throws InvalidValueError if a value cannot be serialized, such as one with a `bigint`.
    */
   async put(
     config: RunnableConfig,
@@ -149,7 +150,7 @@ export class StatehouseSaver extends BaseCheckpointSaver {
           channelsOf(checkpoint, isFirst ? newVersions : undefined),
           parent?.values,
         ),
-        new Codec(this.#defaultSerde, true).dump(metadata),
+        new Codec(this.#defaultSerde, true).dump(metadata, "metadata"),
       ]);
       const request = { ...address, ...labelsOf(config), fields, metadata: text, inputs };
       const { etag } = await this.#groupCommit.withResults(graph, parentId, (tasks) =>
@@ -237,7 +238,7 @@ export class StatehouseSaver extends BaseCheckpointSaver {
     const codec = this.#codec;
     const dumped = writes.map(async ([channel, value]) => ({
       channel,
-      value: await codec.dump(value),
+      value: await codec.dump(value, channel),
     }));
     const task = { task_id: taskId, task_path: taskPath, writes: await Promise.all(dumped) };
     // The conversation view tells a task's attempts apart by their commits, and `impact` its readers.

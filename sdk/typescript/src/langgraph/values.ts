@@ -1,5 +1,6 @@
 /** Serializes a checkpoint's values for the gateway, which never parses them. */
 import type { SerializerProtocol } from "@langchain/langgraph-checkpoint";
+import { InvalidValueError } from "../errors.js";
 import { fromBase64, toBase64 } from "../json.js";
 import type { RequestOf, Schemas } from "../transport.js";
 
@@ -9,6 +10,10 @@ export type SerializedValue = Schemas["SerializedValue"];
 export type Values = ReadonlyMap<string, SerializedValue>;
 
 const utf8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+
+/** What the default serializer writes in place of a whole value, if any part of it throws. */
+const PLACEHOLDER = "[unable to serialize, circular reference is too complex to analyze]";
+const PLACEHOLDER_JSON = JSON.stringify(PLACEHOLDER);
 
 /**
  * Converts values with a LangGraph serializer.
@@ -26,16 +31,24 @@ export class Codec {
     this.#isDefault = isDefault;
   }
 
-  async dump(value: unknown): Promise<SerializedValue> {
+  /** @throws InvalidValueError, which names the `channel`, if the serializer drops the value. */
+  async dump(value: unknown, channel: string): Promise<SerializedValue> {
     const [kind, bytes] = await this.#serde.dumpsTyped(value);
     const text = kind === "json" ? textOf(bytes) : undefined;
+    if (text === PLACEHOLDER_JSON && value !== PLACEHOLDER) {
+      throw new InvalidValueError(
+        "InvalidValue",
+        `LangGraph cannot serialize ${JSON.stringify(channel)}, so it was not stored. It has a ` +
+          "bigint, which you can convert to a string, or a `toJSON` or a getter that throws",
+      );
+    }
     return text === undefined ? { kind, data: toBase64(bytes) } : { text };
   }
 
   /** Serialize channels. A list is split into its items, so that it is stored incrementally. */
   async dumpChannels(channels: [string, unknown][], parent: Values | undefined): Promise<Values> {
     const dump = async ([name, value]: [string, unknown]): Promise<[string, SerializedValue]> => {
-      const whole = await this.dump(value);
+      const whole = await this.dump(value, name);
       if (!this.#isDefault || !whole.text?.startsWith("[")) return [name, whole];
       return [name, { items: itemsOf(whole.text, parent?.get(name)?.items ?? []) }];
     };

@@ -205,6 +205,25 @@ test("metadata keeps half an emoji, and can be filtered by it", async () => {
   expect(listed.map((saved) => saved.metadata)).toEqual([metadata]);
 });
 
+test.each<Durability>(["sync", "async", "exit"])(
+  "a bigint fails the run instead of replacing the conversation (%s)",
+  async (durability) => {
+    const checkpointer = newSaver();
+    await chat(checkpointer).invoke({ messages: ["Water?"] }, THREAD);
+    const reply = new AIMessage({ content: "Found", additional_kwargs: { order: 2n ** 60n } });
+    const graph = new StateGraph(MessagesAnnotation)
+      .addNode("answer", () => ({ messages: [reply] }))
+      .addEdge(START, "answer")
+      .compile({ checkpointer });
+
+    const failed = graph.invoke({ messages: [] }, { ...THREAD, durability });
+
+    await expect(failed).rejects.toThrow('cannot serialize "messages"');
+    await chat(checkpointer).invoke({ messages: ["Food?"] }, THREAD);
+    expect(await textsOf(checkpointer)).toEqual(["Water?", "North.", "Food?", "North."]);
+  },
+);
+
 test("a message that is changed in place is stored", async () => {
   const checkpointer = newSaver();
   await chat(checkpointer).invoke({ messages: ["My card is 4242"] }, THREAD);
