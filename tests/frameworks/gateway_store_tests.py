@@ -108,7 +108,6 @@ def test_nothing_is_written_until_all_vectors_are_there(client, gateway):
         put("a", {}) | {"value": '{"a":' * 5000 + "1" + "}" * 5000},
         put("a", {}) | {"value": '{"a":' * 600 + "1" + "}" * 600},
         put("a", {}) | {"namespace": []},
-        put("\ud83d", {}),
         get("a", "a.b"),
         {"op": "search", "namespace_prefix": [], "filter": '{"a": {"$in": 1}}'},
         {"op": "search", "namespace_prefix": [], "limit": -1},
@@ -117,6 +116,18 @@ def test_nothing_is_written_until_all_vectors_are_there(client, gateway):
 def test_an_invalid_operation_stops_the_whole_batch(client, gateway, invalid):
     status, _, _ = gateway.error(BATCH, {"operations": [put("valid", {}), invalid]})
     assert (status, client.list_agents()) == (400, [])
+
+
+def test_labels_and_keys_may_have_half_an_emoji(gateway):
+    halves = ["\ud83d", "\ud83e"]
+    names = [(["u", label], key) for label in halves for key in halves]
+    send(gateway, "put", *(put(key, {}, namespace=namespace) for namespace, key in names))
+
+    search = {"op": "search", "namespace_prefix": ["u"]}
+    found, listed = send(gateway, "read", search, {"op": "list_namespaces"})["results"]
+
+    assert sorted((item["namespace"], item["key"]) for item in found["items"]) == names
+    assert listed["namespaces"] == [["u", label] for label in halves]
 
 
 def test_a_saver_in_another_cluster_gets_no_receipts_and_no_links(client, gateway):

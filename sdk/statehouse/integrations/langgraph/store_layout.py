@@ -74,7 +74,7 @@ def item_names(agent_id: str, key: str, details: Mapping[str, Any]) -> tuple[Nam
     if "namespace" in details:
         return tuple(details["namespace"]), details["key"]
     path, _, name = key.rpartition(":")
-    return (agent_id.removeprefix(AGENTS), *map(unquote, path.split("/")[:-1])), unquote(name)
+    return (agent_id.removeprefix(AGENTS), *map(_unquoted, path.split("/")[:-1])), _unquoted(name)
 
 
 def details_in(attachment: bytes) -> dict[str, Any]:
@@ -114,8 +114,8 @@ def memory_address(name: str) -> tuple[str, str]:
             f"{name!r} is not the name of a memory, such as memories/u217/address"
         )
     if is_item(rest):
-        return agent_of((unquote(first),)), rest
-    *namespace, key = map(unquote, name.split("/"))
+        return agent_of((_unquoted(first),)), rest
+    *namespace, key = map(_unquoted, name.split("/"))
     return item_address(tuple(namespace), key)
 
 
@@ -126,7 +126,7 @@ def namespace_name(namespace: Namespace) -> str:
 
 def parse_namespace(name: str) -> Namespace:
     """Reverse `namespace_name`. One slash may follow. Raises InvalidRequestError."""
-    labels = tuple(map(unquote, name.removesuffix("/").split("/"))) if name else ()
+    labels = tuple(map(_unquoted, name.removesuffix("/").split("/"))) if name else ()
     if not all(labels):
         raise InvalidRequestError(f"{name!r} is not a memory namespace, such as memories/u217")
     return labels
@@ -151,4 +151,11 @@ def _path(namespace: Namespace) -> str:
 
 
 def _quoted(name: str) -> str:
-    return quote(name, safe=" ~|@")
+    return quote(name, safe=" ~|@", errors="surrogatepass")
+
+
+def _unquoted(text: str) -> str:
+    try:
+        return unquote(text, errors="surrogatepass")
+    except UnicodeDecodeError:  # A person or another tool wrote it.
+        return unquote(text)
