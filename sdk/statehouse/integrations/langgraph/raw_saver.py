@@ -92,6 +92,10 @@ class _RawSerializer:
 class _RawCodec(Codec):
     """Decodes the metadata of Python's threads too, because a listing's filter meets them."""
 
+    def check_readable(self, record: dict[str, Any]) -> None:
+        if LANGUAGE not in record:
+            raise _python_thread_error()
+
     def metadata(self, plain: dict[str, Any]) -> Any:
         if plain.keys() != {"serialized"} or plain["serialized"][0] != "msgpack":
             return super().metadata(plain)

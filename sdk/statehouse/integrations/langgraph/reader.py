@@ -270,6 +270,7 @@ async def delta_history(
     if not (targets and history):
         return history
     target, remaining = targets[0], set(history)
+    codec.check_readable(target.value)
     metadata = codec.metadata(target.value["metadata"])
     expected = steps_since_snapshot(metadata)
     records, seeds, is_broken = await ancestors(client, codec, graph, target, history, expected)

@@ -70,6 +70,9 @@ class Codec:
         kind, data = self.serde.dumps_typed(metadata)
         return {"serialized": [kind, base64.b64encode(data).decode()]}
 
+    def check_readable(self, record: dict[str, Any]) -> None:
+        """Raise if this codec cannot read the values of a checkpoint. This one reads them all."""
+
     def metadata(self, plain: dict[str, Any]) -> Any:
         """Reverse `plain`."""
         if plain.keys() != {"serialized"}:
