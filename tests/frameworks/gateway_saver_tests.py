@@ -1,13 +1,18 @@
 """The saver calls of the gateway. sdk/typescript/test/langgraph runs real graphs on them."""
 
 import json
+import sqlite3
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from uuid import uuid4
 
 import pytest
+from click.testing import CliRunner
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.base.id import uuid6
-from statehouse.integrations.langgraph import StatehouseSaver
+from langgraph.checkpoint.sqlite import SqliteSaver
+from statehouse.integrations.importers.cli import main as import_main
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from statehouse import Statehouse, conversations
 from tests.helpers.gateway import running_gateway
@@ -177,3 +182,52 @@ def test_a_python_thread_is_refused_and_left_out_of_listings(gateway, db):
 
     assert "Python" in gateway.request(GET, {"thread_id": "t"}).body["detail"]
     assert gateway.call(LIST, filter='{"pair":[1]}') == {"checkpoints": [], "cursor": None}
+
+
+def sqlite_source(path, checkpoints):
+    """Write what SqliteSaver does, in both languages, for a line of checkpoints in JSON."""
+    with SqliteSaver.from_conn_string(str(path)) as saver:
+        saver.setup()
+        parent_id = None
+        for checkpoint in checkpoints:
+            row = checkpoint["id"], parent_id, json.dumps(checkpoint).encode()
+            saver.conn.execute("INSERT INTO checkpoints VALUES ('t','',?,?,'json',?,'{}')", row)
+            parent_id = checkpoint["id"]
+        saver.conn.commit()
+    return path
+
+
+def run_import(source, url, gateway):
+    environment = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": gateway.namespace}
+    result = CliRunner().invoke(import_main, [str(source)], env=environment)
+    assert result.exit_code == 0, result.output
+
+
+def test_delta_history_refuses_an_imported_python_thread(gateway, url, tmp_path):
+    old = {"v": 1, "channel_versions": {"log": 1}, "channel_values": {"log": [1]}}
+    checkpoints = [old | {"id": str(uuid6()), "pending_sends": [1]} for _ in range(2)]
+    run_import(sqlite_source(tmp_path / "old.db", checkpoints), url, gateway)
+
+    body = {"thread_id": "t", "channels": ["log"]}
+    assert "Python" in gateway.request("langgraph/checkpoints/delta_history", body).body["detail"]
+
+
+def test_an_imported_javascript_thread_and_store_can_be_used(gateway, url, db, tmp_path):
+    values = {"messages": [json.loads(message("Hi"))]}
+    fields = {"v": 4, "id": str(uuid6()), "channel_versions": {"messages": 1.25}}
+    source = sqlite_source(tmp_path / "js.db", [fields | {"channel_values": values}])
+    with closing(sqlite3.connect(source)) as connection:
+        connection.executescript(
+            "CREATE TABLE store (namespace_path, key, value, created_at, updated_at, expires_at);"
+            "INSERT INTO store VALUES ('ada:facts', 'home', '{}', '2026-01-31', '2026-01-31', NULL)"
+        )
+
+    for _ in range(2):
+        run_import(source, url, gateway)
+
+    loaded = gateway.call(GET, thread_id="t")
+    assert loaded["checkpoint"]["fields"] == fields
+    assert loaded["checkpoint"]["values"] == {"messages": {"text": f"[{message('Hi')}]"}}
+    store(gateway, {"fields": fields, "etag": loaded["etag"]}, unchanged=["messages"])
+    assert [item.text for item in conversations.read(db, "t").messages] == ["Hi"]
+    assert StatehouseStore(db).get(("ada", "facts"), "home").value == {}

@@ -12,7 +12,8 @@ _UNSUPPORTED_TABLES: Final = {
     "store_vectors": "embeddings of store items; call store.backfill_embeddings() to compute them"
 }
 _CHECKPOINT_COLUMNS: Final = {"thread_id", "checkpoint_ns", "checkpoint"}
-_STORE_COLUMNS: Final = {"prefix", "key", "value"}
+_STORE_COLUMNS: Final = ({"prefix", "key", "value"}, {"namespace_path", "key", "value"})
+"""In Python and in JavaScript."""
 
 
 def run(migration: Migration) -> None:
@@ -21,14 +22,18 @@ def run(migration: Migration) -> None:
     if "checkpoints" in migration.unread_with(_CHECKPOINT_COLUMNS):
         migration.report("checkpoints", _copy_threads(migration))
         migration.unread -= _SAVER_TABLES
-    if "store" in migration.unread_with(_STORE_COLUMNS):
+    if "store" in _unread_stores(migration):
         migration.report("store items", _copy_store(migration))
         migration.unread.remove("store")
     migration.skip_unsupported(_UNSUPPORTED_TABLES)
     for table in migration.unread_with({"thread_ts", "checkpoint"}):
         migration.skip(table, "LangGraph 0.2 and later cannot read its schema")
-    for table in migration.unread_with(_CHECKPOINT_COLUMNS) + migration.unread_with(_STORE_COLUMNS):
+    for table in migration.unread_with(_CHECKPOINT_COLUMNS) + _unread_stores(migration):
         migration.skip_misplaced(table)
+
+
+def _unread_stores(migration: Migration) -> list[str]:
+    return [table for columns in _STORE_COLUMNS for table in migration.unread_with(columns)]
 
 
 def _copy_threads(migration: Migration) -> Counts:

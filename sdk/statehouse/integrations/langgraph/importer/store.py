@@ -17,10 +17,12 @@ def item_rows(database: Database) -> Iterator[Any]:
     expiry = ", ".join(
         database.column("store", name, "NULL") for name in ("expires_at", "ttl_minutes")
     )
+    # LangGraph.js joins labels with colons. In both languages, they have no periods.
+    prefix = database.column("store", "prefix", "replace(namespace_path, ':', '.')")
     # Import the oldest first: the store orders items with a future `updated_at` by commit time.
     return database.query(
-        f"SELECT prefix, key, value, created_at, updated_at, {expiry}, CURRENT_TIMESTAMP FROM store"
-        " ORDER BY updated_at"
+        f"SELECT {prefix}, key, value, created_at, updated_at, {expiry}, CURRENT_TIMESTAMP"
+        " FROM store ORDER BY updated_at"
     )
 
 

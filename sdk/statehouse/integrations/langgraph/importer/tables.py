@@ -19,6 +19,8 @@ from langgraph.checkpoint.serde.types import TASKS
 
 from statehouse.integrations._base.database import Database
 from statehouse.integrations.langgraph.layout import (
+    LANGUAGE,
+    TYPESCRIPT,
     WHOLE_CHECKPOINT,
     GraphKeys,
     Serialized,
@@ -85,6 +87,8 @@ class SaverTables:
             )
             if fields.get("id") != checkpoint_id or not isinstance(decoded_metadata, dict):
                 raise ValueError("its row is corrupt")
+            if _is_javascript(fields):
+                fields[LANGUAGE] = TYPESCRIPT
             return Checkpoint(fields, decoded_metadata, parent_id or None, fields["channel_values"])
         return None
 
@@ -131,6 +135,21 @@ class SaverTables:
             writes = self.writes(graph, parent_id) if parent_id else []
         items = [write.value for write in writes if write.channel == TASKS]
         return Serialized.of_list(items) if items else None
+
+
+def _is_javascript(fields: dict[str, Any]) -> bool:
+    """Whether LangGraph.js wrote a checkpoint. Its savers have the same tables as Python's.
+
+    In format 4, Python's savers have versions that are strings, and values in msgpack.
+    """
+    versions, version = fields.get("channel_versions"), fields.get("v")
+    return (
+        isinstance(version, int)
+        and version >= _SENDS_CHANNEL_FORMAT
+        and isinstance(versions, dict)
+        and any(isinstance(number, int | float) for number in versions.values())
+        and not any(value.kind == "msgpack" for value in fields["channel_values"].values())
+    )
 
 
 def _serialized(kind: str | None, data: bytes | str | None) -> Serialized:
