@@ -6,7 +6,7 @@ import { type ChatCommit, ChatStep, type StepOptions } from "./step.js";
 import type { CallOptions, ClientOptions, Target } from "./transport.js";
 import { ChatTurn, type TurnOptions } from "./turn.js";
 
-/** The settings of a chat. Those of a client apply only if the chat is given a target. */
+/** The settings of a chat. Those of a client are allowed only with a target. */
 export interface ChatOptions extends ClientOptions {
   /** Attributes by which the console finds the chat, such as `{ user_id: "ben" }`. */
   metadata?: Record<string, string | number | boolean> | undefined;

@@ -1,4 +1,5 @@
 /** The client. */
+import { invalidRequest } from "./errors.js";
 import { checkedLimit, Listing, PAGE_SIZE, rangePages } from "./listing.js";
 import type {
   ConversationOptions,
@@ -309,7 +310,12 @@ export class Statehouse {
   }
 }
 
-/** Return a client for a target, or the client itself. */
+/** Return a client for a target, or the client itself, which takes no further settings. */
 export function clientOf(target: Statehouse | Target, options: ClientOptions = {}): Statehouse {
-  return target instanceof Statehouse ? target : new Statehouse(target, options);
+  if (!(target instanceof Statehouse)) return new Statehouse(target, options);
+  for (const name of ["namespace", "token", "timeoutMs", "fetch"] as const) {
+    if (options[name] === undefined) continue;
+    throw invalidRequest(`\`${name}\` cannot be combined with a client; set it on the client`);
+  }
+  return target;
 }

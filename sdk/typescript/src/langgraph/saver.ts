@@ -25,7 +25,7 @@ import { type Parent, Parents } from "./parents.js";
 import { beginRun, type Inputs, inputsOfCheckpoint, inputsOfTask } from "./provenance.js";
 import { Codec, changesOf, type Values } from "./values.js";
 
-/** The settings of a saver. Those of a client apply only if the saver is given a target. */
+/** The settings of a saver. Those of a client are allowed only with a target. */
 export interface SaverOptions extends ClientOptions {
   /** The serializer of values. Defaults to LangGraph's. Metadata is always stored as JSON. */
   serde?: SerializerProtocol | undefined;

@@ -26,7 +26,7 @@ export interface StoreTtlConfig {
   refreshOnRead?: boolean | undefined;
 }
 
-/** The settings of a store. Those of a client apply only if the store is given a target. */
+/** The settings of a store. Those of a client are allowed only with a target. */
 export interface StoreOptions extends ClientOptions {
   /** Makes `query` a semantic search instead of a keyword search. */
   index?: StoreIndexConfig | undefined;

@@ -195,6 +195,10 @@ describe.each<Durability>(["sync", "async", "exit"])("with the durability %s", (
   });
 });
 
+test("a namespace is not silently ignored because a client was passed", () => {
+  expect(() => new StatehouseSaver(connect(), { namespace: "tenant" })).toThrow("`namespace`");
+});
+
 test("metadata keeps half an emoji, and can be filtered by it", async () => {
   const saver = newSaver();
   const metadata = { source: "loop" as const, step: 0, parents: {}, note: SPLIT_EMOJI };
