@@ -22,7 +22,7 @@ import { z } from "zod";
 import type { Statehouse } from "../../src/index.js";
 import { StatehouseSaver, StatehouseStore } from "../../src/langgraph/index.js";
 import { runOf } from "../../src/langgraph/provenance.js";
-import { connect } from "../helpers.js";
+import { connect, gateway } from "../helpers.js";
 
 const POLICY = ["policy"];
 const DURABILITIES = ["async", "sync", "exit"] as const;
@@ -363,6 +363,22 @@ it("covers an application that loads LangGraph with require", async () => {
   const builder = new StateGraph(MessagesAnnotation).addNode("node", doing("a"));
   await compile(builder.addEdge(START, "node")).invoke({ messages: [] }, thread());
   expect(await readers("a")).toEqual(["t:node"]);
+});
+
+it("warns, and still stores items, if LangGraph's queue has no method to hook", async () => {
+  const queue: any = AsyncBatchedStore.prototype;
+  const { enqueueOperation } = queue;
+  delete queue.enqueueOperation;
+  vi.resetModules();
+  const reloaded = await import("../../src/langgraph/index.js").finally(() =>
+    Object.assign(queue, { enqueueOperation }),
+  );
+  warn.mockImplementationOnce(() => {});
+  const options = { namespace: client.namespace, token: gateway.token };
+  await new reloaded.StatehouseStore(gateway.url, options).put(POLICY, "note", { text: "kept" });
+  expect(warn.mock.calls).toEqual([[expect.stringContaining("unknown store queue")]]);
+  warn.mockClear();
+  expect((await store.get(POLICY, "note"))?.value).toEqual({ text: "kept" });
 });
 
 it("warns once if LangGraph's queue bypasses the hook", async () => {
