@@ -1,5 +1,6 @@
 """The saver calls of the gateway. sdk/typescript/test/langgraph runs real graphs on them."""
 
+import asyncio
 import json
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
@@ -13,8 +14,10 @@ from langgraph.checkpoint.base.id import uuid6
 from langgraph.checkpoint.sqlite import SqliteSaver
 from statehouse.integrations.importers.cli import main as import_main
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph.layout import Serialized
+from statehouse.integrations.langgraph.raw_saver import MEMORY, RawSaver
 
-from statehouse import Statehouse, conversations
+from statehouse import AsyncStatehouse, ConflictError, Statehouse, conversations
 from tests.helpers.gateway import running_gateway
 
 GET, LIST, PUT, PUT_WRITES = (
@@ -182,6 +185,25 @@ def test_a_python_thread_is_refused_and_left_out_of_listings(gateway, db):
 
     assert "Python" in gateway.request(GET, {"thread_id": "t"}).body["detail"]
     assert gateway.call(LIST, filter='{"pair":[1]}') == {"checkpoints": [], "cursor": None}
+
+
+def test_savers_share_one_bound_on_memory_but_no_checkpoint(url, monkeypatch):
+    monkeypatch.setattr(MEMORY, "capacity_bytes", 500_000)
+    MEMORY.clear()
+    body, values = request(), {"n": Serialized("json", b"1" * 100_000)}
+
+    async def fill():
+        async with AsyncStatehouse(url) as client:
+            savers = [RawSaver(client.with_options(namespace=uuid4().hex)) for _ in range(5)]
+            for saver in savers[1:]:
+                etag, _ = await saver.store(THREAD, body["fields"], {}, values)
+            child = {"configurable": {"thread_id": "t", "checkpoint_id": body["fields"]["id"]}}
+            with pytest.raises(ConflictError):
+                await savers[0].resolve(child, {"n": None}, etag)
+            return [await saver.resolve(child, {"n": None}, etag) for saver in savers[1:]]
+
+    assert asyncio.run(fill()) == [values] * 4
+    assert 200_000 < MEMORY.size_bytes <= 500_000
 
 
 def sqlite_source(path, checkpoints):

@@ -49,3 +49,26 @@ class Cache:
             self._entries.clear()
             self.size_bytes = 0
             self.generation += 1
+
+
+class Partition:
+    """One owner's entries in a `Cache`. Owners share its capacity, but never see each other's."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._cache = cache
+
+    def get(self, key: Hashable) -> Any:
+        """Return the object of a key, or None."""
+        return self._cache.get((self, key))
+
+    def keys(self) -> list[Any]:
+        """Return the keys that have an object."""
+        return [key for owner, key in self._cache.keys() if owner is self]  # noqa: SIM118
+
+    def put(self, key: Hashable, item: Any, size_bytes: int) -> None:
+        """Store an object, unless it is too large. That may evict the objects of any owner."""
+        self._cache.put((self, key), item, size_bytes, self._cache.generation)
+
+    def discard(self, key: Hashable) -> None:
+        """Drop the object of a key, if there is one."""
+        self._cache.discard((self, key))

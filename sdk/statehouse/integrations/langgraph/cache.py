@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from statehouse import AsyncStatehouse, Get, Preview, Scan
-from statehouse._values.cache import Cache
+from statehouse._values.cache import Cache, Partition
 from statehouse._values.codec import encode
 from statehouse.integrations.langgraph import message_lists
 from statehouse.integrations.langgraph.chunks import chunk_prefixes
@@ -37,8 +37,8 @@ class GraphCache:
     A state outlives its contents: without it, the next checkpoint would rewrite every chunk.
     """
 
-    def __init__(self, capacity_bytes: int) -> None:
-        self._complete = Cache(capacity_bytes)
+    def __init__(self, memory: Cache) -> None:
+        self._complete = Partition(memory)
         self._without_contents: dict[GraphKeys, GraphState] = {}
 
     def get(self, graph: GraphKeys) -> GraphState | None:
@@ -50,7 +50,7 @@ class GraphCache:
         if len(self._without_contents) >= LAYOUTS_MAX:
             self._without_contents.clear()
         self._without_contents[graph] = state.without_contents()
-        self._complete.put(graph, state, _size_bytes(state), self._complete.generation)
+        self._complete.put(graph, state, _size_bytes(state))
 
     def discard(self, graph: GraphKeys) -> None:
         """Forget a graph."""

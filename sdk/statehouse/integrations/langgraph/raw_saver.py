@@ -14,11 +14,12 @@ from typing import Any, Final, NamedTuple, cast
 from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, get_checkpoint_metadata
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, InvalidRequestError
-from statehouse._values.cache import Cache
+from statehouse._values.cache import Cache, Partition
 from statehouse.conversations.content import as_dict
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations.langgraph import deletion
+from statehouse.integrations.langgraph.cache import GraphCache
 from statehouse.integrations.langgraph.decoder import serialization
 from statehouse.integrations.langgraph.layout import (
     ERROR,
@@ -48,8 +49,9 @@ from statehouse.integrations.langgraph.step_inputs import NO_INPUTS, Inputs
 PAGE_BYTES_MAX: Final = 4_000_000
 """A page of a listing ends with the checkpoint that takes its values above this size."""
 
-_CACHE_BYTES: Final = 32 * 1024 * 1024
-"""For each of the two caches."""
+MEMORY: Final = Cache(128 * 1024 * 1024)
+"""For the checkpoints of all savers together: a gateway has one for each token and namespace."""
+
 _ITEM_OVERHEAD_BYTES: Final = 160
 _GRAPH_OVERHEAD_BYTES: Final = 2048
 
@@ -106,8 +108,9 @@ class RawSaver(StatehouseSaver):
     """A saver whose values are `RawValue`s. Every write is safe to repeat."""
 
     def __init__(self, client: AsyncStatehouse) -> None:
-        super().__init__(client, serde=_RawSerializer(), cache_bytes=_CACHE_BYTES)
-        self._latest = Cache(_CACHE_BYTES)
+        super().__init__(client, serde=_RawSerializer())
+        self._cache = GraphCache(MEMORY)
+        self._latest = Partition(MEMORY)
         self._idempotency_key: str | None = None
 
     @property
@@ -300,7 +303,7 @@ class RawSaver(StatehouseSaver):
         size = _GRAPH_OVERHEAD_BYTES + count * _ITEM_OVERHEAD_BYTES + sum(map(size_bytes, values))
         size += len(to_bytes([checkpoint.fields, checkpoint.metadata]))
         known = Loaded(checkpoint, latest.etag)
-        self._latest.put(checkpoint.graph, known, size, self._latest.generation)
+        self._latest.put(checkpoint.graph, known, size)
 
 
 def _raw_checkpoint(saved: CheckpointTuple) -> RawCheckpoint:

@@ -33,6 +33,7 @@ from statehouse import (
     PermissionDeniedError,
     Scan,
 )
+from statehouse._values.cache import Cache
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.bridge import location_of, run_blocking
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
@@ -106,7 +107,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         self._erase_on_delete = erase_on_delete
         self._head_file = None if head_file is None else HeadFile(head_file)
         self._clients = Clients(client, head_file=self._head_file, **options)
-        self._cache = GraphCache(cache_bytes)
+        self._cache = GraphCache(Cache(cache_bytes))
         self._claim: Claim | AsyncClaim | None = None
         self._tagger = Tagger()
         self._random = Random()
