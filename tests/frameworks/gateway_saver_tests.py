@@ -111,9 +111,10 @@ def test_overlapping_and_late_repeats_of_a_put_commit_once(gateway, db, has_pare
     assert db.get("t", "langgraph/newest/") == child["fields"]["id"]
 
 
-def test_a_repeated_interrupt_is_one_attempt_for_each_idempotency_key(gateway, db):
+@pytest.mark.parametrize("channel", ["__interrupt__", "__resume__"])
+def test_a_repeated_control_write_commits_once_for_each_idempotency_key(gateway, db, channel):
     address = {"thread_id": "t", "checkpoint_id": store(gateway)["fields"]["id"]}
-    body = address | {"task": task("__interrupt__", '{"value":"Sure?"}')}
+    body = address | {"task": task(channel, '{"value":"Sure?"}')}
     for key in ("first", "first", "second"):
         assert gateway.request(PUT_WRITES, body, idempotency_key=key).status == 200
 

@@ -28,7 +28,7 @@ const ROUNDS: (Kill | undefined)[] = [
   { victim: "gateway", call: PUT, body: /"task_id"/, nth: 3 },
   { victim: "leader", call: PUT_WRITES, nth: 5 },
   { victim: "gateway", call: "commit", nth: 2 },
-  { victim: "gateway", call: "chats/append", nth: 3 },
+  { victim: "gateway", call: PUT_WRITES, body: /__resume__/, nth: 3 },
   { victim: "leader", call: "chats/append", nth: 3 },
   { victim: "gateway", call: PUT_WRITES, body: /refunds/, nth: 1 },
   { victim: "gateway", call: PUT, body: /refunds/, nth: 1 },

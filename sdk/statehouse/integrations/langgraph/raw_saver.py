@@ -11,7 +11,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
-from langgraph.checkpoint.base import CheckpointTuple, get_checkpoint_id, get_checkpoint_metadata
+from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
+    CheckpointTuple,
+    get_checkpoint_id,
+    get_checkpoint_metadata,
+)
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, InvalidRequestError
 from statehouse._values.cache import Cache, Partition
@@ -238,9 +243,9 @@ class RawSaver(StatehouseSaver):
     ) -> None:
         """Store a task's writes, and its provenance."""
         saver = self
-        # The first result of a task wins, but each error or interrupt is another attempt, and
+        # The first result of a task wins, but errors, interrupts and resume values overwrite, and
         # each commit with inputs is another reader.
-        if inputs or any(channel in (ERROR, INTERRUPT) for channel, _ in task.writes):
+        if inputs or any(channel in WRITES_IDX_MAP for channel, _ in task.writes):
             saver = copy.copy(self)
             saver._idempotency_key = idempotency_key
         await saver.aput_writes(config | {_INPUTS: inputs}, task.writes, task.id, task.path)
