@@ -4,17 +4,20 @@ The gateway is started with the admin's credentials and token, and fills its cac
 """
 
 import json
+import signal
 import ssl
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from statehouse.gateway.call_table import CALLS
+from statehouse.gateway.server import Settings, run
 
-from statehouse import Grant, Statehouse
+from statehouse import Grant, InvalidRequestError, Statehouse
 from tests.frameworks.gateway_requests import EXAMPLES, SECRET, THREAD, checkpoint, populate
 from tests.helpers.gateway import put, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
 
 NOT_AUTHENTICATED = (401, "NotAuthenticated", "no")
 DENIED = (403, "PermissionDenied", "no")
@@ -193,12 +196,24 @@ def test_concurrent_mcp_requests_each_act_as_their_own_user(https, admin, tokens
         assert list(pool.map(sees_secret, ["reader", "stranger"] * 12)) == [True, False] * 12
 
 
-def test_the_starters_certificate_is_never_used(tmp_path):
-    with SecureCluster(tmp_path, nodes=1, clients="certificates") as cluster:
-        file, address = tmp_path / "certs/admin.toml", cluster.nodes[0].client_address
+def test_health_follows_the_cluster_and_the_starters_certificate_is_never_used(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        (node,), file = cluster.nodes, tmp_path / "certs/admin.toml"
         assert tomllib.loads(file.read_text())["certificate"]
-        with running_gateway(address, "--credentials", str(file), "--timeout", "1") as gateway:
+        options = "--credentials", str(file), "--timeout", "1"
+        with running_gateway(node.client_address, *options) as gateway:
+            eventually(lambda: gateway.request("/v1/health").status == 200)
+            node.signal(signal.SIGKILL)
+            assert node.wait_for_exit(20)
+            cluster._clients = "certificates"
+            cluster.start(node)
+            eventually(lambda: node.log.read_text().count("now=serving") == 2)
+            eventually(lambda: gateway.request("/v1/health").status == 503)
             body = {"operations": [put("scout", "key", 1)]}
             assert gateway._replace(token="anything").error("commit", body)[::2] == (503, "no")
-        with Statehouse(address, credentials=file) as client:
+        with Statehouse(node.client_address, credentials=file) as client:
             assert client.list_agents() == []
+        address = {"url": node.client_address, "credentials": str(file)}
+        settings = Settings(api=True, console=False, host="127.0.0.1", port=0, **address)
+        with pytest.raises(InvalidRequestError, match='set client_auth = "tokens"'):
+            run(settings, {}, pytest.fail, pytest.fail)

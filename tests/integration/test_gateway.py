@@ -371,4 +371,5 @@ def test_a_read_only_gateway_with_a_given_token_exits_despite_a_watch(directory,
 def test_an_unreachable_database_is_a_retryable_error():
     with running_gateway("127.0.0.1:1", "--timeout", "0.2") as gateway:
         status, _, written = gateway.error("commit", {"operations": [put("a", "k", 1)]})
+        assert gateway.error("/v1/health") == (503, "Unavailable", "no")
     assert (status, written) == (503, "no")

@@ -17,6 +17,7 @@ from statehouse.gateway.call import Call, Caller
 from statehouse.gateway.call_table import CALLS
 from statehouse.gateway.callers import Callers
 from statehouse.gateway.errors import GatewayError, describe
+from statehouse.gateway.health import HealthCheck
 from statehouse.gateway.watch import Watches
 
 _HEADERS: Final = (
@@ -80,13 +81,14 @@ class Api:
     def __init__(
         self,
         callers: Callers,
+        health: HealthCheck,
         serves_host: Callable[[str], bool],
         *,
         read_only: bool,
         mcp: McpHandler | None = None,
     ) -> None:
         """`serves_host` checks a `Host` header."""
-        self._callers, self._serves_host = callers, serves_host
+        self._callers, self._health, self._serves_host = callers, health, serves_host
         self._read_only, self._mcp = read_only, mcp
         self._budget = Budget()
         self.watches = Watches()
@@ -103,6 +105,7 @@ class Api:
         match exchange.scope["raw_path"].decode("latin-1").split("/", 3):
             case ["", "v1", "health"]:  # A load balancer's probe may name any host.
                 exchange.require_method("GET")
+                await self._health.require_ready()
                 await exchange.respond(200, encoding.encode(openapi.Health("ok", __version__)))
             case _ if not self._serves_host(host := exchange.headers.get("host", "")):
                 detail = f"this gateway does not serve the host {host!r}; see --public-url"

@@ -1,17 +1,14 @@
 """How the server connects to the database: as each caller, or for the console as its starter."""
 
+import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
-from statehouse import (
-    AsyncStatehouse,
-    InvalidRequestError,
-    NotAuthenticatedError,
-    StatehouseError,
-    config,
-)
+from statehouse import AsyncStatehouse, InvalidRequestError, StatehouseError, config
+from statehouse._transport import probes
 from statehouse.gateway.callers import Callers, is_token
 
 USER_SEARCH_CACHE_BYTES: Final = 64 * 1024 * 1024
@@ -19,7 +16,13 @@ USER_SEARCH_CACHE_BYTES: Final = 64 * 1024 * 1024
 
 _OWN_TOKEN_LENGTH_MIN: Final = 16
 _CONSOLE_TIMEOUT_S_MAX: Final = 10.0
-_PROBE_TIMEOUT_S: Final = 2.0
+_PROBE_TIMEOUT_S: Final = 5.0
+_SWITCH_TO_TOKENS: Final = (
+    "To switch the cluster to tokens: (1) run `statehousectl user set admin --role admin`; (2) for"
+    " each other client and each caller, run `statehousectl user set USER --role ROLE` and"
+    ' `statehousectl token create USER`; (3) set client_auth = "tokens" on every node, and restart'
+    " them one at a time. Certificates then stop working, but admin.toml also has a token"
+)
 
 
 class Database:
@@ -42,6 +45,8 @@ class Database:
         self.is_embedded = settings.directory is not None
         has_ca = settings.credentials is not None or bool(environment.get("STATEHOUSE_CA"))
         self.has_users = has_ca and not self.is_embedded
+        self._environment = environment
+        self._health_client: AsyncStatehouse | None = None
         self._given_token = environment.get("STATEHOUSE_SERVE_TOKEN", "")
         needs_token = not (self.has_users or self._given_token)
         self.new_token = secrets.token_urlsafe(24) if needs_token else ""
@@ -63,6 +68,28 @@ class Database:
             yield callers
         finally:
             await callers.close()
+            if self._health_client is not None:
+                await self._health_client.close()
+
+    async def is_ready(self) -> bool:
+        """Return whether a node is serving and has a leader."""
+        if self.has_users:
+            addresses, ca = await asyncio.to_thread(self._cluster)
+            checks = (probes.is_ready(address, ca, _PROBE_TIMEOUT_S) for address in addresses)
+            return any(await asyncio.gather(*checks))
+        self._health_client = self._health_client or self._connect("")
+        try:
+            await self._health_client.health()
+        except StatehouseError:
+            return False
+        return True
+
+    def _cluster(self) -> tuple[tuple[str, ...], str]:
+        """Return the nodes and the CA as a new caller's client finds them. The CA can rotate."""
+        settings = config.resolve(
+            self._url, None, self._timeout_s, self._environment, self._credentials, token="unused"
+        )
+        return settings.endpoints, settings.credentials.ca if settings.credentials else ""
 
     def _own_token(self) -> str | None:
         token = self._given_token
@@ -78,13 +105,13 @@ class Database:
             )
         return token or self.new_token or None
 
-    def _connect(self, token: str, timeout_s: float | None = None) -> AsyncStatehouse:
+    def _connect(self, token: str) -> AsyncStatehouse:
         has_users = self.has_users
         cache_bytes = USER_SEARCH_CACHE_BYTES if has_users else config.DEFAULT_SEARCH_CACHE_BYTES
         return AsyncStatehouse(
             self._url,
             config.DEFAULT_NAMESPACE,
-            timeout_s or self._timeout_s,
+            self._timeout_s,
             credentials=self._credentials,
             token=token if has_users else None,
             tracing="links",
@@ -92,16 +119,18 @@ class Database:
         )
 
     async def _probe(self, warn: Callable[[str], None]) -> None:
-        """Check that the cluster rejects an unknown token, as it does if it uses tokens."""
-        async with self._connect(secrets.token_urlsafe(24), _PROBE_TIMEOUT_S) as client:
-            try:
-                await client.auth.check_access("read")
-            except NotAuthenticatedError:
-                return
-            except StatehouseError as error:
-                warn(
-                    f"The cluster did not check a token: {error}. The gateway keeps running, but"
-                    " cannot serve a cluster whose nodes require client certificates."
-                )
-                return
-        raise InvalidRequestError("the cluster accepts any token, so the gateway cannot serve it")
+        """Refuse a cluster that takes no tokens. One that is down may only be starting."""
+        addresses, ca = await asyncio.to_thread(self._cluster)
+        probe = partial(asyncio.to_thread, probes.requires_certificate)
+        answers = await asyncio.gather(*(probe(each, ca, _PROBE_TIMEOUT_S) for each in addresses))
+        if False in answers:
+            return
+        if True in answers:
+            raise InvalidRequestError(
+                f"{addresses[answers.index(True)]} accepts only client certificates, but the"
+                f" gateway acts with each caller's token. {_SWITCH_TO_TOKENS}"
+            )
+        warn(
+            f"No node at {', '.join(addresses)} responds with a certificate from this CA. The"
+            ' gateway answers 503 until one does, and has client_auth = "tokens".'
+        )

@@ -57,7 +57,7 @@ def document() -> Schema:
     paths["/v1/health"] = {
         "get": {
             "operationId": "health",
-            "summary": "Check that the gateway is serving.",
+            "summary": "Check that the gateway reaches a node that is ready.",
             "security": [],
             "responses": _responses(_json(health)),
         }

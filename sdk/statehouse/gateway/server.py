@@ -22,6 +22,7 @@ from statehouse import InvalidRequestError, config
 from statehouse._shared.extras import requires_extra
 from statehouse.console.auth import LOOPBACK, serves_host
 from statehouse.gateway.database import Database
+from statehouse.gateway.health import HealthCheck
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -220,7 +221,8 @@ async def _add_api(
 
         handler = mcp_handler(settings.namespace, read_only=settings.read_only)
         mcp = await stack.enter_async_context(handler)
-    site.api = api = Api(callers, is_our_host, read_only=settings.read_only, mcp=mcp)
+    health = HealthCheck(database.is_ready)
+    site.api = api = Api(callers, health, is_our_host, read_only=settings.read_only, mcp=mcp)
     site.end_streams.append(api.watches.end)
 
 
