@@ -297,6 +297,33 @@ def test_an_oversized_body_is_rejected_before_it_is_sent(gateway):
         assert connection.getresponse().status == 413
 
 
+@pytest.mark.parametrize(
+    "start",
+    [
+        b"GET /",
+        b"GET / HTTP/1.1\r\nx: ",
+        b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n0\r\nx: ",
+    ],
+)
+def test_endless_headers_end_the_connection(gateway, start):
+    address = "127.0.0.1", urlsplit(gateway.url).port
+    with socket.create_connection(address) as connection, pytest.raises(ConnectionError):
+        connection.sendall(start + b"x" * 32 * 1024 * 1024)
+
+
+def test_a_request_does_not_inherit_the_trace_of_the_one_before_it(gateway, client):
+    body = json.dumps({"operations": [put("scout", "key", 1)]})
+    head = f"POST {gateway.path('commit')} HTTP/1.1\r\nhost: localhost\r\n"
+    head += f"authorization: Bearer {gateway.token}\r\ncontent-length: {len(body)}\r\n"
+    last_headers = f"traceparent: {TRACEPARENT}", "connection: close"
+    with socket.create_connection(("127.0.0.1", urlsplit(gateway.url).port)) as connection:
+        connection.sendall("".join(f"{head}{each}\r\n\r\n{body}" for each in last_headers).encode())
+        while connection.recv(4096):
+            pass
+    extras = [event.metadata.extra for event in client.replay("scout")]
+    assert extras == [{"traceparent": TRACEPARENT}, {}]
+
+
 def test_half_a_body_is_never_committed(gateway):
     body = json.dumps({"operations": [put("scout", "key", 1)]})
     head = f"POST {gateway.path('commit')} HTTP/1.1\r\nhost: localhost\r\n"
@@ -321,6 +348,10 @@ def test_the_largest_value_round_trips_and_fills_a_page(gateway):
     assert record["value"] == "x" * 100_000
     both = {"agent_id": "scout", "keys": ["a", "b"]}
     assert gateway.error("state/get_many", both) == (413, "TooLarge", "no")
+    gateway.put("other", "c", "x" * 5_000_000)
+    diff = {"agent_id": "scout", "other": "other"}
+    assert gateway.error("history/diff", diff) == (413, "TooLarge", "no")
+    assert len(gateway.call("history/diff", **diff, preview_bytes=10)["keys"]) == 3
 
 
 @pytest.mark.essential

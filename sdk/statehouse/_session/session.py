@@ -28,6 +28,7 @@ from statehouse._session import downloads
 from statehouse._session.concurrency import ConcurrencyLimit
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
+from statehouse._session.read_limit import counted
 from statehouse._session.retry import (
     ATTEMPT_TIMEOUT_S,
     RULES,
@@ -210,6 +211,8 @@ class Session:
         """
         for reads_left in reversed(range(downloads.READS_MAX)):
             result = await self._call_with_slot(name, request, stale, retry, attempt)
+            if not isinstance(result, list):
+                counted(result)
             try:
                 if name in downloads.METHODS:
                     for response in result if isinstance(result, list) else (result,):
@@ -325,7 +328,7 @@ class Session:
                 if response is not None:
                     if stale:
                         self._record_served_at(response)
-                    return [response]
+                    return [counted(response)]
                 # A retry would spend the user's read quota here, and leave none for the stream.
                 may_be_short = False
             timeout_s = retry.time_left_s(time.monotonic())
@@ -333,7 +336,8 @@ class Session:
             if _is_load_balanced(request) and len(self._endpoints.addresses) > 1:
                 idle_timeouts = IdleTimeouts(_reader_timeout_s(retry), _reader_timeout_s(retry))
             stream = self.stream(name, address, request, timeout_s, idle_timeouts)
-            return [message async for message in stream]
+            async with aclosing(stream):
+                return [counted(message) async for message in stream]
 
         messages: list[Any] = await self.unary(
             name, request, stale=stale, retry=retry, attempt=attempt

@@ -1,7 +1,8 @@
 """The ASGI application of `/v1`. It has no router or middleware, which would double its cost."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -12,7 +13,7 @@ from starlette.types import Receive, Scope, Send
 from statehouse import AsyncStatehouse, InvalidRequestError, PermissionDeniedError, __version__
 from statehouse._calls.idempotency import keyed_request
 from statehouse.gateway import encoding, openapi
-from statehouse.gateway.bodies import Budget, Reservation
+from statehouse.gateway.bodies import READ_TIMEOUT_S, SMALL_BYTES_MAX, Budget, Reservation
 from statehouse.gateway.call import Call, Caller
 from statehouse.gateway.call_table import CALLS
 from statehouse.gateway.callers import Callers
@@ -46,7 +47,19 @@ class Exchange:
     async def respond(self, status: int, body: bytes, *headers: tuple[bytes, bytes]) -> None:
         all_headers = [*_HEADERS, (b"content-length", b"%d" % len(body)), *headers]
         await self.send({"type": "http.response.start", "status": status, "headers": all_headers})
-        await self.send({"type": "http.response.body", "body": body})
+        if len(body) <= SMALL_BYTES_MAX:
+            await self.send({"type": "http.response.body", "body": body})
+        else:
+            await self._send_in_parts(body)
+
+    async def _send_in_parts(self, body: bytes) -> None:
+        """Wait for the client, so that what it has not read stays in the request's reservation."""
+        with suppress(TimeoutError):  # uvicorn then closes the connection.
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                for start in range(0, len(body), SMALL_BYTES_MAX):
+                    end = start + SMALL_BYTES_MAX
+                    part = {"body": body[start:end], "more_body": end < len(body)}
+                    await self.send({"type": "http.response.body", **part})
 
     async def fail(self, error: Exception) -> None:
         writer = self.writer
@@ -131,7 +144,7 @@ class Api:
                 client = login.caller(namespace).client
                 failure = await self._watch(exchange, client)
                 return
-            with Reservation(self._budget) as reservation, _trace_context(headers):
+            with Reservation(self._budget, login) as reservation, _trace_context(headers):
                 body = reservation.read(exchange.receive, headers.get("content-length", ""))
                 if self._mcp is not None and name == "mcp":
                     await self._mcp(exchange, login.caller, await body)
@@ -139,7 +152,9 @@ class Api:
                 request = encoding.decode(await body, CALLS[name].request_type)
                 caller = login.caller(namespace, headers.get("idempotency-key"))
                 response = await self._call(exchange, CALLS[name], caller, request)
-                await exchange.respond(200, encoding.encode(response))
+                response = encoding.encode(response)
+                reservation.add(len(response), can_reject=not CALLS[name].writes)
+                await exchange.respond(200, response)
         except Exception as error:
             failure = error
             raise
@@ -171,13 +186,12 @@ def _unquoted(namespace: str) -> str:
         raise InvalidRequestError("the namespace in the URL is not valid UTF-8") from None
 
 
-def _trace_context(headers: dict[str, str]) -> AbstractContextManager[None]:
-    """Make the caller's span current, so that commits store it. An invalid one is ignored."""
-    return _attached(headers) if "traceparent" in headers else nullcontext()
-
-
 @contextmanager
-def _attached(headers: dict[str, str]) -> Iterator[None]:
+def _trace_context(headers: dict[str, str]) -> Iterator[None]:
+    """Make the caller's span current, so that commits store it. An invalid one is ignored.
+
+    Without one, clear it: a request's task can inherit that of the connection's previous request.
+    """
     token = context.attach(TraceContextTextMapPropagator().extract(headers))
     try:
         yield

@@ -1,6 +1,8 @@
-"""Reads request bodies within limits on their size, their time, and their total memory."""
+"""Limits on the size, the time and the total memory of request and response bodies."""
 
 import asyncio
+import re
+from collections import Counter
 from typing import Final
 
 from starlette.types import Receive
@@ -12,11 +14,19 @@ from statehouse.limits import MESSAGE_BYTES_MAX, UPLOAD_BYTES_MAX
 BODY_BYTES_MAX: Final = 2 * UPLOAD_BYTES_MAX + MESSAGE_BYTES_MAX
 """Fits the largest transaction, even in base64 or as JSON text inside a string."""
 TOTAL_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
-"""The bodies of all requests in progress."""
+"""The requests and responses in progress, including `ITEM_BYTES` for each item of a request."""
+TOKEN_SHARE_BYTES: Final = 4 * 1024 * 1024
+"""A token may hold this much even beyond the total, so that one user cannot shut out the others."""
+ITEM_BYTES: Final = 64
+"""About what a JSON item takes once it is parsed. `[],` is 3 bytes of text."""
+ITEMS_MAX: Final = 4_000_000
 SMALL_BYTES_MAX: Final = 64 * 1024
 """Bodies up to this size are always accepted, so that large ones cannot shut them out."""
 REQUESTS_MAX: Final = 4096
 READ_TIMEOUT_S: Final = 120.0
+
+_UP_TO_NEXT_ITEM: Final = rb'(?:[^",\[{]++|"(?:[^"\\]++|\\.)*+")*+[,\[{]'
+"""Skips strings, and never backtracks."""
 
 
 class Budget:
@@ -25,13 +35,14 @@ class Budget:
     def __init__(self) -> None:
         self.requests = 0
         self.size_bytes = 0
+        self.bytes_by_owner: Counter[object] = Counter()
 
 
 class Reservation:
     """One request's share of the budget, for the duration of a `with` block."""
 
-    def __init__(self, budget: Budget) -> None:
-        self._budget = budget
+    def __init__(self, budget: Budget, owner: object = None) -> None:
+        self._budget, self._owner = budget, owner
         self._size_bytes = 0
 
     def __enter__(self) -> "Reservation":
@@ -42,7 +53,7 @@ class Reservation:
 
     def __exit__(self, *_: object) -> None:
         self._budget.requests -= 1
-        self._budget.size_bytes -= self._size_bytes
+        self._count(-self._size_bytes)
 
     async def read(self, receive: Receive, content_length: str) -> bytes:
         """Return the whole body."""
@@ -53,19 +64,48 @@ class Reservation:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 while (message := await receive())["type"] == "http.request":
                     parts.append(message.get("body", b""))
-                    self._add(len(parts[-1]))
+                    _check_size(self._size_bytes + len(parts[-1]))
+                    self.add(len(parts[-1]))
                     if not message.get("more_body"):
-                        return b"".join(parts)
+                        body = b"".join(parts)
+                        self.add(ITEM_BYTES * _item_count(body))
+                        return body
         except TimeoutError:
             pass
         raise GatewayError(408, "RequestTimeout", "the request body did not arrive; send it again")
 
-    def _add(self, size_bytes: int) -> None:
+    def add(self, size_bytes: int, *, can_reject: bool = True) -> None:
+        """Count more memory, and raise OverloadedError if the gateway has too little."""
+        self._count(size_bytes)
+        others_bytes = self._budget.size_bytes - self._size_bytes
+        if (
+            can_reject
+            and self._size_bytes > SMALL_BYTES_MAX
+            # No request needs more than half the total to be free, or it might never run.
+            and others_bytes + min(self._size_bytes, BODY_BYTES_MAX) > TOTAL_BYTES_MAX
+            and self._budget.bytes_by_owner[self._owner] > TOKEN_SHARE_BYTES
+        ):
+            raise OverloadedError("the gateway is handling too many large bodies; retry later")
+
+    def _count(self, size_bytes: int) -> None:
+        by_owner = self._budget.bytes_by_owner
         self._size_bytes += size_bytes
         self._budget.size_bytes += size_bytes
-        _check_size(self._size_bytes)
-        if self._size_bytes > SMALL_BYTES_MAX and self._budget.size_bytes > TOTAL_BYTES_MAX:
-            raise OverloadedError("the gateway is receiving too many large requests; retry later")
+        by_owner[self._owner] += size_bytes
+        if not by_owner[self._owner]:
+            del by_owner[self._owner]
+
+
+def _item_count(body: bytes) -> int:
+    """Return an upper bound on the items of a JSON text, without parsing it."""
+    count = sum(map(body.count, b",[{"))
+    # Some may be inside strings, which takes longer to find out.
+    if count > ITEMS_MAX and re.match(b"(?:%b){%d}+" % (_UP_TO_NEXT_ITEM, ITEMS_MAX + 1), body):
+        raise TooLargeError(
+            f"a request body has at most {ITEMS_MAX} JSON items; split the request, or send the"
+            " value as a string or as value_base64"
+        )
+    return min(count, ITEMS_MAX)
 
 
 def _check_size(size_bytes: int) -> None:

@@ -21,6 +21,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from statehouse import InvalidRequestError, config
 from statehouse._shared.extras import requires_extra
 from statehouse.console.auth import LOOPBACK, serves_host
+from statehouse.gateway.connections import CONNECTIONS_MAX, limited_protocol
 from statehouse.gateway.database import Database
 from statehouse.gateway.health import HealthCheck
 
@@ -179,6 +180,7 @@ async def _serve(
 def _server(settings: Settings, site: _Site) -> uvicorn.Server:
     options = uvicorn.Config(
         site,
+        http=limited_protocol(_connections_max()),
         interface="asgi3",
         lifespan="on" if settings.console else "off",
         ws="none",
@@ -197,6 +199,17 @@ def _server(settings: Settings, site: _Site) -> uvicorn.Server:
     except ssl.SSLError as error:
         raise InvalidRequestError(f"cannot use --tls-cert and --tls-key: {error}") from None
     return uvicorn.Server(options)
+
+
+def _connections_max() -> int:
+    """Leave a third of the file descriptors to the database's clients and to TLS handshakes."""
+    if os.name != "posix":
+        return CONNECTIONS_MAX
+    from statehouse_platform.process import raise_descriptor_limit
+
+    raise_descriptor_limit(2 * CONNECTIONS_MAX)
+    descriptors = os.sysconf("SC_OPEN_MAX")
+    return min(CONNECTIONS_MAX, descriptors * 2 // 3) if descriptors > 0 else CONNECTIONS_MAX
 
 
 async def _add_api(

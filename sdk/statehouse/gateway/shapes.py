@@ -12,7 +12,7 @@ class StoredValue(TypedDict, total=False):
 
     value: Any
     value_base64: str
-    preview: str
+    preview: str | None
     preview_base64: str
     size_bytes: int
 

@@ -17,8 +17,10 @@ def small_limits(monkeypatch):
         ("BODY_BYTES", 8),
         ("TOTAL_BYTES", 10),
         ("REQUESTS", 2),
+        ("ITEMS", 2),
     ):
         monkeypatch.setattr(bodies, f"{name}_MAX", limit)
+    monkeypatch.setattr(bodies, "TOKEN_SHARE_BYTES", 4)
 
 
 def read(reservation, *parts):
@@ -47,6 +49,29 @@ def test_large_bodies_share_a_budget_that_does_not_shut_out_small_ones():
             with pytest.raises(OverloadedError, match="requests open"), Reservation(budget):
                 pass
     assert (budget.requests, budget.size_bytes) == (0, 0)
+
+
+def test_one_token_cannot_use_up_the_share_of_another():
+    budget = Budget()
+    with Reservation(budget, "mallory") as first:
+        first.add(100)
+        with Reservation(budget, "ada") as second:
+            assert read(second, b"1234", b"") == b"1234"
+            with pytest.raises(OverloadedError):
+                second.add(1)
+    assert not budget.bytes_by_owner
+
+
+def test_json_items_count_as_memory_unless_they_are_in_a_string():
+    budget = Budget()
+    with Reservation(budget) as reservation:
+        read(reservation, b"[[]]", b"")
+        assert budget.size_bytes == 4 + 2 * bodies.ITEM_BYTES
+    with Reservation(budget) as reservation:
+        assert read(reservation, b'"\\",,,"', b"")
+    for body in (b"[[[]]]", b'"\\\\",,,'):
+        with Reservation(budget) as reservation, pytest.raises(TooLargeError, match="items"):
+            read(reservation, body, b"")
 
 
 def test_a_body_that_stalls_times_out(monkeypatch):

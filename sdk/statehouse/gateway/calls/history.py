@@ -6,15 +6,19 @@ from typing import Annotated, Any, Final, NotRequired, TypedDict, cast
 import msgspec
 
 from statehouse import conversations
+from statehouse._session.read_limit import limited_reads
 from statehouse.conversations import Conversation, Message, Step
 from statehouse.gateway import encoding
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, point
 from statehouse.gateway.shapes import Event, EventOperation, Metadata, PastRecord, Read, ReadRange
+from statehouse.limits import MESSAGE_BYTES_MAX, VALUE_BYTES_MAX
 from statehouse.models.diff import ChangeKind
 
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 """A page of events ends with the one that exceeds this size."""
+READ_BYTES_MAX: Final = VALUE_BYTES_MAX + MESSAGE_BYTES_MAX
+"""What the other calls may read from the database. They build their response in memory."""
 
 PreviewBytes = Annotated[
     Annotated[int, msgspec.Meta(ge=0, lt=2**32)] | None,
@@ -108,7 +112,8 @@ class Diff(TypedDict):
 async def diff(caller: Caller, request: DiffRequest) -> Diff:
     """Compare an agent's state at two points, or the states of two agents."""
     options = _arguments(request, "a", "b")
-    return cast("Diff", (await caller.client.diff(**options)).to_dict())
+    with limited_reads(READ_BYTES_MAX, "pass a prefix, or preview_bytes"):
+        return cast("Diff", (await caller.client.diff(**options)).to_dict())
 
 
 class ExplainRequest(Body):
@@ -153,7 +158,8 @@ class Explanation(TypedDict):
 async def explain(caller: Caller, request: ExplainRequest) -> Explanation:
     """Trace a value to the commit that wrote it, what that commit read, and so on."""
     options = _arguments(request, "at")
-    return cast("Explanation", (await caller.client.explain(**options)).to_dict())
+    with limited_reads(READ_BYTES_MAX, "pass a lower limit"):
+        return cast("Explanation", (await caller.client.explain(**options)).to_dict())
 
 
 class ImpactRequest(Body):
@@ -204,7 +210,8 @@ class Impact(TypedDict):
 
 async def impact(caller: Caller, request: ImpactRequest) -> Impact:
     """Find the threads and steps that read a version of a key: the reverse of `explain`."""
-    page = await conversations.impact(caller.client, **_arguments(request))
+    with limited_reads(READ_BYTES_MAX, "pass a lower limit"):
+        page = await conversations.impact(caller.client, **_arguments(request))
     return cast("Impact", page.to_dict())
 
 
@@ -221,7 +228,8 @@ class ConversationRequest(Body):
 async def conversation(caller: Caller, request: ConversationRequest) -> Conversation:
     """Read a thread, session or chat as messages and steps, whichever framework wrote it."""
     options = _arguments(request, "at")
-    result: Conversation = await conversations.read(caller.client, **options)
+    with limited_reads(READ_BYTES_MAX, "pass a limit, or a lower one"):
+        result: Conversation = await conversations.read(caller.client, **options)
     return result
 
 

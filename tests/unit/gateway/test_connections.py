@@ -1,0 +1,42 @@
+"""Silent connections cannot shut out other clients."""
+
+import asyncio
+
+import uvicorn
+from statehouse.gateway.connections import limited_protocol
+from uvicorn.server import ServerState
+
+
+def test_a_new_connection_replaces_the_longest_idle_one():
+    async def main():
+        started, finish = asyncio.Event(), asyncio.Event()
+
+        async def app(scope, receive, send):
+            started.set()
+            await finish.wait()
+            await send({"type": "http.response.start", "status": 204})
+            await send({"type": "http.response.body"})
+
+        protocol = limited_protocol(2)
+        config, state = uvicorn.Config(app, ws="none", log_config=None), ServerState()
+        loop = asyncio.get_running_loop()
+        server = await loop.create_server(lambda: protocol(config, state, {}), "127.0.0.1")
+        address, request = server.sockets[0].getsockname(), b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"
+        busy = await asyncio.open_connection(*address)
+        busy[1].write(request)
+        await started.wait()
+        silent, new = [await asyncio.open_connection(*address) for _ in range(2)]
+        assert await silent[0].read() == b""
+        new[1].write(request)
+        finish.set()
+        for reader, _ in (busy, new):
+            assert b" 204 " in await reader.readline()
+        for _, writer in (busy, silent, new):
+            writer.close()
+            await writer.wait_closed()
+        for connection in list(state.connections):
+            connection.transport.abort()
+        server.close()
+        await server.wait_closed()
+
+    asyncio.run(asyncio.wait_for(main(), 60))
