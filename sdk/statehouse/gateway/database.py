@@ -121,8 +121,8 @@ class Database:
     async def _probe(self, warn: Callable[[str], None]) -> None:
         """Refuse a cluster that takes no tokens. One that is down may only be starting."""
         addresses, ca = await asyncio.to_thread(self._cluster)
-        probe = partial(asyncio.to_thread, probes.requires_certificate)
-        answers = await asyncio.gather(*(probe(each, ca, _PROBE_TIMEOUT_S) for each in addresses))
+        probe = partial(probes.requires_certificate, ca=ca, timeout_s=_PROBE_TIMEOUT_S)
+        answers = await asyncio.gather(*(asyncio.to_thread(probe, each) for each in addresses))
         if False in answers:
             return
         if True in answers:

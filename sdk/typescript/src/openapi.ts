@@ -518,7 +518,7 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Check that the gateway is serving. */
+        /** Check that the gateway reaches a node that is ready. */
         get: operations["health"];
         put?: never;
         post?: never;
@@ -635,7 +635,7 @@ export interface components {
             erased?: boolean;
             key?: string;
             namespace?: string;
-            preview?: string;
+            preview?: string | null;
             preview_base64?: string;
             size_bytes?: number;
             system_change?: Record<string, unknown>;
@@ -654,7 +654,7 @@ export interface components {
             erased?: boolean;
             exists: boolean;
             key: string;
-            preview?: string;
+            preview?: string | null;
             preview_base64?: string;
             size_bytes?: number;
             trimmed?: boolean;
@@ -1634,7 +1634,7 @@ export interface components {
          * @description JSON in `value`, bytes in `value_base64`, or the start of a value that was cut off.
          */
         StoredValue: {
-            preview?: string;
+            preview?: string | null;
             preview_base64?: string;
             size_bytes?: number;
             value?: unknown;
@@ -1644,7 +1644,7 @@ export interface components {
         MergedKey: {
             deleted: boolean;
             key: string;
-            preview?: string;
+            preview?: string | null;
             preview_base64?: string;
             resolution: string;
             size_bytes?: number;
