@@ -33,6 +33,15 @@ def raise_descriptor_limit(target: int) -> None:
             return
 
 
+def sockets_max(target: int) -> int:
+    """Raise the limit on open sockets towards `target`, and return how many may be open."""
+    if sys.platform == "win32":
+        return target
+    raise_descriptor_limit(target)
+    limit = os.sysconf("SC_OPEN_MAX")
+    return limit if limit > 0 else target
+
+
 def has_child_in_group(group: int) -> bool:
     """Return whether a child is in this process group, and reap one that has exited."""
     if sys.platform != "win32":

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
+from statehouse_platform.process import sockets_max
 
 from statehouse import InvalidRequestError, config
 from statehouse._shared.extras import requires_extra
@@ -203,13 +204,7 @@ def _server(settings: Settings, site: _Site) -> uvicorn.Server:
 
 def _connections_max() -> int:
     """Leave a third of the file descriptors to the database's clients and to TLS handshakes."""
-    if os.name != "posix":
-        return CONNECTIONS_MAX
-    from statehouse_platform.process import raise_descriptor_limit
-
-    raise_descriptor_limit(2 * CONNECTIONS_MAX)
-    descriptors = os.sysconf("SC_OPEN_MAX")
-    return min(CONNECTIONS_MAX, descriptors * 2 // 3) if descriptors > 0 else CONNECTIONS_MAX
+    return min(CONNECTIONS_MAX, sockets_max(2 * CONNECTIONS_MAX) * 2 // 3)
 
 
 async def _add_api(
