@@ -12,12 +12,19 @@ from click.testing import CliRunner
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.base.id import uuid6
 from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.importers.cli import main as import_main
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph.layout import Serialized
 from statehouse.integrations.langgraph.raw_saver import MEMORY, RawSaver
 
-from statehouse import AsyncStatehouse, ConflictError, Statehouse, conversations
+from statehouse import (
+    AsyncStatehouse,
+    ConflictError,
+    InvalidRequestError,
+    Statehouse,
+    conversations,
+)
 from tests.helpers.gateway import running_gateway
 
 GET, LIST, PUT, PUT_WRITES = (
@@ -80,6 +87,21 @@ def test_python_reads_the_thread_and_an_append_writes_only_the_new_items(gateway
     assert any("/write/" in key for key in written)
     values = StatehouseSaver(db).get(THREAD)["channel_values"]
     assert ([item.content for item in values["messages"]], values["n"]) == ([long, "Hi"], 1)
+
+
+def test_python_refuses_to_continue_the_thread(gateway, db):
+    body = request(values={"messages": {"items": [message("Hi")]}})
+    body["fields"] |= {"ts": "2026-01-31T12:00:00Z", "channel_versions": {"messages": 2}}
+    gateway.call(PUT, **body | {"metadata": '{"source":"loop","step":1}'})
+    builder = StateGraph(MessagesState).add_node("answer", lambda _: {}).add_edge(START, "answer")
+    graph = builder.compile(StatehouseSaver(db))
+
+    for write in (graph.invoke, lambda values, config: graph.update_state(config, values, START)):
+        with pytest.raises(InvalidRequestError, match=r"continue it in LangGraph\.js"):
+            write({"messages": ["Hello"]}, THREAD)
+
+    assert [item.content for item in graph.get_state(THREAD).values["messages"]] == ["Hi"]
+    assert len(list(db.replay("t"))) == 1
 
 
 def test_a_streamed_message_is_decoded(gateway, db):

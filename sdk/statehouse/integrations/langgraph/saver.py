@@ -596,9 +596,18 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         Returns:
             A version that sorts after the current one.
+
+        Raises:
+            InvalidRequestError: The version is a number, as in the threads of LangGraph.js.
         """
+        if isinstance(current, int | float):
+            raise InvalidRequestError(
+                "this thread's channel versions are numbers, as LangGraph.js writes them, so Python"
+                " can only read it. Nothing was written; continue it in LangGraph.js, or use"
+                " another thread id"
+            )
         # Branches reuse version numbers; the random suffix distinguishes them.
-        number = 0 if current is None else int(str(current).partition(".")[0])
+        number = 0 if current is None else int(current.partition(".")[0])
         return f"{number + 1:010}.{self._random.getrandbits(32):08x}"
 
 
