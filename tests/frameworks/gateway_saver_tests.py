@@ -133,11 +133,14 @@ def test_overlapping_and_late_repeats_of_a_put_commit_once(gateway, db, has_pare
     assert db.get("t", "langgraph/newest/") == child["fields"]["id"]
 
 
+@pytest.mark.parametrize("prefix", ["", "statehouse-retry:0:"])
 @pytest.mark.parametrize("channel", ["__interrupt__", "__resume__"])
-def test_a_repeated_control_write_commits_once_for_each_idempotency_key(gateway, db, channel):
+def test_a_repeated_control_write_commits_once_for_each_idempotency_key(
+    gateway, db, channel, prefix
+):
     address = {"thread_id": "t", "checkpoint_id": store(gateway)["fields"]["id"]}
     body = address | {"task": task(channel, '{"value":"Sure?"}')}
-    for key in ("first", "first", "second"):
+    for key in (prefix + digit * 32 for digit in "112"):
         assert gateway.request(PUT_WRITES, body, idempotency_key=key).status == 200
 
     assert [row.version for row in db.scan_prefix("t", "langgraph/write/")] == [2]

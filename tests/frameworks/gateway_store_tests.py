@@ -13,6 +13,7 @@ from tests.helpers.secure_cluster import SecureCluster
 BATCH = "langgraph/store/batch"
 PUT_WRITES = "langgraph/checkpoints/put_writes"
 AGENT = "store/u"
+RETRY_KEY = f"statehouse-retry:0:{uuid4()}"
 
 
 @pytest.fixture(scope="module")
@@ -53,16 +54,17 @@ def send(gateway, key, *operations, **fields):
     return response.body
 
 
-def test_a_repeat_writes_nothing_even_after_other_writes(client, gateway):
+@pytest.mark.parametrize("once", ["once", RETRY_KEY], ids=["own key", "retry key"])
+def test_a_repeat_writes_nothing_even_after_other_writes(client, gateway, once):
     store = StatehouseStore(client)
     store.put(("u",), "deleted", {})
     # These take two commits, and the first attempt changes what the second finds.
     operations = [put("deleted", None), *(put(str(number), {}) for number in range(1001))]
-    send(gateway, "once", *operations)
+    send(gateway, once, *operations)
     for key in ("deleted", "0", "1000"):
         store.put(("u",), key, {"later": True})
     before = client.scan_prefix(AGENT, "")
-    send(gateway, "once", *operations)
+    send(gateway, once, *operations)
     after = client.scan_prefix(AGENT, "")
     assert [(row.key, row.version) for row in after] == [(row.key, row.version) for row in before]
     assert (len(after), len(list(client.replay(AGENT)))) == (1002, 6)
@@ -76,12 +78,13 @@ def test_a_key_that_is_reused_for_other_writes_is_rejected(client, gateway):
     assert [row.value for row in client.scan_prefix(AGENT, "")] == [{"n": 1}]
 
 
-def test_a_repeated_erasure_spares_later_values(client, gateway):
+@pytest.mark.parametrize("once", ["once", RETRY_KEY], ids=["own key", "retry key"])
+def test_a_repeated_erasure_spares_later_values(client, gateway, once):
     old = [client.put(AGENT, key, {"secret": 1}) for key in (":a", ":b")]
     operations = [put(key, None) for key in "abcd"] + [put("b", {"n": 2}), put("c", {"n": 3})]
-    send(gateway, "once", *operations, erase_on_delete=True)
+    send(gateway, once, *operations, erase_on_delete=True)
     client.put(AGENT, ":a", {"n": 1})
-    send(gateway, "once", *operations, erase_on_delete=True)
+    send(gateway, once, *operations, erase_on_delete=True)
     assert [row.value["n"] for row in client.scan_prefix(AGENT, "")] == [1, 2, 3]
     assert all(client.get_state(AGENT, key, at=old[1]).erased for key in (":a", ":b"))
     assert client.get_state(AGENT, ":d").version == 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Self, overload
 
-from statehouse._calls.idempotency import IdempotencyKey
 from statehouse._calls.scope import Scope
 from statehouse._calls.search import Search
 from statehouse._calls.transaction import BaseTransaction
@@ -50,7 +49,7 @@ class AsyncTransaction(BaseTransaction):
     ) -> None:
         super().__init__(scope.namespace, timeout_ms, metadata, scope.write_claims())
         if idempotency_key is not None:
-            self._idempotency_key = IdempotencyKey(scope.namespace, idempotency_key)
+            self._set_idempotency_key(idempotency_key)
         self._verified = scope.verified if verified is None else verified
         self._session = session
 

@@ -37,6 +37,8 @@ class PendingCommit:
     _response: state.CommitResponse | None = None
     _retry: RetryState | None = None
     """The retry state of a `send` in progress."""
+    fixed_op: Op | None = None
+    """An op id that other processes also send. If it is refused, `send` raises FailedAttempt."""
 
     def __init__(self, session: Session, fields: list[bytes]) -> None:
         self._session = session
@@ -57,6 +59,7 @@ class PendingCommit:
         try:
             while True:
                 op = self._op or (await self._open())
+                op = self.fixed_op or op  # Opening one has also checked the cluster id.
                 request = commit_request(op, session.op_ids.acknowledged_through(op), self._fields)
                 # An interruption (Ctrl-C, a cancelled task) leaves the outcome unknown.
                 self.uncertain = True
@@ -65,6 +68,9 @@ class PendingCommit:
                         "Commit", request, retry=retry
                     )
                 except FailedAttempt as expired:
+                    if self.fixed_op is not None:
+                        self.uncertain = retry.uncertain
+                        raise
                     # Later commits need a new identity, regardless of this one's outcome.
                     session.op_ids.renew(op.identity)
                     if self._response is not None:

@@ -9,6 +9,7 @@ import random
 import time
 import warnings
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Protocol
@@ -16,13 +17,15 @@ from typing import Any, Final, Protocol
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse import errors, limits
-from statehouse._calls import reads, search
+from statehouse._calls import reads, retry_keys, search
 from statehouse._calls.commit import PendingCommit, pending_commit
 from statehouse._calls.idempotency import IdempotencyKey, note_commit, step_key
 from statehouse._calls.provenance import Provenance
 from statehouse._session.session import Session
+from statehouse._transport.failure import FailedAttempt
 from statehouse._values import codec
 from statehouse._values.codec import Encoded
+from statehouse._values.retry_key import RetryKey
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import commits, requests
 from statehouse.models.attributes import Attributes, SortKey
@@ -94,6 +97,7 @@ class BaseTransaction:
     is_duplicate = False
     """Whether this repeated an earlier commit with its idempotency key, and so wrote nothing."""
     _idempotency_key: IdempotencyKey | None = None
+    _retry_key: RetryKey | None = None
     _state = _OPEN
     _commit_attempted = False
     _expires_s: float | None = None
@@ -640,6 +644,8 @@ class BaseTransaction:
             self._check_usable()
         if self._idempotency_key is not None:
             return self._record_commit(await self._send_once(session, self._idempotency_key))
+        if self._retry_key is not None:
+            return self._record_commit(await self._send_as_retry(session, self._retry_key))
         return self._record_commit(await self._send(session))
 
     async def _send(self, session: Session) -> state.CommitResponse:
@@ -647,6 +653,8 @@ class BaseTransaction:
         if pending is None:
             provenance = [] if self._provenance is None else self._provenance.fields()
             pending = self._pending = pending_commit(session, self._fields(), provenance)
+            if self._retry_key is not None:
+                pending.fixed_op = retry_keys.op_of(self._retry_key, self.namespace)
         try:
             return await pending.send(skips_queue=self._skips_queue)
         except errors.TransactionError as error:
@@ -676,6 +684,51 @@ class BaseTransaction:
             raise key.committed_error(response.commit_ts)
         self.is_duplicate = response.duplicate
         return response
+
+    async def _send_as_retry(self, session: Session, key: RetryKey) -> state.CommitResponse:
+        """Commit with the key's op id, or return the response of an earlier commit with it."""
+        try:
+            return await self._send(session)
+        except errors.ConflictError:
+            key.sequence += 1  # The conflict is stored, so no attempt can commit with this op id.
+            raise
+        except FailedAttempt as refusal:
+            is_expired = isinstance(refusal.error, errors.OutcomeUnknownError)
+        is_in_doubt = self._is_in_doubt()
+        self._end(_ABORTED)
+        if is_expired:
+            if is_in_doubt:
+                raise retry_keys.unknown_error()
+            raise await retry_keys.expired_error(session)
+        # An earlier attempt sent another transaction, and either committed it or met a conflict.
+        operations = state.CommitRequest.FromString(b"".join(self._operations)).operations
+        agents = ((each.namespace, each.agent_id) for each in operations if each.agent_id)
+        agent = next(agents, None)
+        event = agent and await retry_keys.first_event(session, key, *agent, self.txn_id)
+        if not event:
+            raise retry_keys.unknown_error()
+        # If only the metadata differs, such as the traceparent, this gets the first response.
+        self._metadata = event.metadata.SerializeToString()
+        with suppress(FailedAttempt, errors.TransactionError):
+            response = await self._send(session)
+            self.is_duplicate = True
+            return response
+        self._end(_ABORTED)
+        raise retry_keys.committed_error(event.commit_ts)
+
+    async def _check_first_attempt(self, session: Session, agent_id: str) -> None:
+        """Raise AlreadyCommittedError if the agent's history has a commit with the retry key."""
+        if (key := self._retry_key) is None:
+            return
+        event = await retry_keys.first_event(session, key, self.namespace, agent_id, self.txn_id)
+        if event is not None:
+            raise retry_keys.committed_error(event.commit_ts)
+
+    def _set_idempotency_key(self, key: str) -> None:
+        if isinstance(key, RetryKey):
+            self._retry_key, self.txn_id = key, key.txn_id(self.namespace)
+        else:
+            self._idempotency_key = IdempotencyKey(self.namespace, key)
 
     async def _choose_snapshot(self, session: Session) -> None:
         """With an idempotency key, read from before its commit, or raise AlreadyCommittedError."""

@@ -14,8 +14,8 @@ class Identity:
     `born_at` is a commit_ts that the cluster had reached when the identity was created.
     """
 
-    def __init__(self, born_at: int) -> None:
-        self.client_id = secrets.token_bytes(CLIENT_ID_BYTES)
+    def __init__(self, born_at: int, client_id: bytes = b"") -> None:
+        self.client_id = client_id or secrets.token_bytes(CLIENT_ID_BYTES)
         self.born_at = born_at
         self.acknowledged_through = 0
         """All outcomes up to this sequence number are known, so the cluster may discard them."""

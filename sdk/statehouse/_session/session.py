@@ -146,6 +146,8 @@ class Session:
         self._epoch: int | None = None
         self._highest_seen_ts = 0
         """The highest commit_ts of any stale read."""
+        self.reached_commit_ts = 0
+        """A commit_ts that the cluster has reached, from recent commits and reads."""
         self._long_read_hashes: set[int] = set()
         """The hashes of requests whose last result had several messages."""
         self._members_learned_s = time.monotonic()
@@ -223,6 +225,10 @@ class Session:
                 if not reads_left:
                     raise
                 retry = None
+        last = result[-1] if isinstance(result, list) and result else result
+        reached = getattr(last, "commit_ts" if name == "Commit" else "served_at", 0)
+        if reached > self.reached_commit_ts:
+            self.reached_commit_ts = reached
         return result
 
     def _get_part(self, request: Any) -> Awaitable[Any]:

@@ -12,6 +12,7 @@ from starlette.types import Receive, Scope, Send
 
 from statehouse import AsyncStatehouse, InvalidRequestError, PermissionDeniedError, __version__
 from statehouse._calls.idempotency import keyed_request
+from statehouse._values.retry_key import parse_key
 from statehouse.gateway import encoding, openapi
 from statehouse.gateway.bodies import READ_TIMEOUT_S, SMALL_BYTES_MAX, Budget, Reservation
 from statehouse.gateway.call import Call, Caller
@@ -43,9 +44,13 @@ class Exchange:
         }
         self.writer: Caller | None = None
         """Set once a handler that can write has started."""
+        self.client: AsyncStatehouse | None = None
+        """Set once a call has started."""
 
     async def respond(self, status: int, body: bytes, *headers: tuple[bytes, bytes]) -> None:
         all_headers = [*_HEADERS, (b"content-length", b"%d" % len(body)), *headers]
+        if self.client is not None and (reached := self.client._session.reached_commit_ts):
+            all_headers.append((b"statehouse-commit-ts", b"%d" % reached))
         await self.send({"type": "http.response.start", "status": status, "headers": all_headers})
         if len(body) <= SMALL_BYTES_MAX:
             await self.send({"type": "http.response.body", "body": body})
@@ -150,7 +155,9 @@ class Api:
                     await self._mcp(exchange, login.caller, await body)
                     return
                 request = encoding.decode(await body, CALLS[name].request_type)
-                caller = login.caller(namespace, headers.get("idempotency-key"))
+                key = headers.get("idempotency-key")
+                caller = login.caller(namespace, key and parse_key(key))
+                exchange.client = caller.client
                 response = await self._call(exchange, CALLS[name], caller, request)
                 response = encoding.encode(response)
                 reservation.add(len(response), can_reject=not CALLS[name].writes)

@@ -33,7 +33,7 @@ class Caller:
     Attributes:
         client: A client with the caller's token, in the namespace of the URL. Its commits store the
             request's `traceparent`.
-        idempotency_key: The `Idempotency-Key` header.
+        idempotency_key: The `Idempotency-Key` header. Pass it on unchanged: it may be a `RetryKey`.
         may_have_written: Whether an error must not claim that nothing was written. Each commit sets
             it. A handler does so only for writes that another task commits for it.
     """

@@ -88,6 +88,9 @@ def describe(
     cause = cause_of(error)
     if isinstance(cause, GatewayError):
         return cause.status, ErrorBody(cause.reason, str(cause), written)
+    if isinstance(cause, errors.OutcomeUnknownError) and cause.is_final:
+        detail = "the write may or may not be committed, and a repeat cannot tell; read to find out"
+        return 409, ErrorBody("OutcomeUnknown", detail, written)
     if isinstance(cause, UnicodeEncodeError):
         detail = "a string contains an unpaired surrogate, which cannot be stored here; remove it"
         return 400, ErrorBody("InvalidValue", detail, written)

@@ -83,7 +83,12 @@ def _operation(call: Call, request: Schema, response: Schema) -> Schema:
     if call.writes and call.idempotent:
         description += "\n\nRepeating this call is safe, so it needs no `Idempotency-Key`."
     elif call.writes:
-        text = "Commit at most once with this key. Send the same one when you retry."
+        text = (
+            "Commit at most once with this key. Send the same one when you retry. A retry key,"
+            " `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph"
+            " writes with one do not count towards the limit on keys."
+            " COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0."
+        )
         parameters.append(_parameter("Idempotency-Key", "header", text))
     return {
         "operationId": call.name.replace("/", "_"),

@@ -998,7 +998,8 @@ export interface components {
          * CommitResponse
          * @description `versions` and `results` have one entry for each operation.
          *
-         *     `duplicate` means that an earlier request with this idempotency key made the commit.
+         *     `duplicate` means that an earlier request with this idempotency key made the commit. With a
+         *     retry key, a repeat may also report false.
          */
         CommitResponse: {
             commit_ts: number;
@@ -2476,7 +2477,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -2705,7 +2706,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -2738,7 +2739,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -2771,7 +2772,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -2891,7 +2892,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -2952,7 +2953,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -2985,7 +2986,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -3018,7 +3019,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {
@@ -3079,7 +3080,7 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
-                /** @description Commit at most once with this key. Send the same one when you retry. */
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
                 "Idempotency-Key"?: string;
             };
             path: {

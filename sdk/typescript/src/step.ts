@@ -3,6 +3,7 @@
  *
  * A step lasts as long as a model call, so its reads are observations, not preconditions.
  */
+
 import type { Statehouse } from "./client.js";
 import { ConflictError, invalidRequest, OutcomeUnknownError } from "./errors.js";
 import { parse, reject, stringify, toBase64 } from "./json.js";
@@ -17,6 +18,7 @@ import {
   type WriteOptions,
 } from "./records.js";
 import type { RequestOf, Schemas } from "./transport.js";
+import { WriteKey } from "./write-key.js";
 import { deleteOf, type Operation, putOf, WriteBuffer } from "./writes.js";
 
 /** The options of an append or a step. */
@@ -65,7 +67,8 @@ type ChatFields = Pick<RequestOf<"chats/append">, "chat_id" | "metadata" | "tags
 export class ChatStep<Message extends object = Record<string, unknown>> implements StepState {
   readonly #client: Statehouse;
   readonly #chat: ChatFields;
-  readonly #options: StepOptions & { idempotencyKey: string };
+  readonly #options: StepOptions;
+  readonly #key: WriteKey;
   readonly #messages: Record<string, unknown>[] = [];
   readonly #reads: Receipt[] = [];
   readonly #writes = new WriteBuffer();
@@ -76,7 +79,8 @@ export class ChatStep<Message extends object = Record<string, unknown>> implemen
   constructor(client: Statehouse, chat: ChatFields, options: StepOptions) {
     this.#client = client;
     this.#chat = chat;
-    this.#options = { ...options, idempotencyKey: options.idempotencyKey ?? crypto.randomUUID() };
+    this.#options = { ...options };
+    this.#key = new WriteKey(options.idempotencyKey);
   }
 
   /** Whether it has buffered a `put` or a `delete`. */
@@ -142,13 +146,18 @@ export class ChatStep<Message extends object = Record<string, unknown>> implemen
       language: "typescript" as const,
     };
     try {
-      const response = await this.#client.transport.call("chats/append", request, options);
+      const response = await this.#client.transport.call(
+        "chats/append",
+        request,
+        options,
+        this.#key,
+      );
       this.#mayHaveCommitted = true;
       const { commit_ts: commitTs, keys } = response;
       return { commitTs, keys, lastKey: keys.at(-1) as string };
     } catch (error) {
       if (error instanceof OutcomeUnknownError) this.#mayHaveCommitted = true;
-      else if (this.#mayHaveCommitted) throw new OutcomeUnknownError(options.idempotencyKey, error);
+      else if (this.#mayHaveCommitted) throw new OutcomeUnknownError(this.#key.text, error);
       throw error;
     }
   }

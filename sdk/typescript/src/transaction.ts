@@ -57,8 +57,6 @@ export async function transact<Result>(
   const { attempts = 100, timeoutMs = transport.timeoutMs } = options;
   if (!(attempts >= 1)) throw invalidRequest(`attempts must be at least 1, not ${attempts}`);
   const deadline = performance.now() + timeoutMs;
-  // Shared by all attempts, so that at most one of them commits.
-  const idempotencyKey = options.idempotencyKey ?? crypto.randomUUID();
   for (let attempt = 1; ; attempt++) {
     const tx = new Attempt(transport, options);
     let result: Result;
@@ -68,7 +66,7 @@ export async function transact<Result>(
       tx.finish();
     }
     try {
-      await tx.commit({ ...options, idempotencyKey });
+      await tx.commit(options);
       return result;
     } catch (error) {
       const pauseMs = backoffMs(attempt - 1) * Math.random();
@@ -160,8 +158,8 @@ class Attempt implements Transaction {
     try {
       await this.#transport.call("commit", request, options);
     } catch (error) {
-      // The node checks the idempotency key before the read set, so no earlier request has
-      // committed. One that is still on its way has the same outdated reads.
+      // The node checks the key before the read set, so no earlier request has committed. One that
+      // is still on its way has the same outdated reads, and a conflict is final for a retry key.
       const isConflict =
         error instanceof OutcomeUnknownError && error.cause instanceof ConflictError;
       throw isConflict ? error.cause : error;

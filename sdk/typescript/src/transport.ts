@@ -20,6 +20,7 @@ import { parse, stringify } from "./json.js";
 import { type components, type paths, WRITES } from "./openapi.js";
 import { EventParser, type ServerSentEvent } from "./server-sent-events.js";
 import { abortable, backoffMs, Cancellation, sleep } from "./waiting.js";
+import { WriteKey } from "./write-key.js";
 
 /** A gateway's URL, several of them, or a data directory such as `./agent-data`. */
 export type Target = string | readonly string[];
@@ -46,7 +47,7 @@ export interface CallOptions {
 
 /** The options of every call that writes. */
 export interface WriteCallOptions extends CallOptions {
-  /** Calls with the same key commit at most once. Defaults to a random key for this call. */
+  /** Calls with the same key commit at most once. Retries are safe without one. */
   idempotencyKey?: string | undefined;
 }
 
@@ -95,7 +96,7 @@ interface Exchange<Result> {
   body?: string;
   headers: Record<string, string>;
   /** Set for a write. */
-  idempotencyKey?: string | undefined;
+  key?: WriteKey | undefined;
   read(response: Response): Promise<Result>;
 }
 
@@ -110,6 +111,8 @@ export class Transport {
   #closed: Promise<void> | undefined;
   /** The index of the gateway in use. */
   #current = 0;
+  /** A commit that the cluster has reached. It dates retry keys. */
+  #commitTs = "0";
 
   constructor(target: Target, options: ClientOptions = {}) {
     this.namespace = options.namespace ?? "default";
@@ -132,12 +135,15 @@ export class Transport {
     name: Name,
     body: RequestOf<Name>,
     options: WriteCallOptions = {},
+    /** Shared by calls that are attempts at the same write. */
+    key = new WriteKey(options.idempotencyKey),
   ): Promise<ResponseOf<Name>> {
     const headers: Record<string, string> = { "content-type": "application/json" };
-    const key = WRITES.has(name) ? (options.idempotencyKey ?? crypto.randomUUID()) : undefined;
-    if (key !== undefined) headers["idempotency-key"] = checkedHeader("idempotencyKey", key);
+    const writes = WRITES.has(name);
+    const { idempotencyKey } = options;
+    if (writes && idempotencyKey !== undefined) checkedHeader("idempotencyKey", idempotencyKey);
     const read = async (response: Response) => parse(await response.text()) as ResponseOf<Name>;
-    const exchange = { path: name, body: stringify(body), headers, idempotencyKey: key, read };
+    const exchange = { path: name, body: stringify(body), headers, read, ...(writes && { key }) };
     const result = this.#retry(exchange, options);
     this.#pending.add(result);
     try {
@@ -198,6 +204,7 @@ export class Transport {
   async #retry<Result>(exchange: Exchange<Result>, options: CallOptions): Promise<Result> {
     if (this.#closed) throw closedError();
     const { signal } = options;
+    const { key } = exchange;
     const timeoutMs = checkedTimeout(options.timeoutMs ?? this.timeoutMs);
     const deadline = performance.now() + timeoutMs;
     let mayHaveWritten = false;
@@ -211,6 +218,11 @@ export class Transport {
         const outcome = await this.#attempt(exchange, index, attemptMs, signal);
         if (!(outcome instanceof Failure)) return outcome;
         mayHaveWritten ||= outcome.mayHaveWritten;
+        if (!outcome.mayHaveWritten) key?.wroteNothing();
+        if (outcome.error.reason === "RetryKeyExpired") {
+          if (!key?.renew()) mayHaveWritten = true;
+          else if (performance.now() < deadline) continue;
+        }
         signal?.throwIfAborted();
         if (!outcome.isRetryable) throw outcome.error;
         this.#current = index + 1;
@@ -219,14 +231,13 @@ export class Transport {
         await sleep(pauseMs, signal);
       }
     } catch (error) {
-      const key = exchange.idempotencyKey;
       if (error instanceof StatehouseError && error.reason === "AlreadyCommitted") throw error;
-      throw mayHaveWritten && key !== undefined ? new OutcomeUnknownError(key, error) : error;
+      throw mayHaveWritten && key ? new OutcomeUnknownError(key.text, error) : error;
     }
   }
 
   async #attempt<Result>(
-    { path, body, headers, read }: Exchange<Result>,
+    { path, body, headers, key, read }: Exchange<Result>,
     index: number,
     timeoutMs: number,
     callerSignal: AbortSignal | undefined,
@@ -234,6 +245,7 @@ export class Transport {
     const cancellation = new Cancellation(callerSignal);
     const { signal } = cancellation;
     cancellation.abortAfter(timeoutMs);
+    if (key) headers = { ...headers, "idempotency-key": key.begin(this.#commitTs) };
     let endpoint: Endpoint | undefined;
     try {
       endpoint = await abortable(this.#gateways.endpoint(index), signal);
@@ -246,6 +258,8 @@ export class Transport {
         redirect: "manual",
         signal,
       });
+      const commitTs = response.headers.get("statehouse-commit-ts");
+      if (commitTs && /^\d{1,16}$/.test(commitTs)) this.#commitTs = commitTs;
       return response.ok ? await read(response) : await refusal(url, response);
     } catch (error) {
       if (error instanceof StatehouseError) return new Failure(error, false, false);

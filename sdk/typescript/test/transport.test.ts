@@ -3,6 +3,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { expect, onTestFinished, test } from "vitest";
 import {
+  Chat,
   ConflictError,
   InvalidRequestError,
   OutcomeUnknownError,
@@ -73,6 +74,53 @@ test.each([false, true])(
     expect(await other.getState("a", "k")).toMatchObject({ value: 11, version: 2 });
   },
 );
+
+/** Return a client whose requests meet these faults, and the keys that it has sent. */
+function recordingKeys(...faults: Fault[]) {
+  const keys: (string | null)[] = [];
+  const send = withFaults(...faults);
+  const client = connect({
+    fetch: (url, init) => {
+      keys.push(new Headers(init.headers).get("idempotency-key"));
+      return send(url, init);
+    },
+  });
+  return { client, keys };
+}
+const expired = refuse(409, "RetryKeyExpired", "no");
+
+test("writes use retry keys, dated by the last response", async () => {
+  const { client, keys } = recordingKeys();
+  const { commitTs } = await client.put("a", "k", 1);
+  await new Chat("ben", client).append([{ role: "user", content: "Hi" }]);
+  await client.put("a", "k", 2, { idempotencyKey: "mine" });
+  await client.transact(async (tx) => tx.put("a", "k", 3));
+  const dates = keys.map((key) => /^statehouse-retry:(\d+):/.exec(key ?? "")?.[1] ?? key);
+  expect(dates).toEqual(["0", String(commitTs), "mine", expect.stringMatching(/^\d+$/)]);
+});
+
+test("an expired key is replaced if nothing was written", async () => {
+  const { client, keys } = recordingKeys(refuse(503, "NoLeader", "no"), expired);
+  expect((await client.put("a", "k", 1)).version).toBe(1);
+  expect([keys.length, new Set(keys).size]).toEqual([3, 2]);
+});
+
+test("an expired key is kept if an attempt may have written", async () => {
+  const { client, keys } = recordingKeys(lostResponse, expired, expired);
+  const error = await client.put("a", "k", 1).catch((error) => error);
+  expect(error).toBeInstanceOf(OutcomeUnknownError);
+  const repeat = client.put("a", "k", 1, { idempotencyKey: error.idempotencyKey });
+  await expect(repeat).rejects.toThrow(OutcomeUnknownError);
+  expect([keys.length, new Set(keys).size]).toEqual([3, 1]);
+});
+
+test("a step that has committed keeps its expired key", async () => {
+  const { client } = recordingKeys((send) => send(), expired);
+  const step = new Chat("ben", client).step();
+  step.append([{ role: "user", content: "Hi" }]);
+  await step.commit();
+  await expect(step.commit()).rejects.toThrow(OutcomeUnknownError);
+});
 
 test("the gateway's unknown outcome is passed on", async () => {
   const client = connect({ fetch: withFaults(refuse(500, "Internal", "unknown")) });

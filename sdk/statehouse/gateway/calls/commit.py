@@ -128,7 +128,8 @@ class CommitRequest(Write):
 class CommitResponse(msgspec.Struct):
     """`versions` and `results` have one entry for each operation.
 
-    `duplicate` means that an earlier request with this idempotency key made the commit.
+    `duplicate` means that an earlier request with this idempotency key made the commit. With a
+    retry key, a repeat may also report false.
     """
 
     commit_ts: int

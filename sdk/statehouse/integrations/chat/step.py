@@ -23,11 +23,14 @@ from statehouse import (
     TrimmedError,
 )
 from statehouse._values import codec
+from statehouse._values.retry_key import RetryKey
+from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.chat.layout import HAS_WRITES, ITEMS
 from statehouse.integrations.chat.log import ChatCommit, MessageLog
 from statehouse.integrations.chat.messages import StoredMessage, to_stored
+from statehouse.models.diff import same
 from statehouse.models.events import WriteFields
 
 _Action = Callable[[AsyncTransaction], object]
@@ -245,6 +248,8 @@ class BaseStep:
         except (AlreadyCommittedError, IdempotencyKeyError) as error:
             self._tx = None
             try:
+                if isinstance(self._fields.get("idempotency_key"), RetryKey):
+                    return await self._read_commit(client, error)
                 return await self._compare(client, error.commit_ts)
             except TrimmedError:
                 raise error from None
@@ -289,6 +294,7 @@ class BaseStep:
         last = await tx.list_keys(self._log.agent_id, prefix=ITEMS, limit=1, reverse=True)
         if (last_key := "".join(last)) == self._after:
             return None
+        await tx._session.run(tx._check_first_attempt, self._log.agent_id)
         return ConflictError(
             f"the last message of {self._log.agent_id!r} is {last_key!r}, not {self._after!r};"
             " nothing was written: read the chat again"
@@ -305,6 +311,18 @@ class BaseStep:
         for action in actions:
             action(tx)
         return keys
+
+    async def _read_commit(
+        self, client: AsyncStatehouse, repeat: AlreadyCommittedError | IdempotencyKeyError
+    ) -> ChatCommit:
+        """Return the commit that used a retry key, or raise `repeat` if its messages differ."""
+        at = repeat.commit_ts
+        events = [event async for event in client.replay(self._log.agent_id, at, at, prefix=ITEMS)]
+        items = [item for event in events for item in event.operations if item.key]
+        messages = [encoded(message.data)[0] for message in self._messages]
+        if not same([item.value for item in items], messages):
+            raise repeat
+        return ChatCommit(at, [item.key for item in items], is_duplicate=True)
 
     async def _compare(self, client: AsyncStatehouse, commit_ts: int) -> ChatCommit:
         """Have the node compare the step with the commit that used its idempotency key.

@@ -18,7 +18,13 @@ from langgraph.checkpoint.base import (
     get_checkpoint_metadata,
 )
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, InvalidRequestError
+from statehouse import (
+    AlreadyCommittedError,
+    AsyncStatehouse,
+    AsyncTransaction,
+    ConflictError,
+    InvalidRequestError,
+)
 from statehouse._values.cache import Cache, Partition
 from statehouse.conversations.content import as_dict
 from statehouse.errors import LostValueError
@@ -248,7 +254,8 @@ class RawSaver(StatehouseSaver):
         if inputs or any(channel in WRITES_IDX_MAP for channel, _ in task.writes):
             saver = copy.copy(self)
             saver._idempotency_key = idempotency_key
-        await saver.aput_writes(config | {_INPUTS: inputs}, task.writes, task.id, task.path)
+        with suppress(AlreadyCommittedError):  # A repeat can differ in the thread's status.
+            await saver.aput_writes(config | {_INPUTS: inputs}, task.writes, task.id, task.path)
 
     async def adelete_thread(self, thread_id: str) -> None:
         await super().adelete_thread(thread_id)

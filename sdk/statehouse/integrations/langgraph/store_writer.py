@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 from langgraph.store.base import PutOp
 
 from statehouse import (
+    AlreadyCommittedError,
     AsyncStatehouse,
     AsyncTransaction,
     Embedding,
@@ -18,6 +19,7 @@ from statehouse import (
 )
 from statehouse._values import codec
 from statehouse._values.names import fit_name
+from statehouse._values.retry_key import RetryKey
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations.langgraph.provenance import CallingStep
@@ -60,6 +62,13 @@ class Attempt:
 
     idempotency_key: str | None = None
     has_written: bool = False
+
+    def key_of(self, name: str) -> str | None:
+        """Return the idempotency key for one of the batch's commits."""
+        key = self.idempotency_key
+        if isinstance(key, RetryKey):
+            return key.part(name)
+        return None if key is None else fit_name(f"langgraph/store/{name}/{key}")
 
 
 def change_of(op: PutOp, old: StoredItem) -> Change:
@@ -118,12 +127,11 @@ class Writer:
 
     async def _commit(self, changes: Sequence[Change], name: str) -> int:
         """Commit once. `name` identifies this commit of the batch in every attempt."""
-        key = self.attempt.idempotency_key
         tx = self.client.begin_transaction(
             actor=ACTOR,
             reason="store",
             extra=self.step.names(),
-            idempotency_key=None if key is None else fit_name(f"langgraph/store/{name}/{key}"),
+            idempotency_key=self.attempt.key_of(name),
         )
         try:
             async with tx:
@@ -131,7 +139,7 @@ class Writer:
                 for change in changes:
                     _buffer(tx, change)
                 commit_ts = await tx.commit()
-        except IdempotencyKeyError as error:
+        except (AlreadyCommittedError, IdempotencyKeyError) as error:
             # A repeat finds other items than the first attempt, so its records can differ.
             commit_ts = error.commit_ts
             if not await self._were_applied(changes, commit_ts):

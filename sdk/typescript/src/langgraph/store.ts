@@ -1,4 +1,5 @@
 /** LangGraph's store: long-term memory that threads share, in the layout of the Python store. */
+
 import {
   BaseStore,
   type Item,
@@ -12,6 +13,7 @@ import { clientOf, type Statehouse } from "../client.js";
 import { invalidRequest, OutcomeUnknownError } from "../errors.js";
 import { parse, stringify } from "../json.js";
 import type { ClientOptions, Schemas, Target } from "../transport.js";
+import { WriteKey } from "../write-key.js";
 import { type CallingStep, callingSteps, hookCommonJsQueue, isQueued } from "./calling-step.js";
 import { StoreIndex, type StoreIndexConfig } from "./store-index.js";
 
@@ -134,16 +136,15 @@ export class StatehouseStore extends BaseStore {
       op.op === "search" && op.query?.trim() ? op.query : [],
     );
     let vectors = await index?.embed({ documents: [], queries });
-    const idempotencyKey = crypto.randomUUID();
+    const key = new WriteKey();
     for (;;) {
       const body = vectors ? { ...request, vectors } : request;
-      const response = await this.client.transport.call("langgraph/store/batch", body, {
-        idempotencyKey,
-      });
+      const response = await this.client.transport.call("langgraph/store/batch", body, {}, key);
       if (!response.missing_vectors) {
         step.record(response);
         return response.results;
       }
+      key.wroteNothing();
       vectors = await index?.embed(response.missing_vectors, vectors);
     }
   }
