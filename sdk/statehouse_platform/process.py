@@ -35,9 +35,10 @@ def raise_descriptor_limit(target: int) -> None:
 
 def sockets_max(target: int) -> int:
     """Raise the limit on open sockets towards `target`, and return how many may be open."""
-    if sys.platform == "win32":
+    try:
+        raise_descriptor_limit(target)
+    except ImportError:  # Windows has no such limit.
         return target
-    raise_descriptor_limit(target)
     limit = os.sysconf("SC_OPEN_MAX")
     return limit if limit > 0 else target
 
