@@ -7,7 +7,7 @@ remembers only saves reads. See docs/design/integrations.md#langgraphjs.
 import asyncio
 import base64
 import copy
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
@@ -108,6 +108,9 @@ class _RawCodec(Codec):
     def check_readable(self, record: dict[str, Any]) -> None:
         if LANGUAGE not in record:
             raise _python_thread_error()
+
+    def can_continue(self, checkpoint: Mapping[str, Any]) -> bool:
+        return True
 
     def metadata(self, plain: dict[str, Any]) -> Any:
         if plain.keys() != {"serialized"} or plain["serialized"][0] != "msgpack":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -15,6 +15,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations.langgraph.layout import (
+    LANGUAGE,
     PLAIN_JSON,
     SERIALIZED_LIST,
     Packed,
@@ -72,6 +73,10 @@ class Codec:
 
     def check_readable(self, record: dict[str, Any]) -> None:
         """Raise if this codec cannot read the values of a checkpoint. This one reads them all."""
+
+    def can_continue(self, checkpoint: Mapping[str, Any]) -> bool:
+        """Return whether the program that wrote a checkpoint could read this codec's values."""
+        return LANGUAGE not in checkpoint
 
     def metadata(self, plain: dict[str, Any]) -> Any:
         """Reverse `plain`."""

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from os import PathLike
 from random import Random
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from langgraph.checkpoint.base import (
     WRITES_IDX_MAP,
@@ -69,6 +69,8 @@ from statehouse.integrations.langgraph.writer import GraphState
 
 Config = dict[str, Any]
 
+_READ_ONLY_MAX: Final = 10_000
+
 
 class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     """A checkpointer for both `invoke` and `ainvoke`. Create one and share it.
@@ -108,6 +110,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         self._head_file = None if head_file is None else HeadFile(head_file)
         self._clients = Clients(client, head_file=self._head_file, **options)
         self._cache = GraphCache(Cache(cache_bytes))
+        self._read_only = Cache(_READ_ONLY_MAX)
+        """Recently loaded checkpoints of LangGraph.js, which could not read what Python adds."""
         self._claim: Claim | AsyncClaim | None = None
         self._tagger = Tagger()
         self._random = Random()
@@ -175,6 +179,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         graph = GraphKeys.of(config)
         full_metadata = get_checkpoint_metadata(config, metadata)
         parent_id = config["configurable"].get("checkpoint_id")
+        self._check_writable(graph, parent_id)
         labels = labels_of(graph, config, full_metadata)
         content = checkpoint | {RUN_TAGS: list(labels.tags)} if labels.tags else checkpoint
         new_checkpoint = writer.Checkpoint(content, full_metadata, parent_id, new_versions)
@@ -246,6 +251,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     ) -> None:
         graph = GraphKeys.of(config)
         checkpoint_id = config["configurable"]["checkpoint_id"]
+        self._check_writable(graph, checkpoint_id)
         prefix = graph.task_writes(checkpoint_id, task_id)
         inputs = self._task_inputs(config, graph, task_id)
 
@@ -267,6 +273,10 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         await self._save_head(
             client, await writer.put_writes(begin, graph.thread, packed, inputs, tag)
         )
+
+    def _check_writable(self, graph: GraphKeys, checkpoint_id: str | None) -> None:
+        if self._read_only.get((graph, checkpoint_id)):
+            raise _javascript_thread_error()
 
     async def _check_repeat(self, config: Config) -> dict[str, int]:
         """Return the versions of keys that a `put` requires, if its parent is not the latest.
@@ -293,6 +303,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     async def _get_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
         """Read a checkpoint, and prepare `step_inputs`: every run begins with this call."""
         saved = await self._read_tuple(client, config)
+        if saved is not None and not self.codec.can_continue(saved.checkpoint):
+            key = GraphKeys.of(config), saved.checkpoint["id"]
+            self._read_only.put(key, True, 1, self._read_only.generation)
         self.step_inputs.location = location_of(client)
         self._tagger.start_run(GraphKeys.of(config), (saved and saved.pending_writes) or ())
         if saved is not None and saved.pending_writes:
@@ -601,14 +614,17 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             InvalidRequestError: The version is a number, as in the threads of LangGraph.js.
         """
         if isinstance(current, int | float):
-            raise InvalidRequestError(
-                "this thread's channel versions are numbers, as LangGraph.js writes them, so Python"
-                " can only read it. Nothing was written; continue it in LangGraph.js, or use"
-                " another thread id"
-            )
+            raise _javascript_thread_error()
         # Branches reuse version numbers; the random suffix distinguishes them.
         number = 0 if current is None else int(current.partition(".")[0])
         return f"{number + 1:010}.{self._random.getrandbits(32):08x}"
+
+
+def _javascript_thread_error() -> InvalidRequestError:
+    return InvalidRequestError(
+        "this thread was written by LangGraph.js, so Python can only read it. Nothing was written;"
+        " continue it in LangGraph.js, or use another thread id"
+    )
 
 
 def _task_result(reason: str, packed: Sequence[Packed]) -> TaskResult | None:
