@@ -258,9 +258,8 @@ export class Statehouse {
   /**
    * Merge the changes of one agent into a related one, in one commit.
    *
-   * If a response is lost, the retry finds the changes already merged, and reports none.
-   *
-   * @throws StatehouseError with the reason `MergeConflict`, and the keys in `details.keys`.
+   * @throws StatehouseError with the reason `MergeConflict`, and the keys in `details.keys`. Or
+   *   with `AlreadyCommitted`: it merged at `details.commit_ts`, but the report was lost.
    */
   async merge(source: string, target: string, options: MergeOptions = {}): Promise<Merge> {
     const { strategy, prefix, sourceAt, dryRun: dry_run } = options;

@@ -1,19 +1,23 @@
 /** Whether a failed call changed anything. */
-export type Written = "no" | "unknown";
+export type Written = "no" | "unknown" | "yes";
 
 /** Base class of all errors of this package. The message says what happened and what to do. */
 export class StatehouseError extends Error {
   override name = "StatehouseError";
   /** A stable identifier of the failure, such as `Conflict` or `Trimmed`. */
   readonly reason: string;
-  /** `"unknown"` for an {@link OutcomeUnknownError}, and `"no"` for every other error. */
-  readonly written: Written = "no";
+  /**
+   * `"unknown"` for an {@link OutcomeUnknownError}. `"yes"` for the reason `AlreadyCommitted`, whose
+   * commit may be an earlier attempt of the same call. Otherwise `"no"`.
+   */
+  readonly written: Written;
   /** The gateway's response, whose further fields depend on the reason. Empty without one. */
   readonly details: Readonly<Record<string, unknown>>;
 
   constructor(reason: string, message: string, { cause, details = {} }: ErrorContext = {}) {
     super(message, cause === undefined ? undefined : { cause });
     this.reason = reason;
+    this.written = reason === "AlreadyCommitted" ? "yes" : "no";
     this.details = details;
   }
 }

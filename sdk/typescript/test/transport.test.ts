@@ -49,10 +49,15 @@ test.each([
 });
 
 test("a merge whose response was lost is reported as committed", async () => {
-  const client = connect({
-    fetch: withFaults(lostResponse, refuse(409, "AlreadyCommitted", "no")),
-  });
-  await expect(client.merge("b", "a")).rejects.toMatchObject({ reason: "AlreadyCommitted" });
+  const other = connect();
+  await other.put("a", "k", 1);
+  await other.fork("a", "b");
+  await other.put("b", "k", 2);
+  const client = connect({ namespace: other.transport.namespace, fetch: withFaults(lostResponse) });
+  const error = await client.merge("b", "a").catch((error) => error);
+  expect(error).toMatchObject({ reason: "AlreadyCommitted", written: "yes" });
+  const commitTs = error.details.commit_ts;
+  expect(await other.getState("a", "k")).toMatchObject({ value: 2, commitTs });
 });
 
 test.each([false, true])(
