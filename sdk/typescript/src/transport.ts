@@ -91,6 +91,9 @@ class Failure {
   ) {}
 }
 
+/** A gateway's certificate was rejected. Waiting will not help, but another gateway may. */
+class Untrusted extends Failure {}
+
 interface Exchange<Result> {
   path: string;
   body?: string;
@@ -207,6 +210,7 @@ export class Transport {
     const { key } = exchange;
     const timeoutMs = checkedTimeout(options.timeoutMs ?? this.timeoutMs);
     const deadline = performance.now() + timeoutMs;
+    const untrusted = new Set<number>();
     let mayHaveWritten = false;
     try {
       for (let failures = 0; ; failures++) {
@@ -226,6 +230,8 @@ export class Transport {
         signal?.throwIfAborted();
         if (!outcome.isRetryable) throw outcome.error;
         this.#current = index + 1;
+        if (outcome instanceof Untrusted) untrusted.add(index % this.#gateways.count);
+        if (untrusted.size === this.#gateways.count) throw outcome.error;
         const pauseMs = Math.max(backoffMs(failures), outcome.retryAfterMs);
         if (performance.now() + pauseMs >= deadline) throw outcome.error;
         await sleep(pauseMs, signal);
@@ -333,9 +339,13 @@ function networkFailure(endpoint: Endpoint | undefined, thrown: unknown): Failur
   const code = String((cause as { code?: unknown } | undefined)?.code);
   const gateway = endpoint?.url ?? "the embedded gateway";
   const message = `cannot reach ${gateway}: ${messageOf(cause) || code}`;
-  const isUntrusted = NOT_TRUSTED.test(code);
-  const wasSent = endpoint !== undefined && !isUntrusted && !NOT_CONNECTED.test(code);
-  return new Failure(new UnavailableError("Connection", message, { cause }), !isUntrusted, wasSent);
+  if (NOT_TRUSTED.test(code)) {
+    const advice = "check the URL and the certificate; for a private CA, set NODE_EXTRA_CA_CERTS";
+    const error = new UnavailableError("Connection", `${message}; ${advice}`, { cause });
+    return new Untrusted(error, true, false);
+  }
+  const wasSent = endpoint !== undefined && !NOT_CONNECTED.test(code);
+  return new Failure(new UnavailableError("Connection", message, { cause }), true, wasSent);
 }
 
 function remoteGateways(target: Target, token: string | undefined): Gateways {

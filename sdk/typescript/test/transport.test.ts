@@ -174,6 +174,18 @@ test("calls move on from a dead gateway, and stay with the live one", async () =
   expect(urls).toEqual([DEAD_URL, gateway.url, gateway.url]);
 });
 
+test("calls move on from an untrusted gateway, and fail at once if all are", async () => {
+  const expired: Fault = async () => {
+    throw new TypeError("fetch failed", { cause: { code: "CERT_HAS_EXPIRED" } });
+  };
+  const get = (...faults: Fault[]) => {
+    const options = { token: gateway.token, fetch: withFaults(...faults) };
+    return new Statehouse([gateway.url, gateway.url], options).get("nobody", "k");
+  };
+  expect(await get(expired)).toBeUndefined();
+  await expect(get(expired, expired)).rejects.toThrow("NODE_EXTRA_CA_CERTS");
+});
+
 test("a gateway that hangs leaves time for the next", async () => {
   const { url } = await silentServer();
   const record = { key: "k", exists: true, value: 1, receipt: {} };
