@@ -34,6 +34,14 @@ test("it installs nothing else, and its types need neither Node's nor LangGraph'
   expect((await run(process.execPath, ["main.js"], { cwd: project })).stdout).toBe("1\n");
 });
 
+test("a CommonJS project finds its types and can require it", async () => {
+  const code = `import { Statehouse } from "@statehouse/client"; console.log(Statehouse.name);`;
+  writeFileSync(join(project, "old.cts"), code);
+  const options = ["--strict", "--target", "es2022", "--module", "commonjs", "old.cts"];
+  await run(join(PACKAGE, "node_modules/.bin/tsc"), options, { cwd: project });
+  expect((await run(process.execPath, ["old.cjs"], { cwd: project })).stdout).toBe("Statehouse\n");
+});
+
 test("its main entry's types have no `any`", () => {
   const dist = join(project, "node_modules/@statehouse/client/dist");
   const declarations = readdirSync(dist).filter((name) => name.endsWith(".d.ts"));
