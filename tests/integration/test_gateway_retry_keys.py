@@ -153,3 +153,14 @@ def test_a_late_repeat_is_rejected_with_a_commit_ts_for_new_keys(tmp_path):
         assert (response.body["reason"], response.body["written"]) == ("RetryKeyExpired", "no")
         send(gateway, "commit", INCREMENT, retry_key(response.headers["statehouse-commit-ts"]))
         assert client.get("scout", "steps") == 2
+
+
+def test_a_key_dated_beyond_the_last_commit_is_rejected(gateways, client):
+    """A client has such a commit_ts after a restore. A late repeat would commit again."""
+    last = client.put("other", "key", 1)
+    response = gateways[0].request("commit", INCREMENT, idempotency_key=retry_key(last + 1000))
+    assert response.status == 409
+    assert (response.body["reason"], response.body["written"]) == ("RetryKeyExpired", "no")
+    # The other gateway has not seen this commit_ts yet.
+    send(gateways[1], "commit", INCREMENT, retry_key(response.headers["statehouse-commit-ts"]))
+    assert client.get("scout", "steps") == 1

@@ -9,11 +9,26 @@ from statehouse._values.retry_key import RetryKey
 
 
 class RetryKeyExpiredError(errors.TransactionError):
-    """The key's commit_ts is too old. This attempt wrote nothing, but an earlier one may have."""
+    """The key's commit_ts is unusable. This attempt wrote nothing, but an earlier one may have."""
 
 
 def op_of(key: RetryKey, namespace: str) -> Op:
     return Op(Identity(key.born_at, key.secret(namespace)[:CLIENT_ID_BYTES]), key.sequence)
+
+
+async def require_reached(session: Session, key: RetryKey) -> None:
+    """Reject a key whose commit_ts the cluster has not reached, as happens after a restore.
+
+    The node would not recognize a late repeat of it, and `first_event` would miss its commit.
+    """
+    if key.born_at > session.reached_commit_ts:
+        await session.unary("GetMany", state.GetManyRequest())
+    if key.born_at > session.reached_commit_ts:
+        raise RetryKeyExpiredError(
+            f"the retry key has commit_ts {key.born_at}, which this cluster has not reached; it may"
+            " have been restored from a backup. Nothing was written; use a new key with a recent"
+            " commit_ts"
+        )
 
 
 async def first_event(

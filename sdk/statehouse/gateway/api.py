@@ -12,7 +12,8 @@ from starlette.types import Receive, Scope, Send
 
 from statehouse import AsyncStatehouse, InvalidRequestError, PermissionDeniedError, __version__
 from statehouse._calls.idempotency import keyed_request
-from statehouse._values.retry_key import parse_key
+from statehouse._calls.retry_keys import require_reached
+from statehouse._values.retry_key import RetryKey, parse_key
 from statehouse.gateway import encoding, openapi
 from statehouse.gateway.bodies import READ_TIMEOUT_S, SMALL_BYTES_MAX, Budget, Reservation
 from statehouse.gateway.call import Call, Caller
@@ -178,6 +179,8 @@ class Api:
             return await call.handler(caller, request)
         if self._read_only:
             raise PermissionDeniedError("this gateway was started with --read-only")
+        if isinstance(caller.idempotency_key, RetryKey):
+            await require_reached(caller.client._session, caller.idempotency_key)
         with keyed_request(caller.idempotency_key) as commits:
             exchange.writer = caller
             try:
