@@ -110,6 +110,12 @@ def _detail(error: BaseException) -> str:
             " call is idempotent, repeat it unchanged; otherwise read to find out"
             f" ({error.cause or error})"
         )
+    if isinstance(error, errors.HistoryReplacedError):
+        # The SDK's advice is about its client, which the gateway replaces by itself.
+        return (
+            "the database was restored or replaced, so recent commits may be lost and their numbers"
+            " reused. Later requests use the new database; reread the state you depend on"
+        )
     return str(error)
 
 

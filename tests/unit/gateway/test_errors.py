@@ -31,3 +31,10 @@ def test_a_read_writes_nothing_and_a_rejection_does_not_undo_earlier_commits():
     assert describe(errors.NoLeaderError())[1].written == "no"
     denied = errors.PermissionDeniedError()
     assert describe(denied, writes=True, may_have_written=True)[1].written == "unknown"
+
+
+def test_a_replaced_history_gives_no_advice_about_the_gateways_own_client():
+    status, body = describe(errors.HistoryReplacedError("create a new client"))
+    assert (status, body.reason) == (409, "HistoryReplaced")
+    assert "new client" not in body.detail
+    assert "reread" in body.detail
