@@ -216,7 +216,7 @@ def _read(file: str | PathLike[str]) -> tuple[str, Credentials]:
         values.append(fields.get("token", ""))
     except OSError as error:
         raise InvalidRequestError(f"credentials {file}: {error.strerror}") from None
-    except (KeyError, ValueError) as error:
+    except (KeyError, ValueError, RecursionError) as error:
         raise InvalidRequestError(
             f"credentials file {file} lacks {error}; use a file created by `statehousectl token"
             " create` or `statehousectl cert`"

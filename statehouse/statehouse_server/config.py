@@ -413,7 +413,7 @@ def _read(file: Path) -> dict[str, Any]:
         from_file = tomllib.loads(file.read_text("utf-8"))
     except OSError as error:
         raise ConfigError(f"file {file} cannot be read: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except (ValueError, RecursionError) as error:
         raise ConfigError(f"file {file} is not valid TOML: {error}") from None
     names = {setting.name for setting in dataclasses.fields(NodeConfig)}
     for unknown in sorted(from_file.keys() - names):

@@ -167,6 +167,8 @@ def test_insecure_allows_a_non_loopback_address():
         ("nmae = 1", "unknown setting"),
         ('[peers]\nn1 = "a:1"\nhttp_listen = "a:2"', "http_listen below .peers.*move it above"),
         ("name = ", "not valid TOML"),
+        pytest.param("name = " + "[" * 5000, "not valid TOML", id="deep"),
+        pytest.param("name = " + "1" * 5000, "not valid TOML", id="long integer"),
         ("name = 5", "not a string"),
         ("peers = 5", "not a string"),
         ("\xff", "TOML"),

@@ -237,7 +237,7 @@ def unrevoked_token_hint(settings: Settings, file: Path) -> str:
     """Explain how to revoke the token in a credentials file; return "" if it has no valid one."""
     try:
         secret = tomllib.loads(file.read_text("utf-8")).get("token")
-    except (OSError, ValueError):  # not a credentials file
+    except (OSError, ValueError, RecursionError):  # not a credentials file
         return ""
     if not secret:
         return ""

@@ -176,3 +176,10 @@ def test_bare_name_is_never_a_directory():
 def test_directory_takes_no_credentials():
     with pytest.raises(InvalidRequestError, match="credentials do not apply"):
         resolve("./data", None, None, {}, credentials="reader.toml")
+
+
+def test_deeply_nested_credentials_are_rejected(tmp_path):
+    file = tmp_path / "reader.toml"
+    file.write_text("url = " + "[" * 5000)
+    with pytest.raises(InvalidRequestError, match="credentials"):
+        resolve(None, None, None, {}, credentials=file)
