@@ -35,12 +35,12 @@ def raise_descriptor_limit(target: int) -> None:
 
 def sockets_max(target: int) -> int:
     """Raise the limit on open sockets towards `target`, and return how many may be open."""
-    try:
-        raise_descriptor_limit(target)
-    except ImportError:  # Windows has no such limit.
-        return target
-    limit = os.sysconf("SC_OPEN_MAX")
-    return limit if limit > 0 else target
+    if sys.platform != "win32":  # Windows has no such limit.
+        with suppress(ImportError):
+            raise_descriptor_limit(target)
+            if (limit := os.sysconf("SC_OPEN_MAX")) > 0:
+                return limit
+    return target
 
 
 def has_child_in_group(group: int) -> bool:
