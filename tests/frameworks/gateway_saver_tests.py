@@ -104,6 +104,15 @@ def test_python_refuses_to_continue_the_thread(gateway, db):
     assert len(list(db.replay("t"))) == 1
 
 
+def test_inputs_from_another_cluster_are_rejected(gateway, db):
+    first = store(gateway)
+    inputs = {"store_writes": [1], "cluster_id": uuid4().hex}
+    writes = {"thread_id": "t", "checkpoint_id": first["fields"]["id"], "task": task("n", "1")}
+    for name, body in (PUT, request(first)), (PUT_WRITES, writes):
+        assert gateway.error(name, body | {"inputs": inputs}) == (409, "HistoryReplaced", "no")
+    assert len(list(db.replay("t"))) == 1
+
+
 def test_a_streamed_message_is_decoded(gateway, db):
     store(gateway, values={"messages": {"items": [message("Hi", "AIMessageChunk")]}})
 

@@ -161,6 +161,24 @@ def test_concurrent_transactions_lose_no_update(gateway):
     assert gateway.call("state/get", agent_id="scout", key="sum")["value"] == 12
 
 
+def test_a_receipt_of_another_cluster_is_rejected(gateway, tmp_path):
+    """A restore also makes another cluster, which reuses versions and commit numbers."""
+    with running_gateway(str(tmp_path / "other")) as other:
+        other = other._replace(namespace=gateway.namespace)
+        other.put("policy", "limit", 100)
+        page = other.call("state/scan", agent_id="policy")
+    gateway.put("policy", "limit", 1000)
+    reads, write = [page["records"][0]["receipt"]], {"operations": [put("clerk", "refund", 80)]}
+
+    for name, body in [
+        ("commit", write | {"reads": reads}),
+        ("commit", write | {"read_set": {"keys": reads}}),
+        ("commit", write | {"read_set": {"ranges": [page["range"]]}}),
+        ("chats/append", {"chat_id": "ben", "messages": [{"role": "user"}], "reads": reads}),
+    ]:
+        assert gateway.error(name, body) == (409, "HistoryReplaced", "no")
+
+
 def test_receipts_lead_from_a_decision_to_its_cause_and_back(gateway):
     cause = gateway.put("policy", "limit", 1000, actor="mallory")
     receipt = gateway.call("state/get", agent_id="policy", key="limit")["receipt"]

@@ -1,4 +1,4 @@
-"""The ASGI application of `/v1`. It has no router or middleware, which would double its cost."""
+"""The ASGI application of `/v1`."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator

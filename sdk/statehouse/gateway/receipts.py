@@ -1,18 +1,21 @@
 """Receipts: what a read returns so that a later write, through any gateway, can refer to it."""
 
 from collections.abc import Iterable
-from typing import Annotated, Self
+from typing import Annotated, Protocol, Self
 
 import msgspec
 
-from statehouse import AsyncTransaction, StateResult
+from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 from statehouse.gateway.call import Body, Count, Name
+from statehouse.gateway.errors import GatewayError
+from statehouse.integrations._base.bridge import location_of
 
 
 class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The version of a key that a read returned. Pass it unchanged to a write.
 
     `served_at` is the commit that was read, and `rank` the position in a search's results, from 1.
+    A write rejects the receipt if `cluster_id` is another cluster's, as after a restore.
     """
 
     namespace: Name
@@ -21,10 +24,13 @@ class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: Count
     served_at: Count
     rank: Annotated[int, msgspec.Meta(ge=0, lt=2**32)] = 0
+    cluster_id: str = ""
 
     @classmethod
-    def of(cls, namespace: str, agent_id: str, record: StateResult, rank: int = 0) -> Self:
-        return cls(namespace, agent_id, record.key, record.version, record.served_at, rank)
+    def of(cls, client: AsyncStatehouse, agent_id: str, record: StateResult, rank: int = 0) -> Self:
+        cluster_id, namespace = location_of(client)
+        key, version = record.key, record.version
+        return cls(namespace, agent_id, key, version, record.served_at, rank, cluster_id)
 
     def record(self) -> StateResult:
         """Return the record without its value, as `Transaction.observe` takes it."""
@@ -44,6 +50,27 @@ class RangeReceipt(Body):
     last: str
     reverse: bool
     served_at: Count
+    cluster_id: str = ""
+
+
+class _Issued(Protocol):
+    @property
+    def cluster_id(self) -> str: ...
+
+
+async def require_current(client: AsyncStatehouse, *receipts: _Issued) -> None:
+    """Reject receipts of another cluster, whose versions and commits mean other data here."""
+    issuers = {receipt.cluster_id for receipt in receipts} - {"", location_of(client).cluster_id}
+    if not issuers:
+        return
+    await client.head()  # The client may be new, or itself from before a restore.
+    if issuers != {location_of(client).cluster_id}:
+        raise GatewayError(
+            409,
+            "HistoryReplaced",
+            "this write is based on reads from another cluster, or from before a restore."
+            " Nothing was written; read again, or start the run again",
+        )
 
 
 def observe(tx: AsyncTransaction, reads: Iterable[Receipt]) -> None:

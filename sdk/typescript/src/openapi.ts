@@ -724,6 +724,7 @@ export interface components {
          * @description The version of a key that a read returned. Pass it unchanged to a write.
          *
          *     `served_at` is the commit that was read, and `rank` the position in a search's results, from 1.
+         *     A write rejects the receipt if `cluster_id` is another cluster's, as after a restore.
          */
         Receipt: {
             namespace: string;
@@ -733,6 +734,8 @@ export interface components {
             served_at: number;
             /** @default 0 */
             rank?: number;
+            /** @default  */
+            cluster_id?: string;
         };
         /** GetManyRequest */
         GetManyRequest: {
@@ -796,6 +799,8 @@ export interface components {
             last: string;
             reverse: boolean;
             served_at: number;
+            /** @default  */
+            cluster_id?: string;
         };
         /**
          * KeysResponse
@@ -1939,6 +1944,8 @@ export interface components {
         /**
          * StepInputs
          * @description The provenance of a commit. `reads` and `store_writes` are from `langgraph/store/batch`.
+         *
+         *     `cluster_id` is the saver's when the run began. Inputs from another cluster are rejected.
          */
         StepInputs: {
             /** @default [] */
@@ -1947,6 +1954,8 @@ export interface components {
             store_writes?: number[];
             /** @default [] */
             links?: components["schemas"]["ThreadLink"][];
+            /** @default  */
+            cluster_id?: string;
         };
         /**
          * ThreadLink

@@ -9,7 +9,7 @@ from statehouse import AsyncTransaction
 from statehouse.gateway.call import Body, Call, Caller
 from statehouse.gateway.calls.commit import Delete, Precondition, Put
 from statehouse.gateway.fields import Limit, Point, Write, commit_at
-from statehouse.gateway.receipts import Receipt
+from statehouse.gateway.receipts import Receipt, require_current
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations.chat.log import MessageLog
 from statehouse.integrations.chat.messages import data_in
@@ -95,6 +95,7 @@ async def append(caller: Caller, request: ChatAppendRequest) -> ChatAppendRespon
 
     Messages are stored as given. `reads` appear in `explain` and `impact`, and never conflict.
     """
+    await require_current(caller.client, *request.reads)
     language = "" if request.language == "python" else request.language
     log = MessageLog(
         request.chat_id, metadata=request.metadata, tags=request.tags, language=language

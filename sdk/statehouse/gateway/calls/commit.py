@@ -145,15 +145,18 @@ async def commit(caller: Caller, request: CommitRequest) -> CommitResponse:
     For a serializable transaction, make every read `at` the `served_at` of the first, pass their
     receipts in `read_set`, and start again after a `Conflict`.
     """
+    read_set = request.read_set
+    await receipts.require_current(caller.client, *request.reads, *read_set.keys, *read_set.ranges)
     async with caller.client.begin_transaction(
         idempotency_key=caller.idempotency_key, **request.commit_metadata()
     ) as tx:
         for condition in request.preconditions:
             tx.require(**msgspec.structs.asdict(condition))
-        for read in request.read_set.keys:
+        for read in read_set.keys:
             tx._require_read(read.namespace, read.agent_id, read.record())
-        for key_range in request.read_set.ranges:
-            tx._require_range(**msgspec.structs.asdict(key_range))
+        for key_range in read_set.ranges:
+            *fields, _cluster_id = msgspec.structs.astuple(key_range)
+            tx._require_range(*fields)
         receipts.observe(tx, request.reads)
         for operation in request.operations:
             operation.add_to(tx)

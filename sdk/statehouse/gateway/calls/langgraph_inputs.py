@@ -9,8 +9,10 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from statehouse import AsyncStatehouse
 from statehouse.gateway.call import Body, Count, Name
-from statehouse.gateway.receipts import Receipt
+from statehouse.gateway.receipts import Receipt, require_current
+from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.step_inputs import WRITES_MAX, Inputs
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
@@ -44,7 +46,10 @@ class ThreadLink(Body):
 
 
 class StepInputs(Body):
-    """The provenance of a commit. `reads` and `store_writes` are from `langgraph/store/batch`."""
+    """The provenance of a commit. `reads` and `store_writes` are from `langgraph/store/batch`.
+
+    `cluster_id` is the saver's when the run began. Inputs from another cluster are rejected.
+    """
 
     reads: Reads = msgspec.field(default_factory=list)
     store_writes: Annotated[list[Count], Meta(max_length=WRITES_MAX)] = msgspec.field(
@@ -53,9 +58,11 @@ class StepInputs(Body):
     links: Annotated[list[ThreadLink], Meta(max_length=PROVENANCE_ENTRIES_MAX + 1)] = msgspec.field(
         default_factory=list
     )
+    cluster_id: str = ""
 
-    def in_thread(self, thread: str) -> Inputs:
-        """Convert for the saver."""
+    async def in_thread(self, client: AsyncStatehouse, thread: str) -> Inputs:
+        """Check and convert for the saver."""
+        await require_current(client, self, *self.reads)
         reads = {
             (read.namespace, read.agent_id, read.key, read.version): (read.served_at, read.rank)
             for read in self.reads
@@ -63,6 +70,7 @@ class StepInputs(Body):
         return Inputs(reads, [link.prefix(thread) for link in self.links], self.store_writes)
 
 
-def receipts_of(inputs: Inputs) -> list[Receipt]:
+def receipts_of(client: AsyncStatehouse, inputs: Inputs) -> list[Receipt]:
     """Return the reads of a step."""
-    return [Receipt(*version, read_at, rank) for version, (read_at, rank) in inputs.reads.items()]
+    cluster_id = location_of(client).cluster_id
+    return [Receipt(*version, *read, cluster_id) for version, read in inputs.reads.items()]

@@ -255,7 +255,7 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
         raise InvalidRequestError("`tasks` and `parent_etag` need the parent's `checkpoint_id`")
     config = request.config() | {"metadata": request.run_metadata, "tags": request.run_tags}
     saver, tasks = _saver(caller), [task.raw() for task in request.tasks]
-    inputs = request.inputs.in_thread(request.thread_id)
+    inputs = await request.inputs.in_thread(caller.client, request.thread_id)
     values = await saver.resolve(config, request.changes(), request.parent_etag)
     # The tasks' writes are stored even if the checkpoint is rejected.
     caller.may_have_written = bool(tasks)
@@ -282,7 +282,8 @@ async def put_writes(caller: Caller, request: PutWritesRequest) -> Done:
     The first result of a task wins. Each error or interrupt, and each call with `inputs`, counts as
     another attempt of the task, unless it repeats an `Idempotency-Key`.
     """
-    task, inputs = request.task.raw(), request.inputs.in_thread(request.thread_id)
+    task = request.task.raw()
+    inputs = await request.inputs.in_thread(caller.client, request.thread_id)
     await _saver(caller).store_writes(request.config(), task, inputs, caller.idempotency_key)
     return Done()
 

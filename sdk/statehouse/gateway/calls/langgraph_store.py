@@ -198,7 +198,7 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
     finally:
         caller.may_have_written = attempt.has_written
     converted = list(map(_result, request.operations, results))
-    return StoreBatchResponse(converted, receipts_of(inputs), inputs.writes)
+    return StoreBatchResponse(converted, receipts_of(caller.client, inputs), inputs.writes)
 
 
 def _stores(client: AsyncStatehouse) -> "Callable[[str, bool], RemoteStore]":

@@ -10,6 +10,7 @@ from statehouse import AsyncStatehouse, Preview, StateResult, TooLargeError
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, commit_at, point
 from statehouse.gateway.receipts import RangeReceipt, Receipt
+from statehouse.integrations._base.bridge import location_of
 from statehouse.limits import GET_MANY_KEYS_MAX, VALUE_BYTES_MAX
 
 _SMALL_BYTES_MAX: Final = 64 * 1024
@@ -31,7 +32,7 @@ class Record(msgspec.Struct):
     value_base64: bytes | UnsetType = UNSET
 
     @classmethod
-    def of(cls, namespace: str, agent_id: str, result: StateResult, rank: int = 0) -> Self:
+    def of(cls, client: AsyncStatehouse, agent_id: str, result: StateResult, rank: int = 0) -> Self:
         is_binary = isinstance(result.value, bytes)
         return cls(
             result.key,
@@ -42,7 +43,7 @@ class Record(msgspec.Struct):
             result.committed_at,
             result.erased,
             result.trimmed,
-            Receipt.of(namespace, agent_id, result, rank),
+            Receipt.of(client, agent_id, result, rank),
             result.value if is_binary else UNSET,
         )
 
@@ -65,7 +66,7 @@ async def get(caller: Caller, request: StateGetRequest) -> Record:
     result = await client.get_state(
         agent_id, request.key, at=point(request.at), version=request.version
     )
-    return Record.of(client.namespace, agent_id, result)
+    return Record.of(client, agent_id, result)
 
 
 class GetManyRequest(Body):
@@ -109,7 +110,7 @@ async def _complete(
     if large_keys:
         large = await client.get_many(agent_id, large_keys, at=results[0].served_at)
         results = [large.get(result.key, result) for result in results]
-    return [Record.of(client.namespace, agent_id, result) for result in results]
+    return [Record.of(client, agent_id, result) for result in results]
 
 
 class RangeRequest(Body):
@@ -122,9 +123,10 @@ class RangeRequest(Body):
     reverse: bool = False
     after: str = ""
 
-    def receipt(self, namespace: str, last: str | None, served_at: int) -> RangeReceipt:
+    def receipt(self, client: AsyncStatehouse, last: str | None, served_at: int) -> RangeReceipt:
+        cluster_id, namespace = location_of(client)
         bounds = self.prefix, self.after, last or "", self.reverse
-        return RangeReceipt(namespace, self.agent_id, *bounds, served_at)
+        return RangeReceipt(namespace, self.agent_id, *bounds, served_at, cluster_id)
 
 
 class ScanResponse(msgspec.Struct):
@@ -156,9 +158,7 @@ async def scan(caller: Caller, request: RangeRequest) -> ScanResponse:
     has_more = len(results) == request.limit or len(records) < len(results)
     last = records[-1].key if has_more else None
     records = [record for record in records if record.exists]  # Unless just erased.
-    return ScanResponse(
-        records, last, served_at, request.receipt(client.namespace, last, served_at)
-    )
+    return ScanResponse(records, last, served_at, request.receipt(client, last, served_at))
 
 
 class KeysResponse(msgspec.Struct):
@@ -183,7 +183,7 @@ async def keys(caller: Caller, request: RangeRequest) -> KeysResponse:
         after=request.after,
     )
     last = names[-1] if len(names) == request.limit else None
-    return KeysResponse(names, last, served_at, request.receipt(client.namespace, last, served_at))
+    return KeysResponse(names, last, served_at, request.receipt(client, last, served_at))
 
 
 class StateSearchRequest(Body):
@@ -218,7 +218,7 @@ async def search(caller: Caller, request: StateSearchRequest) -> StateSearchResp
         agent_id, request.query, prefix=request.prefix, at=served_at, limit=limit
     )
     hits = [
-        Hit(Record.of(client.namespace, agent_id, hit.record, rank), hit.score)
+        Hit(Record.of(client, agent_id, hit.record, rank), hit.score)
         for rank, hit in enumerate(found, 1)
     ]
     return StateSearchResponse(hits[request.offset :], served_at)

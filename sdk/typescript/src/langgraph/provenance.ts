@@ -16,7 +16,7 @@ type Link = Schemas["ThreadLink"];
 type Location = Schemas["SaverLocation"];
 
 /** The provenance of one commit of a thread. */
-export type Inputs = Required<Schemas["StepInputs"]>;
+export type Inputs = Required<Omit<Schemas["StepInputs"], "cluster_id">>;
 
 /** One more than a commit can hold, so that it is marked as truncated. */
 const ENTRIES_MAX = 1025;
@@ -256,18 +256,20 @@ export function beginRun(
 export function inputsOfTask(config: RunnableConfig, taskId: string, writes: PendingWrite[]) {
   const channels = writes.map(([channel]) => channel);
   const { checkpoint_ns = "", checkpoint_id } = config.configurable ?? {};
-  return bounded(runOf(config)?.takeForTask(checkpoint_ns, checkpoint_id, taskId, channels));
+  const run = runOf(config);
+  return run && toSend(run, run.takeForTask(checkpoint_ns, checkpoint_id, taskId, channels));
 }
 
 /** Return what `put` must send. Call it before the first `await`, too. */
 export function inputsOfCheckpoint(config: RunnableConfig, checkpointId: string) {
   const { checkpoint_ns = "", checkpoint_id } = config.configurable ?? {};
-  return bounded(runOf(config)?.takeForCheckpoint(checkpoint_ns, checkpointId, checkpoint_id));
+  const run = runOf(config);
+  return run && toSend(run, run.takeForCheckpoint(checkpoint_ns, checkpointId, checkpoint_id));
 }
 
-function bounded(inputs: Inputs | undefined): Inputs | undefined {
-  if (!inputs || Object.values(inputs).every((list) => list.length === 0)) return undefined;
-  return { ...inputs, links: inputs.links.slice(0, ENTRIES_MAX) };
+function toSend({ saver }: Run, inputs: Inputs): Required<Schemas["StepInputs"]> | undefined {
+  if (Object.values(inputs).every((list) => list.length === 0)) return undefined;
+  return { ...inputs, links: inputs.links.slice(0, ENTRIES_MAX), cluster_id: saver.cluster_id };
 }
 
 /** Return whether a task's saver is ours, so that it should have a run. */
