@@ -122,19 +122,25 @@ class V1Gateway:
     async def commit(
         self, request: v1.CommitRequest, caller: Caller = UNRESTRICTED
     ) -> v1.CommitResponse:
-        earlier_commit_ts = self._staging.commit_ts_of(request.txn_id)
-        if earlier_commit_ts is not None:
-            return v1.CommitResponse(commit_ts=earlier_commit_ts)
-        staged = self._staging.find(request.txn_id, self._monotonic_s())
-        if staged.op_id is None:
-            identity = self._identities.get(caller.user) or await self._new_identity(caller)
-            # Meanwhile another Commit of the same transaction may have allocated its op id.
-            staged = self._staging.find(request.txn_id, self._monotonic_s())
-            staged.op_id = staged.op_id or identity.take()
+        txn_id = request.txn_id
+        if caller.user not in self._identities and self._staging.commit_ts_of(txn_id) is None:
+            self._staging.find(txn_id, self._monotonic_s())
+            await self._new_identity(caller)
+        if (commit_ts := self._staging.commit_ts_of(txn_id)) is None:
+            # A repeat waits, so that it never uses an op id that was released or replaced.
+            async with self._staging.find(txn_id, self._monotonic_s()).commit_lock:
+                commit_ts = await self._commit_once(txn_id, caller)
+        return v1.CommitResponse(commit_ts=commit_ts)
+
+    async def _commit_once(self, txn_id: str, caller: Caller) -> int:
+        if (commit_ts := self._staging.commit_ts_of(txn_id)) is not None:
+            return commit_ts
+        staged = self._staging.find(txn_id, self._monotonic_s())
+        staged.op_id = staged.op_id or self._identities[caller.user].take()
         response = await self._commit(staged, caller)
         self._staging.committed(staged, response.commit_ts)
         _release(staged)
-        return v1.CommitResponse(commit_ts=response.commit_ts)
+        return response.commit_ts
 
     async def _commit(self, staged: Staged, caller: Caller) -> state_pb2.CommitResponse:
         was_outcome_unknown = staged.outcome_unknown

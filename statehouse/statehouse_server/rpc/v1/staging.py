@@ -7,6 +7,7 @@ creates a new one.
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from collections import OrderedDict
 from collections.abc import Callable
@@ -82,6 +83,7 @@ class Staged:
     """Set once its commit is sent: it then accepts no more operations and cannot expire."""
     outcome_unknown: bool = False
     """Whether an attempt to commit it ended without an outcome."""
+    commit_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Staging:

@@ -198,6 +198,30 @@ def test_concurrent_commits_of_one_transaction_apply_it_once(tmp_path):
     run(scenario)
 
 
+def test_a_commit_that_is_overtaken_by_its_repeat_returns_the_same_result(tmp_path, monkeypatch):
+    async def scenario():
+        last_commit_ts, is_held = leader_route.LeaderRoute.last_commit_ts, asyncio.Event()
+        may_proceed = asyncio.Event()
+
+        async def held_once(route):
+            if not is_held.is_set():
+                is_held.set()
+                await may_proceed.wait()
+            return await last_commit_ts(route)
+
+        monkeypatch.setattr(leader_route.LeaderRoute, "last_commit_ts", held_once)
+        async with serving(tmp_path) as node:
+            txn_id = await begin(node)
+            await write(node, txn_id, "k", {"n": 1})
+            first = asyncio.create_task(node.call("v1", "Commit", txn_id=txn_id))
+            await is_held.wait()
+            repeat = await node.call("v1", "Commit", txn_id=txn_id)
+            may_proceed.set()
+            assert (await first).commit_ts == repeat.commit_ts == 1
+
+    run(scenario)
+
+
 def test_lost_response_is_retried_without_a_duplicate(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
