@@ -1,7 +1,8 @@
-"""The calls that differ between Linux, macOS and Windows, for the client and the server.
+"""What the client and the server share below the protocol: system calls, and RocksDB's files.
 
-Each function tests for the feature that it needs, never for the name of the system. The tests can
-therefore simulate another system by adding and removing names in the standard library.
+Where Linux, macOS and Windows differ, a function tests for the feature that it needs, never for the
+name of the system. The tests can therefore simulate another system by adding and removing names in
+the standard library.
 """
 
 from importlib.util import find_spec

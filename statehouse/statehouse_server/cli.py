@@ -362,6 +362,9 @@ def restore(
     The settings are those of the new node: --data must be a new directory, and --peers or
     --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
     never communicates with the original one.
+
+    Exits with code 1, although the cluster is restored, if a thread that was only pruned after --at
+    has lost its checkpoints.
     """
     _require_erasures(
         erasures, no_erasures, "restoring would bring back data erased since the backup"
@@ -388,6 +391,14 @@ def restore(
         f"{_describe_cluster(settings, restored.cluster)}\n"
         "If nodes of the old cluster still run, stop them first: clients would write to both."
     )
+    if restored.emptied:
+        problem = (
+            f"{len(restored.emptied)} thread(s) have LOST their checkpoints; everything else was "
+            "restored. They were pruned with erase_on_delete after this point, so the backup has "
+            "only copies that were written later. To keep them, restore a later point, or a backup "
+            "from before they were pruned, into another directory:"
+        )
+        raise click.ClickException("\n  ".join([problem, *restored.emptied]))
 
 
 def _describe_erasures(repeated: Repeated | None) -> str:

@@ -6,7 +6,12 @@ untrusted input, so line breaks and terminal control characters are escaped.
 
 import json
 import logging
+import os
+import stat
 import sys
+import threading
+from collections import deque
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TextIO
 
@@ -14,6 +19,9 @@ LEVELS = ("debug", "info", "warning", "error")
 FORMATS = ("text", "json")
 
 ROOT = "statehouse"
+
+_QUEUED_BYTES_MAX = 1024 * 1024
+_FLUSH_S = 1.0
 
 
 class Log:
@@ -49,7 +57,7 @@ class Log:
 
 def configure(level: str, log_format: str, stream: TextIO | None = None) -> None:
     """Send log lines to `stream` (default: stderr), replacing any earlier configuration."""
-    handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
+    handler = logging.StreamHandler(stream) if stream is not None else _stderr_handler()
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     own_logger = logging.getLogger(ROOT)
     own_logger.handlers[:] = [handler]
@@ -59,6 +67,81 @@ def configure(level: str, log_format: str, stream: TextIO | None = None) -> None
     root_logger = logging.getLogger()
     root_logger.handlers[:] = [handler]
     root_logger.setLevel(logging.WARNING)
+
+
+def flush() -> None:
+    """Wait briefly for the queued lines to be written. Call it before `os._exit`."""
+    for handler in logging.getLogger(ROOT).handlers:
+        handler.flush()
+
+
+def _stderr_handler() -> logging.Handler:
+    """Write to a file at once, so that a crash loses nothing. Anything else has a reader."""
+    with suppress(OSError, ValueError):  # It has no descriptor.
+        descriptor = sys.stderr.fileno()
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            return NonBlockingHandler(descriptor)
+    return logging.StreamHandler(sys.stderr)
+
+
+class NonBlockingHandler(logging.Handler):
+    """Writes from a thread, and drops lines while the reader, such as journald, is stuck.
+
+    The next line that fits is preceded by the number of dropped ones.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__()
+        self._descriptor = descriptor
+        self._changed = threading.Condition()
+        self._lines: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._dropped = 0
+        threading.Thread(target=self._write_lines, name="log", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            text = self.format(record)
+        except Exception:  # As in StreamHandler: a bad argument must not fail the caller.
+            self.handleError(record)
+            return
+        with self._changed:
+            if self._queued_bytes >= _QUEUED_BYTES_MAX:
+                self._dropped += 1
+                return
+            if self._dropped:
+                text = f"{self.format(_dropped_record(self._dropped))}\n{text}"
+                self._dropped = 0
+            line = f"{text}\n".encode(errors="backslashreplace")
+            self._lines.append(line)
+            self._queued_bytes += len(line)
+            self._changed.notify_all()
+
+    def flush(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._queued_bytes, _FLUSH_S)
+
+    def _write_lines(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._lines)
+                data = b"".join(self._lines)
+                self._lines.clear()
+            remaining = memoryview(data)
+            # Not through sys.stderr, whose lock a blocked write would hold at exit.
+            with suppress(OSError):  # The reader has gone.
+                while remaining:
+                    remaining = remaining[os.write(self._descriptor, remaining) :]
+            with self._changed:
+                self._queued_bytes -= len(data)
+                self._changed.notify_all()
+
+
+def _dropped_record(count: int) -> logging.LogRecord:
+    message = "Log lines were dropped, because standard error was not read"
+    record = logging.LogRecord(ROOT, logging.WARNING, "", 0, message, None, None)
+    record.fields = {"count": count}
+    return record
 
 
 def printable(text: str) -> str:

@@ -100,7 +100,7 @@ class Scenario:
         earlier_model = deepcopy(steps.model)
         if recovery == "restore an earlier backup":
             self.back_up()
-        # A restore cannot go back to before an erasure.
+        # Restores across erasures are tested in tests/unit/recovery/test_erasures.py.
         steps.may_erase = "a point" not in recovery
         for _ in range(STEPS_PER_DAY // 4):
             steps.step()

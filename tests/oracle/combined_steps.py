@@ -432,7 +432,10 @@ class Steps:
         at, prefix = self.point(agent), self.random.choice(PREFIXES)
         earlier, now = model.state(agent, prefix, at), model.state(agent, prefix)
         expected = {
-            key: earlier.get(key) for key in earlier | now if earlier.get(key) != now.get(key)
+            key: earlier.get(key)
+            for key in earlier | now
+            if earlier.get(key) != now.get(key)
+            or model.attachment(agent, key, at) != model.attachment(agent, key)
         }
         required = [sdk.InvalidRequestError for key in expected if model.is_erased(agent, key, at)]
         operation = "partial rollback" if prefix else "rollback"
@@ -521,7 +524,12 @@ class Steps:
         decisions = {change.key: "source" for change in plan.written}
         decisions |= {conflict.key: "conflict" for conflict in plan.conflicts}
         different = {key for key in theirs | ours if theirs.get(key) != ours.get(key)}
-        check("merged keys that do not differ", decisions.keys() - different, set())
+        reattached = {
+            key
+            for key in theirs.keys() - different
+            if model.attachment(source, key) != model.attachment(target, key)
+        }
+        check("merged keys that do not differ", decisions.keys() - different - reattached, set())
         for key in sorted(different):
             values = theirs.get(key), ours.get(key)
             bases = model.merge_bases(source, target, key)
@@ -560,7 +568,8 @@ class Steps:
         selected = [
             v for v in model.reachable(agent) if _is_selected(v, erasure, model.commit_ts + 1)
         ]
-        required = [sdk.NotFoundError] if scope and not selected else []
+        is_absent = scope and not selected and not model.may_have_lost_key_names(agent)
+        required = [sdk.NotFoundError] if is_absent else []
         required = required if model.generations(agent) else [sdk.AgentNotFoundError]
         is_trimmable = scope and all(identity(version) in model.trimmable for version in selected)
         plan = self.attempt(

@@ -36,6 +36,7 @@ class SdkModel(Model):
         self.highest_undone = 0  # a point-in-time restore does not lower the highest version
         self.horizon = 0  # the last commit of the previous day
         self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
+        self.freeable = {}  # agent -> the last removal before which its keys may be freed
         # Change number -> the state of the changed key after that change.
         self.changes = [merge_model.KeyState()]
         self.key_states = {}  # generation -> [(commit_ts, merge_model.Agent)]
@@ -208,6 +209,9 @@ class SdkModel(Model):
                 continue
             for generation, successor in zip(generations, [*generations[1:], None], strict=True):
                 removed_at = successor.after if successor else 0
+                catch_all = next((rule for rule in rules if rule.applies_to(agent, "")), None)
+                if 0 < removed_at <= self.horizon and catch_all and not catch_all.keeps_all:
+                    self.freeable[agent] = max(removed_at, self.freeable.get(agent, 0))
                 own_versions = [
                     version
                     for version in generation.versions
@@ -245,9 +249,18 @@ class SdkModel(Model):
         ancestors = {self.name_of(ancestor) for ancestor in self.ancestry(generation)[1:]}
         # A fork that was removed before the horizon no longer pins its inherited versions.
         is_released = at < self.horizon and self.generation(agent, self.horizon) is not generation
+        ends = [(name, end) for (name, *_), end in self.trimmable.items()]
         return any(
             (name in ancestors and is_released) or (name in {agent, *ancestors} and at < end)
-            for (name, *_), end in self.trimmable.items()
+            for name, end in [*ends, *self.freeable.items()]
+        )
+
+    def may_have_lost_key_names(self, agent):
+        """Whether retention may have freed keys that a generation of this name had."""
+        return any(
+            self.name_of(ancestor) in self.freeable
+            for generation in self.generations(agent)
+            for ancestor in self.ancestry(generation)
         )
 
     # -- Merges

@@ -50,6 +50,8 @@ from tests.oracle.writing import (
     write,
 )
 
+pytestmark = pytest.mark.cpu_bound
+
 # Durability is not tested here, so use a RAM disk if there is one.
 RAM_DISK = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 

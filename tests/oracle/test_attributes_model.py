@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 from statehouse_server.core import limits
-from statehouse_server.core.attributes import AgentQuery, AttributesUpdate
+from statehouse_server.core.attributes import AgentQuery, AttributesUpdate, HistoryQuery
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed
 from statehouse_server.core.system_records import ATTRIBUTES_ALIAS, Erasure, Fork, Removal
@@ -16,9 +16,13 @@ from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model
 from tests.oracle.writing import START_US, entry_body, submission, system_operation, transaction
 
+pytestmark = pytest.mark.cpu_bound
+
 AGENTS = ("a", "ab", "a/1", "a/2", "a/b/c/d/1", "b")
 PREFIXES = ("", "", "a", "a/", "a/b/c/d/", "b", "c")
-PAIRS = [(name, value) for name in "xyz" for value in ("", "1")]
+NAMES = ("x", "y", "user_id", "framework")
+PAIRS = [(name, value) for name in NAMES for value in ("", "1")]
+PAIRS += [("status", "waiting"), ("user_attribute", "x")]
 
 
 def pairs(random, count_max):
@@ -34,7 +38,7 @@ def random_record(random, last):
         return Erasure(random.choice(["", "", "k", ATTRIBUTES_ALIAS]), before=before)
     if kind == "remove":
         return Removal()
-    remove = tuple(random.sample("xyz", random.randint(0, 1)))
+    remove = tuple(random.sample(NAMES, random.randint(0, 1)))
     sort_key, replace = random.choice([None, 0, 1, 2]), random.random() < 0.3
     return AttributesUpdate(remove, pairs(random, 2), pairs(random, 2), sort_key, replace)
 
@@ -50,6 +54,12 @@ def check_search(view, model, random):
     assert [(row.agent_id, row.pairs, row.sort_key, row.commit_ts) for row in found if row] == [
         match for match in expected if match[2] in sort_keys
     ]
+
+
+def check_history(view, model, pair):
+    rows = view.attribute_history(HistoryQuery("default", [pair]))
+    found = {row.agent_id: (set(row.past), row.last, row.is_removed) for row in rows if row}
+    assert found == model_attributes.history(model, "default", pair)
 
 
 @pytest.mark.seeded
@@ -76,6 +86,7 @@ def test_attributes_match_the_model(seed, monkeypatch):
         )
         for _ in range(3):
             check_search(view, model, random)
+        check_history(view, model, random.choice(PAIRS))
     check_chain(store.view())
     batched = MemoryStore()
     batched.apply(*entries)

@@ -6,6 +6,8 @@ from statehouse import Statehouse
 from tests.helpers.seeds import seeds_of
 from tests.oracle import combined
 
+pytestmark = pytest.mark.cpu_bound
+
 
 @pytest.mark.seeded
 @pytest.mark.parametrize("seed", seeds_of("test_all_features_together", fresh=3))

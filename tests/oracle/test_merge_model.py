@@ -13,6 +13,8 @@ from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving
 from tests.oracle.merge_model import DELETED, Agent, is_conflict, merge
 
+pytestmark = pytest.mark.cpu_bound
+
 KEYS = ("a1", "a2", "b1", "b2")
 HISTORIES, STEPS, AGENTS = 12, 30, 6
 TRIM = Submission(0, 0, b"", trims=True)

@@ -19,6 +19,8 @@ from tests.oracle.memory_store import EngineView, MemoryStore
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
 
+pytestmark = pytest.mark.cpu_bound
+
 MINUTE_US = 60 * 1_000_000
 HOUR_US = 60 * MINUTE_US
 KEYS = ["a", "b", "hb/1"]
@@ -295,6 +297,26 @@ def run(seed, store, untrimmed, steps):
 def test_every_read_is_correct_or_reports_trimming(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 9)
     run(seed, InMemory(tmp_path), InMemory(tmp_path), 100)
+
+
+@pytest.mark.parametrize("seed", range(8, 13))
+def test_freeing_the_keys_of_removed_agents_changes_no_read(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "TRIMMED_OPERATIONS_MAX", 1 + seed % 5)
+    pair = StorePair(seed, InMemory(tmp_path), InMemory(tmp_path))
+    pair.commit(system_operation(Rule("", "", 1, 0)))
+    for _ in range(4):
+        for _ in range(12):
+            pair.step()
+        for agent in pair.random.sample(pair.agents, 2):
+            pair.remove(agent)
+        pair.now_us += 5 * HOUR_US
+        pair.commit(write("end", agent="end"))
+        pair.trim()
+        pair.check()
+        pair.trim(100)
+    pair.check()
+    pair.check_cursors()
+    pair.check_rows()
 
 
 def test_on_rocksdb(tmp_path):

@@ -8,6 +8,8 @@ from statehouse import Statehouse
 from tests.helpers.shifted_node import ShiftedNode
 from tests.oracle import search_model
 
+pytestmark = pytest.mark.cpu_bound
+
 
 @pytest.mark.essential
 def test_cached_search_equals_a_new_index(tmp_path):

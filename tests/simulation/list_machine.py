@@ -63,6 +63,9 @@ class ListMachine:
     def sync(self) -> None:
         """Do nothing: scenarios kill processes, but never cut the power."""
 
+    def check_file(self, path: Path) -> None:
+        """These files have no checksums."""
+
     def checkpoint(self, directory: Path) -> None:
         self._checkpoints[directory] = (
             self._position,

@@ -30,6 +30,7 @@ class SimulatedMachine:
         self.sync = store.sync
         self.prepare_checkpoint = store.prepare_checkpoint
         self.checkpoint = store.checkpoint
+        self.check_file = lambda path: None  # A simulated checkpoint is not RocksDB's files.
 
     @property
     def head(self) -> Head:

@@ -2,15 +2,17 @@
 
 `Download` consumes bytes and produces requests; it uses no sockets, threads or clocks. Data is
 verified on arrival and synced before its connection is closed, so the next connection resumes at
-that offset without rereading anything.
+that offset without rereading anything. Each complete file is also checked by the state machine,
+because it may already have been corrupt on the leader's disk.
 """
 
 import contextlib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from statehouse_cluster.disk.files import Files
-from statehouse_cluster.interfaces import Offer
+from statehouse_cluster.interfaces import Offer, SnapshotRejectedError
 from statehouse_cluster.network.wire import FrameReader, WireError
 from statehouse_cluster.snapshots.messages import (
     PROBLEM_LENGTH_MAX,
@@ -31,12 +33,19 @@ class Download:
             download.receive(data)      # on WireError, close this connection and open another
         download.close()                # always, also after an error
 
-    A disk error aborts the download permanently: its files are removed, and the next connection's
-    request reports the error (`problem`) to the leader. The download never reduces the free disk
-    space below `reserve_bytes`.
+    A disk error or a file that fails `check_file` aborts the download permanently: its files are
+    removed, and the next connection's request reports the error (`problem`) to the leader. The
+    download never reduces the free disk space below `reserve_bytes`.
     """
 
-    def __init__(self, files: Files, directory: Path, offer: Offer, reserve_bytes: int = 0) -> None:
+    def __init__(
+        self,
+        files: Files,
+        directory: Path,
+        offer: Offer,
+        check_file: Callable[[Path], None],
+        reserve_bytes: int = 0,
+    ) -> None:
         self.directory = directory
         self.offer = offer
         self.received_bytes = 0
@@ -46,6 +55,7 @@ class Download:
         self.is_reported = False
         """Whether the last connection's request reported `problem` to the leader."""
         self._files = files
+        self._check_file = check_file
         self._reserve_bytes = reserve_bytes
         self._is_cancelled = False
         self._manifest: Manifest | None = None
@@ -82,6 +92,8 @@ class Download:
                 self._handle_payload(payload)
             except OSError as error:
                 self.abort(f"it cannot be stored: {error.strerror or error}")
+            except SnapshotRejectedError as error:
+                self.abort(str(error))
 
     def close(self) -> None:
         """Finish a connection, making the data received on it durable."""
@@ -144,7 +156,7 @@ class Download:
         self.received_bytes += len(payload)
 
     def _finish_files(self) -> None:
-        """Sync the current file if it is complete, and create any empty files that follow it."""
+        """Sync and check the current file if it is complete, and any empty files that follow it."""
         manifest = self._manifest
         if manifest is None:
             return
@@ -159,6 +171,7 @@ class Download:
                 self._files.sync(handle)
             finally:
                 self._files.close(handle)
+            self._check_file(self.directory / file.name)
             self._file_index, self._offset = self._file_index + 1, 0
         self._files.sync_directory(self.directory)
         self._files.sync_directory(self.directory.parent)

@@ -23,7 +23,7 @@ from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from statehouse_cluster.disk.files import Files
-from statehouse_cluster.interfaces import Offer, Position, StateMachine
+from statehouse_cluster.interfaces import Offer, Position, SnapshotRejectedError, StateMachine
 from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.network.wire import WireError, frame
 from statehouse_cluster.snapshots.download import Download
@@ -284,7 +284,9 @@ class SnapshotTransfer:
                 self._superseded_directory = self._incoming.download.directory
             self._download_count += 1
             directory = self._incoming_root / str(self._download_count)
-            download = Download(self._files, directory, offer, self._reserve_bytes)
+            download = Download(
+                self._files, directory, offer, self._machine.check_file, self._reserve_bytes
+            )
             incoming = self._incoming = _IncomingSnapshot(leader, download)
             self._report(f"fetching snapshot {offer.snapshot_id} from {leader}")
         incoming.offered_at = now
@@ -387,9 +389,10 @@ class SnapshotTransfer:
         if follower is None or checkpoint is None or checkpoint.offer.snapshot_id != snapshot_id:
             raise WireError(f"{name} requested snapshot {snapshot_id}, which was not offered to it")
         if request.problem:
-            follower.problem, follower.problem_at = request.problem, self._clock()
+            problem = self._own_corruption(checkpoint, request.problem) or request.problem
+            follower.problem, follower.problem_at = problem, self._clock()
             follower.used_at = _NEVER
-            self._report(f"{name} cannot store snapshot {snapshot_id}: {request.problem}")
+            self._report(f"{name} cannot store snapshot {snapshot_id}: {problem}")
             return
         _log.debug(
             "sending snapshot %s to %s from byte %d", snapshot_id, name, request.offset_bytes
@@ -410,6 +413,19 @@ class SnapshotTransfer:
             raise
         follower.problem = ""
         _log.debug("sent snapshot %s to %s (%d bytes)", snapshot_id, name, sent_bytes)
+
+    def _own_corruption(self, checkpoint: Checkpoint, problem: str) -> str:
+        """Check our copy of the files that a follower has complained about; "" if they are intact.
+
+        This is also how the state machine learns that it is corrupt.
+        """
+        for file in checkpoint.manifest.files:
+            if file.name in problem:
+                try:
+                    self._machine.check_file(checkpoint.directory / file.name)
+                except SnapshotRejectedError as error:
+                    return f"the leader must be replaced, because its own {error}"
+        return ""
 
     def _on_download_ended(self, incoming: _IncomingSnapshot, error: Exception | None) -> None:
         """Handle a closed download connection. If data is missing, the next offer reconnects."""

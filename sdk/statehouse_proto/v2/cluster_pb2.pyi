@@ -142,6 +142,7 @@ class StatusResponse(_message.Message):
     CERTIFICATE_EXPIRES_AT_US_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     FAST_PATH_FIELD_NUMBER: _builtins.int
+    CORRUPTION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_uuid: _builtins.str
     cluster_id: _builtins.str
@@ -177,6 +178,8 @@ class StatusResponse(_message.Message):
     certificate_expires_at_us: _builtins.int
     problem: _builtins.str
     """Why the node is not making progress. Empty if it is."""
+    corruption: _builtins.str
+    """What the node has found to be corrupt in its database. Empty if it has found nothing."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -214,10 +217,11 @@ class StatusResponse(_message.Message):
         certificate_expires_at_us: _builtins.int = ...,
         problem: _builtins.str = ...,
         fast_path: Global___FastPath | None = ...,
+        corruption: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fast_path", b"fast_path"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "fast_path", b"fast_path", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_at_us", b"certificate_expires_at_us", "certificate_issuer", b"certificate_issuer", "chain_head", b"chain_head", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "commit_ts", b"commit_ts", "committed_at_us", b"committed_at_us", "corruption", b"corruption", "epoch", b"epoch", "erased_through", b"erased_through", "expiry_fault", b"expiry_fault", "fast_path", b"fast_path", "git_sha", b"git_sha", "leader_address", b"leader_address", "leader_name", b"leader_name", "level", b"level", "lifecycle", b"lifecycle", "log_first_index", b"log_first_index", "log_last_index", b"log_last_index", "members", b"members", "name", b"name", "node_uuid", b"node_uuid", "problem", b"problem", "restored_at", b"restored_at", "restored_from", b"restored_from", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from statehouse_cluster.disk.files import RealFiles, is_file_manager_file
+from statehouse_cluster.interfaces import SnapshotRejectedError
 from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core.codec import Head
@@ -25,6 +26,7 @@ from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.status import CopyPart, StateCopy, StateFile
 from statehouse_server.storage.compaction import NotEnoughSpaceError
 from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import REPLACE_MEMBER
 
 _log = Log("backup")
 
@@ -62,6 +64,9 @@ async def copy_state(
         except NotEnoughSpaceError as error:
             text = f"{settings.name} cannot create a checkpoint: {error}, or use another node"
             raise RequestError(Reason.STORAGE_FULL, text) from None
+        except SnapshotRejectedError as error:
+            text = f"{settings.name} cannot be copied, because {error}; {REPLACE_MEMBER}"
+            raise RequestError(Reason.INTERNAL, text) from None
         yield copy
         for file in copy.files:
             if file.fingerprint in known:

@@ -17,11 +17,12 @@ import grpc
 from google.protobuf.message import Message
 from statehouse_cluster import addresses
 from statehouse_cluster.interfaces import MemberStatus
-from statehouse_proto import routing
+from statehouse_proto import anonymous, routing
 from statehouse_proto.services import CLUSTER_SERVICE, Method, methods
 
 from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.rpc.auth.identity import BOTH, CERTIFICATES, TOKENS
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.rpc.wire import status_codes
 
@@ -30,7 +31,7 @@ _CONNECT_TIMEOUT_S = 2.0
 _STATUS = methods(CLUSTER_SERVICE)["Status"]
 
 _OPTIONS = (
-    ("grpc.max_receive_message_length", limits.MESSAGE_BYTES_MAX),
+    ("grpc.max_receive_message_length", limits.STREAM_MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.MESSAGE_BYTES_MAX),
     # Otherwise flow control windows grow to megabytes, and so does unread buffered data.
     ("grpc.http2.bdp_probe", 0),
@@ -52,16 +53,18 @@ Certificates = Callable[[], Pem]
 
 
 def server_credentials(
-    certificates: Certificates, *, require_client_cert: bool = True
+    certificates: Certificates, clients: str = CERTIFICATES
 ) -> grpc.ServerCredentials:
     """Build server credentials that pick up renewed certificates on each connection.
 
-    `require_client_cert` requires client certificates (mutual TLS).
+    `clients` is how clients authenticate: CERTIFICATES, TOKENS or BOTH.
     """
 
     def configuration(
         ca_bundle: bytes, certificate: bytes, key: bytes
     ) -> grpc.ServerCertificateConfiguration:
+        if clients == BOTH:
+            ca_bundle += b"\n" + anonymous.CERTIFICATE
         return grpc.ssl_server_certificate_configuration([(key, certificate)], ca_bundle)
 
     pem = certificates()
@@ -72,7 +75,7 @@ def server_credentials(
         return None if pem is previous else configuration(*pem)
 
     # gRPC keeps the current certificates when `renewed` returns None; its type stubs omit that.
-    return grpc.dynamic_ssl_server_credentials(configuration(*pem), renewed, require_client_cert)  # type: ignore[arg-type]
+    return grpc.dynamic_ssl_server_credentials(configuration(*pem), renewed, clients != TOKENS)  # type: ignore[arg-type]
 
 
 @dataclass(slots=True, eq=False)

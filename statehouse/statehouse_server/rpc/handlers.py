@@ -47,6 +47,8 @@ _UNADMITTED_DELAYED_MAX = 64
 and hundreds of open calls lengthen garbage collection pauses."""
 _PAUSE_S_MAX = 4.0
 """The longest pause of a throttled stream. After a longer one, the client would time out."""
+_UNARY_LIMIT = "message_bytes_max", limits.MESSAGE_BYTES_MAX
+_STREAM_LIMIT = "stream_message_bytes_max", limits.STREAM_MESSAGE_BYTES_MAX
 _CALL_TIME_S_MAX = limits.CALL_TIME_MS_MAX / 1000
 _SERIAL_DECODE_BYTES_MIN = 64 * 1024
 
@@ -302,12 +304,13 @@ def _rechecking_errors(caller: Caller) -> Iterator[None]:
 def _encoded(method: Method, message: Message | bytes) -> bytes:
     """Encode a message, or raise RequestError if it exceeds gRPC's size limit."""
     encoded = message if isinstance(message, bytes) else message.SerializeToString()
-    if len(encoded) > limits.MESSAGE_BYTES_MAX:
+    limit, bytes_max = _STREAM_LIMIT if method.server_streaming else _UNARY_LIMIT
+    if len(encoded) > bytes_max:
         raise too_large(
-            "message_bytes_max",
+            limit,
             len(encoded),
             f"{method.name}: one row of the response takes {len(encoded)} bytes, above "
-            f"message_bytes_max = {limits.MESSAGE_BYTES_MAX}; ask for less detail",
+            f"{limit} = {bytes_max}; ask for less detail",
         )
     return encoded
 

@@ -96,6 +96,16 @@ def compact(database: Database, table: Table, ranges: Iterable[KeyRange] | None 
             remaining = KeyRange(end + b"\x00", remaining.last)
 
 
+def drop_deletes(database: Database, table: Table) -> None:
+    """Rewrites the newly flushed files that `compact` skips. Blocking. Raises CompactionError.
+
+    A row that is written and deleted between two flushes leaves a delete that overlaps nothing.
+    """
+    for file in database.table_files(table):
+        if file.level == 0 and file in database.table_files(table):
+            _compact_piece(database, table, KeyRange(file.first, file.last))
+
+
 def merge_small_files(database: Database, table: Table) -> None:
     """Merges long runs of adjacent small files. Blocking. Raises CompactionError.
 

@@ -2,10 +2,11 @@
 
 import pytest
 from statehouse_server.core import limits, system_records
-from statehouse_server.core.errors import Reason
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table
 from statehouse_server.core.model import Committed, Expectation, Kind, Metadata, Operation
 from statehouse_server.core.system_records import CURSORS, FORK, LABEL, Cursor, Fork, Label
+from statehouse_server.core.validation import check_transaction
 
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import (
@@ -77,7 +78,6 @@ MALFORMED = [
     (Operation("n", "a", LABEL + "l", JSON, b"0"), "label 'l' has commit_ts 0"),
     (Operation("n", "a", LABEL + "l", JSON, b"-1"), "has commit_ts -1"),
     (Operation("n", "a", LABEL + "l", JSON, b"1.0"), "malformed value"),
-    (Operation("n", "a", LABEL + "l", JSON, b" 1"), "malformed value"),
     (Operation("n", "a", LABEL + "l", JSON, b'"1"'), "malformed value"),
     (Operation("n", "a", LABEL + "l", JSON, b"\xff"), "malformed value"),
     (Operation("n", "a", LABEL + "l", Kind.BYTES.value, b"1"), "malformed value"),
@@ -95,6 +95,15 @@ def test_malformed_system_record_is_reported(record, expected):
     with pytest.raises(ValueError, match=expected):
         system_records.record_of(record)
     assert expected in system_records.validation_error(transaction(write("k"), record, sequence=1))
+
+
+def test_only_input_must_be_canonical():
+    """A later msgspec may escape other characters than the one that wrote a row."""
+    assert system_records.attributes_of(b'[[["city","K\\u00f6ln"]],1]').pairs == (("city", "Köln"),)
+    spaced = transaction(Operation("n", "a", LABEL + "l", JSON, b" 1"), sequence=1)
+    assert system_records.validation_error(spaced) is None
+    with pytest.raises(RequestError, match="malformed value"):
+        check_transaction(spaced, frozenset([0]))
 
 
 def test_fork_must_be_the_only_operation():

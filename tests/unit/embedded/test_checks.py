@@ -86,10 +86,13 @@ def test_only_a_new_directory_needs_space_for_the_reserve(tmp_path, open_error):
     check(tmp_path, 2**60)
 
 
-def test_network_file_system(tmp_path, open_error, monkeypatch):
-    types = {"/": "ext4", str(tmp_path): "nfs4", str(tmp_path / "disk"): "ext4"}
+@pytest.mark.parametrize(
+    ("remote", "local"), [("nfs4", "ext4"), ("fuse.rclone", "fuseblk"), ("fuse", "fuse.gocryptfs")]
+)
+def test_network_file_system(tmp_path, open_error, monkeypatch, remote, local):
+    types = {"/": "ext4", str(tmp_path): remote, str(tmp_path / "disk"): local}
     mounts = [SimpleNamespace(mountpoint=path, fstype=name) for path, name in types.items()]
     monkeypatch.setattr(psutil, "disk_partitions", lambda all: mounts)
     (tmp_path / "disk").mkdir()
-    assert "network file system (nfs4)" in open_error(tmp_path / "new")
+    assert f"network file system ({remote})" in open_error(tmp_path / "new")
     check(tmp_path / "disk" / "new", 0)

@@ -74,7 +74,7 @@ def test_notify_after_the_loop_has_closed_is_harmless():
 
 class Machine:
     position = digest = configuration = now_us = None
-    build_payload = sync = prepare_checkpoint = checkpoint = None
+    build_payload = sync = prepare_checkpoint = checkpoint = check_file = None
 
     def __init__(self):
         self.calls = []

@@ -7,6 +7,8 @@ import pytest
 
 from tests.helpers.served_node import run, serving
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def logged(tmp_path, caplog):

@@ -1,6 +1,8 @@
 """A restore repeats each erasure of the log for exactly the commits that came before it."""
 
 import asyncio
+import subprocess
+import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from itertools import count
@@ -8,12 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse._calls import cluster as cluster_calls
+from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_proto.v2.history_pb2 import ListErasuresResponse
 from statehouse_server.core import limits
+from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.codec import encode_entry_body
-from statehouse_server.core.model import Rejected
-from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
+from statehouse_server.core.model import Metadata, Rejected
+from statehouse_server.core.system_records import ATTRIBUTES, Erasure, Fork, Removal, Rule
 from statehouse_server.recovery.commits import append
 from statehouse_server.recovery.errors import RecoveryError
 from statehouse_server.recovery.restore import restore
@@ -22,6 +26,8 @@ from statehouse_server.storage.state_store import StateStore
 
 from tests.helpers.backups import back_up
 from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
+
+pytestmark = pytest.mark.extended
 
 DAY_US = 24 * 60 * 60 * 1_000_000
 
@@ -40,9 +46,11 @@ class Cluster:
         body = encode_entry_body(entry_body(*submissions, at_us=self.world.now_us(), **steps))
         return self.store.apply([Entry(*position, body)], position, None)[0]
 
-    def commit(self, *operations, finish=True):
+    def commit(self, *operations, finish=True, **fields):
         writer = Writer(client=next(self.world.numbers))
-        [result] = self.apply(writer.submit(*operations, born_at=self.store.head.commit_ts))
+        [result] = self.apply(
+            writer.submit(*operations, born_at=self.store.head.commit_ts, **fields)
+        )
         assert not isinstance(result, Rejected), result
         while finish and self.store.head.erasures:
             append(self.store)
@@ -288,3 +296,83 @@ def test_log_that_does_not_continue_from_the_backup_is_rejected(world):
     world.restore(backup, first.export(after=2), other.export())
     assert world.restored.cluster.erasures.count == 1
     assert ["unrelated cluster other" in line for line in world.warnings] == [True]
+
+
+def rows_of(cluster, point):
+    """The agents, each key at every commit up to a point, and its latest value."""
+    with cluster.store.view() as view:
+        rows = [
+            (agent, key, at, row and (row.value, row.erased and at is not None))
+            for agent in "abc"
+            for key in ("k", "kept", ATTRIBUTES)
+            for at in (*range(1, point + 1), None)
+            for row in [view.get("default", agent, key, at)]
+        ]
+    return cluster.agents(), rows
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_point_before_erasures_is_as_if_an_earlier_backup_had_been_restored(world, is_finished):
+    first = world.new()
+    tag = AttributesUpdate(set=(("user", "ann"),))
+    for agent in "ac":
+        first.commit(write("k", agent=agent, ttl_us=DAY_US), write("kept", agent=agent))
+        first.commit(system_operation(tag, agent=agent))
+    first.erase("kept", agent="c")
+    point = first.commit(system_operation(Fork("a", 4), agent="b"))
+    earlier = first.back_up()
+    first.commit(write("k", b"2"), write("kept", b'"a mistake"'), write("k", agent="later"))
+    first.erase(agent="b")
+    first.erase("k")
+    first.erase(agent="later")
+    erasure = [system_operation(record, agent="c") for record in (Erasure(), Removal())]
+    first.commit(*erasure, finish=is_finished)
+
+    expected = world.restore(earlier, first.export())
+    restored = world.restore(first.back_up(), at=point)
+    assert rows_of(restored, point) == rows_of(expected, point)
+    assert [restored.is_erased(point, key) for key in ("k", "kept")] == [True, False]
+    assert restored.store.head.erased[0] == expected.store.head.erased[0]
+    assert world.warnings == [
+        "the backup has 4 erasure(s) after this point. Their values stay erased"
+    ]
+
+
+def prune(cluster, agent):
+    """Rewrites the live value and erases what is older, as the LangGraph saver does."""
+    start = cluster.commit(write("k", agent=agent))
+    erasure = system_operation(Erasure(before=start), agent=agent)
+    cluster.commit(erasure, metadata=Metadata(reason=AFTER_REWRITE))
+    return start
+
+
+def test_pruned_thread_is_named_instead_of_emptied(world):
+    first = world.new()
+    point = first.commit(write("k"), write("k", agent="forgotten"))
+    before = first.back_up()
+    rewritten = prune(first, "a")
+    for agent in ("forgotten", "later"):
+        prune(first, agent)
+    first.erase(agent="forgotten")
+
+    second = world.restore(before, first.export())
+    assert [second.is_erased(point, agent=name) for name in ("a", "forgotten")] == [False, True]
+    assert world.warnings.pop().endswith("before other clients connect:\n  default/a")
+
+    assert world.restore(first.back_up(), first.export(), at=point).is_erased(point)
+    assert world.restored.emptied == ["default/a"]
+
+    third = world.restore(first.back_up(), at=rewritten)
+    assert [third.is_erased(at) for at in (point, rewritten)] == [True, False]
+    assert "default/a" not in world.restored.emptied
+
+
+def test_command_fails_if_it_empties_a_pruned_thread(world):
+    first = world.new()
+    point = first.commit(write("k"))
+    rewritten = prune(first, "a")
+    command = [sys.executable, "-m", "statehouse_server", "restore", str(first.back_up())]
+    for at, code in ((point, 1), (rewritten, 0)):
+        options = ["--no-erasures", "--data", str(world.path()), "--at", str(at)]
+        done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stderr.endswith("\n  default/a\n")) == (code, bool(code))

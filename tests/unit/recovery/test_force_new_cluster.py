@@ -32,6 +32,7 @@ from statehouse_server.recovery.force_new_cluster import (
     make_cluster,
 )
 
+from tests.helpers.corruption import corrupt_largest_table
 from tests.oracle.writing import START_US, Writer, write
 
 UNREACHABLE = "127.0.0.1:1"
@@ -202,3 +203,12 @@ def test_recovering_a_second_disk_warns_about_the_first_new_cluster(monkeypatch)
         members=[Member("n1", "a", UNREACHABLE, ""), Member("n2", "b", "", "")],
     )
     assert "n1 runs in cluster new, n2 runs in cluster new already" in check_lost(survivor, None)
+
+
+def test_member_with_a_corrupt_table_is_rejected(tmp_path):
+    source = make_member(tmp_path / "n2")
+    open_files(source).close()  # Flushes the write-ahead log.
+    table = corrupt_largest_table(source)
+    with pytest.raises(RecoveryError, match=f"{table.name} is corrupt.*another member"):
+        make_cluster(source, tmp_path / "new", **NODE_OPTIONS)
+    assert not (tmp_path / "new").exists()

@@ -57,6 +57,7 @@ VALID_FIELDS = {
     "GetMany": {"keys": ["k"]},
     "ReadMany": {"queries": [{"namespace": "ns", "agent_id": "a", "key": "k"}]},
     "Commit": {"operations": [operation("a", "k", None)]},
+    "FindText": {"texts": ["x"]},
     "Impact": {"version": 1},
     "Activity": {"columns": 1},
     "PreviewErasure": {"erasure": {"key": "k"}},
@@ -83,6 +84,8 @@ INVALID_FIELDS = {
 OPEN_TO_ALL = {
     "Status",
     "FindAgents",
+    "FindText",
+    "ListAttributeHistory",
     "GetIdempotencyKey",
     "CheckAccess",
     "ListAgents",
@@ -212,6 +215,7 @@ async def users_of_a_node(directory):
         yield users
 
 
+@pytest.mark.extended
 def test_invalid_request_is_rejected_on_every_path_whoever_sends_it(tmp_path):
     async def scenario():
         async with users_of_a_node(tmp_path) as users:
@@ -222,6 +226,7 @@ def test_invalid_request_is_rejected_on_every_path_whoever_sends_it(tmp_path):
     run(scenario)
 
 
+@pytest.mark.extended
 def test_permission_is_the_same_on_every_path(tmp_path):
     async def scenario():
         async with users_of_a_node(tmp_path) as users:
@@ -234,6 +239,7 @@ def test_permission_is_the_same_on_every_path(tmp_path):
     run(scenario)
 
 
+@pytest.mark.extended
 def test_quota_is_the_same_on_every_path_and_counts_rejected_calls(tmp_path, monkeypatch):
     monkeypatch.setattr(quotas, "time", SimpleNamespace(monotonic=lambda: 1.0))
     # The gateway would wait for the quota to refill.

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 from statehouse_cluster.interfaces import Entry, Position
+from statehouse_platform import rocksdb_files
 from statehouse_server.core.keys import Table
-from statehouse_server.storage.files import manifest
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
@@ -70,7 +70,7 @@ def test_flip_at_the_start_of_the_last_manifest_record_is_rejected_or_harmless(
     (file,) = files(intact_store[0], "MANIFEST-*")
     content = file.read_bytes()
     offset = max(
-        position for position in range(len(content)) if manifest._is_record(content, position)
+        position for position in range(len(content)) if rocksdb_files.is_record(content, position)
     )
     for bit in range(56):
         with failure_context(f"bit {bit}"):

@@ -107,6 +107,8 @@ class Counts:
         """Monotonic time of the last successful consistency check."""
         self.last_backup_s = 0.0
         """Unix time at which a client last reported a backup to this node."""
+        self.scrubbed_bytes = 0
+        self.corrupt_files = 0
 
     def of_method(self, path: str) -> MethodCounts:
         """Return the counters of the method /package.Service/Name."""

@@ -15,10 +15,14 @@ from statehouse_server.core import access
 from statehouse_server.core.access import Access
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import Caller, Denials, ForwardedCaller, KnownCaller
+from statehouse_server.rpc.auth.bootstrap_admin import BootstrapAdmin
 from statehouse_server.rpc.auth.identity import (
+    BOTH,
+    CERTIFICATES,
     FOR_USER,
     HEADER,
     SCHEME,
+    TOKENS,
     Context,
     OwnerOf,
     Owners,
@@ -28,10 +32,6 @@ from statehouse_server.rpc.auth.identity import (
 from statehouse_server.rpc.auth.permissions import NODE, AccessRules, digest_of
 from statehouse_server.rpc.backend import Backend
 from statehouse_server.status import Phase
-
-CERTIFICATES: Final = "certificates"
-TOKENS: Final = "tokens"
-
 
 _CATCH_UP_S: Final = 0.5
 """The timeout for catching up with the leader. Shorter than a client's timeout for one node."""
@@ -48,24 +48,24 @@ class AccessController:
         last_commit_ts: Callable[[], Awaitable[int]],
         max_stale_read_time_s: float = 0,
         owner_of: OwnerOf | None = None,
-        first_admin_digest: Callable[[], str] = lambda: "",
+        bootstrap: BootstrapAdmin | None = None,
     ) -> None:
         """Create the access controller.
 
         Args:
-            clients: How clients authenticate: CERTIFICATES or TOKENS.
+            clients: How clients authenticate: CERTIFICATES, TOKENS or BOTH.
             last_commit_ts: Returns a commit_ts no older than the leader's latest at the call.
             max_stale_read_time_s: How long to serve stale reads without a leader. 0: no limit.
             owner_of: Maps certificate names to an owner, if they are not the default names.
-            first_admin_digest: Returns the hash of the first admin's token in hex, or "".
+            bootstrap: Knows the first admin's token.
         """
-        self._first_admin_digest = first_admin_digest
+        self._bootstrap = bootstrap
         self._max_stale_read_time_s = max_stale_read_time_s
         self.owners = Owners(owner_of)
         self.backend = backend
         self.now_us = now_us
         self.denials = Denials()
-        self._uses_tokens = clients == TOKENS
+        self._clients = clients
         self._access: Access | None = None
         self.known_rules = AccessRules(access.Access())
         """The cached result of `rules`."""
@@ -83,7 +83,7 @@ class AccessController:
 
     def node_token(self) -> str:
         """The token this node sends to other nodes. Empty if its certificate is sufficient."""
-        return self.rules().node_token if self._uses_tokens else ""
+        return "" if self._clients == CERTIFICATES else self.rules().node_token
 
     def require_recent_rules(self) -> None:
         """Raise RequestError for a stale read if this node may have missed a revocation."""
@@ -101,7 +101,8 @@ class AccessController:
         return (
             not self.rules().exist
             and self.backend.phase is Phase.FORMING
-            and digest.hex() == self._first_admin_digest()
+            and self._bootstrap is not None
+            and digest.hex() == self._bootstrap.read_digest()
         )
 
     def is_authenticated(self, header: str, certificate: bytes) -> bool:
@@ -131,38 +132,76 @@ class AccessController:
         cached_caller = self._cached_caller(context)
         if cached_caller is not None:
             return cached_caller
-        if not self._uses_tokens:
-            owner = self.owners.owner(context)
-            if not owner:
-                raise RequestError(
-                    Reason.NOT_AUTHENTICATED,
-                    "the client certificate does not identify a user: it needs the URI "
-                    "statehouse://user/NAME, or a name that matches `cert_name_patterns`",
-                )
-            user = user_of(owner, header_of(context, FOR_USER))
-            caller = (
-                KnownCaller(self, context, user)
-                if user == owner
-                else ForwardedCaller(self, context, user, node=owner)
+        header = header_of(context, HEADER)
+        if await self._uses_certificate(context, header):
+            return await self._certificate_caller(context)
+        return await self._token_caller(context, header)
+
+    async def _uses_certificate(self, context: Context, header: str) -> bool:
+        """Whether the certificate decides. Under BOTH, it never makes up for a bad token."""
+        if self._clients != BOTH:
+            return self._clients == CERTIFICATES
+        if not header:
+            return True
+        # admin.toml holds both, and must work before its token is registered.
+        return (
+            self._bootstrap is not None
+            and self.owners.owner(context) == access.ADMIN
+            and not self.rules().has_token(digest := digest_of(header.removeprefix(SCHEME)))
+            and await self._bootstrap.is_pending(digest.hex())
+        )
+
+    async def _certificate_caller(self, context: Context) -> Caller:
+        owner = self.owners.owner(context)
+        if not owner:
+            problem = "the call has no token, and " if self._clients == BOTH else ""
+            raise RequestError(
+                Reason.NOT_AUTHENTICATED,
+                f"{problem}the client certificate does not identify a user: it needs the URI "
+                "statehouse://user/NAME, or a name that matches `cert_name_patterns`",
             )
-            if not self._is_authenticated(caller.user):
-                await self._catch_up()
-            return caller
-        caller = KnownCaller(self, context, header=header_of(context, HEADER))
+        user = user_of(owner, header_of(context, FOR_USER))
+        caller = (
+            KnownCaller(self, context, user)
+            if user == owner
+            else ForwardedCaller(self, context, user, node=owner)
+        )
+        if not self._is_authenticated(caller.user):
+            await self._catch_up()
+        return caller
+
+    async def _token_caller(self, context: Context, header: str) -> Caller:
+        caller = KnownCaller(self, context, header=header)
         if self.is_first_admin_token(caller.digest):
             caller.permissions()
             return caller
         if not self.rules().has_token(caller.digest):
             if self.backend.phase is Phase.FORMING:
-                raise RequestError(Reason.NOT_READY, f"this node {UNINITIALIZED}")
+                raise RequestError(
+                    Reason.NOT_READY,
+                    f"this node {UNINITIALIZED}. `cluster init` needs admin.toml, and the matching "
+                    "file first-admin in the node's certificate directory",
+                )
             await self._catch_up()
-        if not self.rules().exist:
+        # Under BOTH, no user appears without an admin's action, so the token is simply invalid.
+        if not self.rules().exist and self._clients == TOKENS:
             raise RequestError(
                 Reason.NOT_READY,
                 "this cluster has no users yet; the first is created from the file first-admin in "
                 "a node's certificate directory: see `statehousectl cert admin`",
             )
-        caller.permissions()
+        try:
+            caller.permissions()
+        except RequestError as error:
+            if self._clients != BOTH or self.owners.owner(context) != access.ADMIN:
+                raise
+            # The nodes may lack first-admin, and then there is no other admin to ask.
+            raise RequestError(
+                error.reason,
+                "the token is invalid, expired or revoked. If it is that of admin.toml, copy the "
+                "file first-admin to each node's certificate directory; or delete its line "
+                "`token`, to use only its certificate",
+            ) from None
         return caller
 
     def _is_authenticated(self, user: str) -> bool:

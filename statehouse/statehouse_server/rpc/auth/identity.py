@@ -12,6 +12,11 @@ OwnerOf = Callable[[Iterable[tuple[str, str]]], str]
 Context = Any
 """A gRPC servicer context."""
 
+CERTIFICATES: Final = "certificates"
+TOKENS: Final = "tokens"
+BOTH: Final = "both"
+"""The values of the setting `client_auth`."""
+
 HEADER: Final = "authorization"
 SCHEME: Final = "Bearer "
 FOR_USER: Final = "statehouse-user"

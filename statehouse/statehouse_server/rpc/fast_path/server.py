@@ -16,6 +16,7 @@ from statehouse_proto import fast_path
 from statehouse_proto.v2 import cluster_pb2
 
 from statehouse_server.logs import Log
+from statehouse_server.rpc.auth.identity import BOTH, CERTIFICATES, TOKENS
 from statehouse_server.rpc.backend import Counts
 from statehouse_server.rpc.backpressure import sockets
 from statehouse_server.rpc.channels import Certificates, Pem
@@ -30,6 +31,11 @@ _OPENING_MAX: Final = 64
 """Connections that are not authenticated yet. Beyond it, the oldest is closed."""
 _KEEPALIVE: Final = 30, 5, 2
 """Drops a silent client after 40 s, as gRPC does. See `tcp.enable_keepalive`."""
+_VERIFY_MODES: Final = {
+    CERTIFICATES: ssl.CERT_REQUIRED,
+    TOKENS: ssl.CERT_NONE,
+    BOTH: ssl.CERT_OPTIONAL,
+}
 
 
 class FastPathServer:
@@ -41,6 +47,7 @@ class FastPathServer:
         grpc_port: The port of the gRPC listener.
         certificates: Enables TLS.
         descriptors_max: Returns how many files the process may have open when a client connects.
+        clients: How clients authenticate: CERTIFICATES, TOKENS or BOTH.
     """
 
     def __init__(
@@ -51,7 +58,7 @@ class FastPathServer:
         certificates: Certificates | None,
         descriptors_max: Callable[[], int],
         *,
-        require_client_cert: bool,
+        clients: str,
     ) -> None:
         family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         self._listener = socket.create_server(
@@ -68,7 +75,7 @@ class FastPathServer:
         self._opening: dict[str, Connection] = {}
         """The connections that are not authenticated yet, oldest first."""
         self._certificates = certificates
-        self._require_client_cert = require_client_cert
+        self._verify_mode = _VERIFY_MODES[clients]
         self._descriptors_max = descriptors_max
         self._tls: tuple[Pem, ssl.SSLContext | None] | None = None
         self._has_no_connections = asyncio.Event()
@@ -124,8 +131,7 @@ class FastPathServer:
         except (OSError, ValueError) as error:
             _log.warning("The fast path cannot load the certificates", error=str(error))
             return None
-        if not self._require_client_cert:
-            context.verify_mode = ssl.CERT_NONE
+        context.verify_mode = self._verify_mode
         return context
 
     def _on_open(self, connection: Connection) -> None:

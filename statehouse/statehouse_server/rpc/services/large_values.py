@@ -24,6 +24,8 @@ from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.services.reads import Reads
 
 _EMPTY_TRANSACTION = Transaction(b"", 0, "", ())
+_FURTHER_PARTS_MAX = 127
+"""One call alone then never makes the queue of commits long enough to be shed."""
 
 
 class LargeValues:
@@ -45,9 +47,12 @@ class LargeValues:
     async def upload_part(
         self, request: state_pb2.UploadPartRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.UploadPartResponse:
-        part = UploadPart(request.upload_id, request.value, request.part, request.data)
-        await self._submit(part, caller)
-        return state_pb2.UploadPartResponse()
+        caller.authorize(_EMPTY_TRANSACTION)
+        parts = [(request.value, request.part, request.data)]
+        parts += [(part.value, part.part, part.data) for part in request.further]
+        commands = [UploadPart(request.upload_id, *part) for part in parts]
+        await self._commit_together([_submission(command, caller) for command in commands])
+        return state_pb2.UploadPartResponse(further_stored=len(request.further))
 
     async def abort_upload(
         self, request: state_pb2.AbortUploadRequest, caller: Caller = UNRESTRICTED
@@ -58,7 +63,15 @@ class LargeValues:
     async def _submit(self, command: UploadCommand, caller: Caller) -> Committed:
         # As for an empty commit: nobody adds a log entry without some write permission.
         caller.authorize(_EMPTY_TRANSACTION)
-        return await self._reads.backend.commit(Submission(0, 0, b"", caller.user, upload=command))
+        return await self._reads.backend.commit(_submission(command, caller))
+
+    async def _commit_together(self, submissions: list[Submission]) -> None:
+        """Propose them at once, so that they share a log entry. Raises the first failure."""
+        outcomes: asyncio.Queue[Committed | Exception] = asyncio.Queue()
+        self._reads.backend.submit([(each, outcomes.put_nowait) for each in submissions])
+        for outcome in [await outcomes.get() for _ in submissions]:
+            if isinstance(outcome, Exception):
+                raise outcome
 
     async def get_part(self, request: state_pb2.GetPartRequest) -> state_pb2.GetPartResponse:
         address = PartAddress(*[getattr(request, name) for name in PartAddress._fields])
@@ -69,6 +82,10 @@ class LargeValues:
                     return state_pb2.GetPartResponse(data=data)
                 await asyncio.sleep(0)
         return state_pb2.GetPartResponse()
+
+
+def _submission(command: UploadCommand, caller: Caller) -> Submission:
+    return Submission(0, 0, b"", caller.user, upload=command)
 
 
 def checked_upload_id(upload_id: bytes) -> bytes:
@@ -100,6 +117,13 @@ def check_begin_upload(request: state_pb2.BeginUploadRequest) -> None:
 def check_upload_part(request: state_pb2.UploadPartRequest) -> None:
     checked_upload_id(request.upload_id)
     validation.check_value(Kind.BYTES, request.data, "data")
+    if (count := len(request.further)) > _FURTHER_PARTS_MAX:
+        message = f"further has {count} parts; send at most {_FURTHER_PARTS_MAX} in one call"
+        raise invalid_argument(message)
+    size_bytes = len(request.data) + sum(len(part.data) for part in request.further)
+    if size_bytes > limits.PART_BYTES_MAX:
+        message = f"the parts have {size_bytes} bytes; send them in several calls"
+        raise too_large("part_bytes_max", size_bytes, message)
 
 
 def check_abort_upload(request: state_pb2.AbortUploadRequest) -> None:

@@ -28,6 +28,26 @@ def trimmed_state(rows: Rows, key: bytes) -> RequestError:
     )
 
 
+def trimmed_agent(agent_id: str, earliest: int) -> RequestError:
+    """Returns the error for listing an agent's keys at a point where they were freed."""
+    return RequestError(
+        Reason.TRIMMED,
+        f"the keys of agent {agent_id!r} at that point are no longer kept; the agent's state is "
+        f"complete from commit_ts {earliest} on",
+        earliest=earliest,
+    )
+
+
+def committed_by_us(rows: Rows, commit_ts: int) -> int:
+    """Returns the time of a commit or, if it was trimmed, of the end of its compacted range."""
+    entry = rows.first(Table.EVENTS, u64(commit_ts))
+    if entry is None:
+        raise missing_event(commit_ts)
+    if is_compacted_range(entry[1]):
+        return decode_compacted_range(*entry).committed_at_us
+    return codec.decode_event(entry[1]).committed_at_us
+
+
 def trimmed_events(earliest: int) -> RequestError:
     """Returns the error for a replay that starts in trimmed history."""
     return RequestError(

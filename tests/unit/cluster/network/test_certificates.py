@@ -45,7 +45,9 @@ INVALID_FILES = {
     ),
     "not yet valid": (
         lambda ca: ca.store("n1", ca.make("node/n1", age_days=-9)),
-        "not yet valid; check the clocks here and where it was issued, then renew it",
+        # Newer releases of OpenSSL add the words in parentheses.
+        "not yet valid( or the system clock is incorrect)?; check the clocks here and where it was"
+        " issued, then renew it",
     ),
     "other hosts": (
         lambda ca: ca.store("n1", ca.make("node/n1", hosts=["10.0.0.9"])),

@@ -24,6 +24,9 @@ class Machine:
     def prepare_checkpoint(self) -> bool:
         return True
 
+    def check_file(self, path: Path) -> None:
+        """These files have no checksums."""
+
     def checkpoint(self, directory: Path) -> None:
         directory.mkdir()
         (directory / "000001.sst").write_bytes(CONTENT)

@@ -43,7 +43,7 @@ def test_random_input_writes_only_inside_directory_and_raises_only_wire_error():
         random = Random(seed)
         disk = SimulatedFiles(ROOT)
         disk.make_directory(ROOT / "incoming")
-        download = Download(disk, ROOT / "incoming" / "1", OFFER)
+        download = Download(disk, ROOT / "incoming" / "1", OFFER, lambda path: None)
         for _ in range(random.randrange(1, 5)):
             download.open()
             try:

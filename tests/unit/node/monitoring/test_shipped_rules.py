@@ -1,19 +1,21 @@
-"""The alerts and dashboard in deploy/monitoring use only metrics that a node exports."""
+"""The alerts and dashboard in deploy/monitoring use only metrics that are exported."""
 
 import json
 import re
 from pathlib import Path
 
 import pytest
-from statehouse_server.node.monitoring.metrics import METRICS
+from statehouse.gateway.monitoring import DEFINITIONS
+from statehouse_server.node.monitoring import metrics
 
+METRICS = (*metrics.METRICS, *DEFINITIONS)
 MONITORING_DIR = Path(__file__).resolve().parents[4] / "deploy" / "monitoring"
 METRIC_NAME = re.compile(r"\b(?:statehouse|process)_[a-z_]+")
 SELECTOR = re.compile(r"\b((?:statehouse|process)_[a-z_]+)\{([^}]*)\}")
 
 
 def series():
-    """The labels of each series that a node exports, by name."""
+    """The labels of each series that a node, gateway or console exports, by name."""
     series = {}
     for metric in METRICS:
         if metric.kind == "histogram":

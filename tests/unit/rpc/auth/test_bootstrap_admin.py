@@ -9,6 +9,8 @@ from statehouse_server.rpc.auth.permissions import digest_of
 
 from tests.helpers.served_node import run, serving
 
+pytestmark = pytest.mark.extended
+
 
 def admins(server):
     return [user for user in server.node.access().records.values() if user.name == "admin"]
@@ -67,5 +69,18 @@ def test_invalid_file_is_proposed_once(tmp_path):
                 await bootstrap_admin.poll()
             await bootstrap_admin.poll()
             assert server.node.access().records == {}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("clients", ["certificates", "both"])
+def test_admin_without_its_role_is_not_restored_while_certificates_count(tmp_path, clients):
+    async def scenario():
+        async with serving(tmp_path) as server:
+            await server.commit({"system_change": {"user": {"name": "root", "roles": ["admin"]}}})
+            (tmp_path / FILE).write_text(digest_of("stolen").hex())
+            file = tmp_path / FILE
+            await BootstrapAdmin(server.node, file, lambda: os.urandom(16), clients).poll()
+            assert admins(server) == []
 
     run(scenario)

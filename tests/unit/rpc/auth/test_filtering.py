@@ -20,6 +20,8 @@ from statehouse_server.storage.views import StateView
 
 from tests.helpers.served_node import SERVICES, cursor, methods, run, serving
 
+pytestmark = pytest.mark.extended
+
 EXCHANGE = methods(SERVICES["state"])["Exchange"]
 
 

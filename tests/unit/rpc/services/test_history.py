@@ -9,6 +9,8 @@ from statehouse_server.rpc.backpressure import streaming
 
 from tests.helpers.served_node import cursor, fork, label, run, serving
 
+pytestmark = pytest.mark.extended
+
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 AGENT = {"namespace": "ns", "agent_id": "a"}
 Code = grpc.StatusCode

@@ -4,11 +4,10 @@ import shutil
 from contextlib import closing
 from random import Random
 
-import google_crc32c
 import pytest
+from statehouse_platform import rocksdb_files
 from statehouse_server.core.keys import Table
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.files import manifest
 from statehouse_server.storage.files.manifest import manifest_is_complete
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
@@ -37,7 +36,7 @@ def flush(database):
 
 def records(content):
     """The offset of each record in a manifest."""
-    return [offset for offset in range(len(content)) if manifest._is_record(content, offset)]
+    return [offset for offset in range(len(content)) if rocksdb_files.is_record(content, offset)]
 
 
 def test_intact_manifest_is_complete(file):
@@ -69,8 +68,8 @@ def test_records_span_blocks(file):
 def part(record_bytes):
     """A valid first fragment of a record, of exactly this size."""
     content = b"\x02" + b"x" * (record_bytes - 7)
-    checksum = manifest._masked(google_crc32c.value(content))
-    return manifest._HEADER.pack(checksum, record_bytes - 7, 2) + content[1:]
+    checksum = rocksdb_files.record_checksum(content)
+    return rocksdb_files.RECORD_HEADER.pack(checksum, record_bytes - 7, 2) + content[1:]
 
 
 def test_truncated_last_record_is_torn(file):

@@ -1,6 +1,5 @@
 """Point-in-time recovery reproduces the earlier state row by row."""
 
-import re
 import shutil
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
@@ -38,6 +37,8 @@ from tests.oracle.writing import (
     system_operation,
     write,
 )
+
+pytestmark = pytest.mark.extended
 
 SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
@@ -92,7 +93,7 @@ def rows(database):
     }
 
     def is_alive(key):
-        return latest[key] > removed_at[agent_key(*names(key)[:2])]
+        return latest.get(key, 0) > removed_at[agent_key(*names(key)[:2])]
 
     leases = database.forward(Table.LEASES, b"", b"")
     tables[Table.LEASES] = {key for key, _ in leases if is_alive(key)}
@@ -219,7 +220,7 @@ def test_moved_label_pins_its_earlier_point_again(tmp_path):
     check(database_dir, *states[2])
 
 
-def test_erasures_are_never_rolled_back(tmp_path):
+def test_erasures_that_are_rolled_back_are_returned(tmp_path):
     writer = Writer()
     store = StateStore(tmp_path / "state", now_us=lambda: START_US)
     erasure = system_operation(system_records.Erasure("k"))
@@ -232,9 +233,8 @@ def test_erasures_are_never_rolled_back(tmp_path):
     assert store.head.erased[0] == 3
     store.close()
     (database_dir,) = (tmp_path / "state").glob("db-*")
-    with pytest.raises(StoreOpenError, match=r"after commit 2 .* commit 3 or a later"):
-        rewind(database_dir, 2)
-    rewind(database_dir, 4)
+    assert rewind(database_dir, 4).erasures == []
+    assert [erasure.commit_ts for erasure in rewind(database_dir, 2).erasures] == [3]
 
 
 def test_retention_rules_are_rolled_back(tmp_path):
@@ -251,7 +251,7 @@ def test_retention_rules_are_rolled_back(tmp_path):
     store.close()
     (database_dir,) = (tmp_path / "state").glob("db-*")
     for commit_ts, expected in ((4, 1), (3, 2), (2, 1), (1, 0)):
-        assert rewind(database_dir, commit_ts) == []
+        assert rewind(database_dir, commit_ts).rules == []
         database = Database(database_dir)
         state = codec.decode_state(database.get(Table.META, META_STATE))
         database.release()
@@ -347,8 +347,8 @@ def make_trimmed_history(directory, random):
             [system_operation(system_records.Erasure("k"), agent=agent)],
             [erasure, removal],
         ]
-        # Points before an erasure cannot be restored, so erase only early in the history.
-        erasure_weight = client < 40
+        # Erase less late in the history, so that some points have no erasure after them.
+        erasure_weight = 1 if client < 40 else 0.4
         (operations,) = random.choices(choices, (16, 2, 2, erasure_weight, erasure_weight))
         command = Writer(client).submit(*operations, born_at=last_commit_ts)
         if random.random() < 0.1:
@@ -368,15 +368,23 @@ def make_trimmed_history(directory, random):
 
 @contextmanager
 def rewound(directory, at):
-    """Opens a rewound copy of the store."""
+    """Opens a rewound copy of the store, and repeats the erasures that were rolled back."""
     (database_dir,) = (directory / "state").glob("db-*")
     copy = shutil.copytree(database_dir, directory / f"copy-{at}")
-    rewind(copy, at)
+    erasures = rewind(copy, at).erasures
     restored = OnRocksDB(directory / f"restored-{at}")
     try:
         restored.store.install(copy)
         restored.rows = restored.store._database
         restored.index = restored.store.position().index
+        head = restored.store.head
+        for client, row in enumerate(erasures, 1000):
+            erasure = system_records.Erasure(row.erasure.key, before=head.commit_ts + 1)
+            operation = system_operation(erasure, agent=row.agent_id)
+            command = Writer(client).submit(operation, born_at=restored.store.head.commit_ts)
+            restored.commit(command, at_us=head.committed_at_us)
+            while restored.store.head.erasures:
+                restored.apply(entry_body(at_us=head.committed_at_us, erases=True))
         yield restored
     finally:
         restored.close()
@@ -392,11 +400,12 @@ def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, 
                 if restored.store.head.commit_ts == at:
                     assert visible_state(restored.store) == expected[at], at
                 before = visible_state(restored.store)
+                assert before[2] == expected[at][2], at
                 sweep(restored, restored.store.head.committed_at_us + 100 * DAY_US)
                 assert visible_state(restored.store) == before, at
                 restored_points += 1
         except StoreOpenError as error:
-            if not re.search("retention rule trimmed|were erased", str(error)):
+            if "retention rule trimmed" not in str(error):
                 raise
     assert restored_points
 

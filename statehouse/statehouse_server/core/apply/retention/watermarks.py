@@ -21,6 +21,7 @@ _COMPACTED_FORMAT: Final = b"\x00"
 """A format byte that no event uses."""
 _COMPACTED_RANGE: Final = Packed(">32s1sQQ32s")
 _PAIR: Final = Packed(">QQ")
+_TRIPLE: Final = Packed(">QQQ")
 TRIM: Final = codec.encode_submission(Submission(0, 0, b"", trims=True))
 """The command that makes a log entry run a trim step."""
 
@@ -28,6 +29,8 @@ SWEEP: Final = b"\xff"
 """The key of the `Sweep`; no namespace's key begins with it."""
 EVERYTHING: Final = b"\xfe"
 """The key of the `TrimWatermark` of all namespaces together."""
+FREEING: Final = b"\xfd"
+"""The key of the row key at which the next step continues to free a removed agent's keys."""
 
 
 class CompactedRange(NamedTuple):
@@ -108,16 +111,20 @@ class TrimWatermark(NamedTuple):
     """The last event that was trimmed or lost a value."""
     state: int = 0
     """The commit_ts from which the state is complete at every point."""
+    freed: int = 0
+    """For an agent, the removal before which trimmed keys may have no marker; see freeing.py."""
 
 
 def encode_watermark(watermark: TrimWatermark) -> bytes:
-    return _PAIR.pack(*watermark)
+    return _TRIPLE.pack(*watermark) if watermark.freed else _PAIR.pack(*watermark[:2])
 
 
 def watermark_of(rows: StoredRows, scope: bytes) -> TrimWatermark:
     """Returns the watermark of an agent or namespace, given its key."""
     row = rows.get(Table.TRIMMED, scope)
-    return TrimWatermark() if row is None else TrimWatermark(*_PAIR.unpack(row))
+    if row is None:
+        return TrimWatermark()
+    return TrimWatermark(*(_PAIR if len(row) == _PAIR.size else _TRIPLE).unpack(row))
 
 
 class LastTrimmed(NamedTuple):
