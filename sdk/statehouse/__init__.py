@@ -148,6 +148,7 @@ if TYPE_CHECKING:
     )
     from statehouse.models.search import Backfill, SearchHit
     from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
+    from statehouse.models.text_matches import TextMatch, TextMatches, Unsearchable
 
 
 __all__ = [
@@ -288,6 +289,8 @@ __all__ = [
     "StorageFullError",
     "Subscription",
     "Task",
+    "TextMatch",
+    "TextMatches",
     "TooLargeError",
     "Transaction",
     "TransactionAbortedError",
@@ -298,6 +301,7 @@ __all__ = [
     "TypeMismatchError",
     "UnavailableError",
     "UnrelatedAgentsError",
+    "Unsearchable",
     "UpgradeNeededError",
     "User",
     "Verification",
@@ -334,6 +338,7 @@ if not TYPE_CHECKING:
         "models.ownership",
         "models.events",
         "models.search",
+        "models.text_matches",
         "_search.embedder",
         "_verify",
         "_sync.auth",

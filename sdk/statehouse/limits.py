@@ -63,7 +63,10 @@ GET_MANY_KEYS_MAX: Final = 1024
 """Keys of one multi-key read."""
 
 MESSAGE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Bytes of one gRPC message, in either direction."""
+"""Bytes of one request, or of the response to a call that is not streamed."""
+
+STREAM_MESSAGE_BYTES_MAX: Final = 12 * 1024 * 1024
+"""Bytes of one message of a streamed response, such as a replay."""
 
 EXCHANGE_CALLS_MAX: Final = 1024
 """Calls batched in one message of the multiplexed `Exchange` stream."""
@@ -82,3 +85,6 @@ LEASE_TTL_US_MIN: Final = 1_000_000
 
 LEASE_TTL_US_MAX: Final = 24 * 60 * 60 * 1_000_000
 """The longest TTL of a lease, in microseconds."""
+
+SEARCH_TEXTS_MAX: Final = 32
+"""Texts in one call of `find_text`."""

@@ -52,7 +52,8 @@ class AsyncCluster(AsyncGroup):
         """Add a node to the cluster. It catches up as a learner, and then becomes a voter.
 
         Args:
-            peer_address: The peer `host:port` of a node that is waiting to join.
+            peer_address: The peer `host:port` of a node that is waiting to join. If it is still
+                starting, the leader waits for up to 15 s.
 
         Yields:
             Progress reports, until the node is a voter.

@@ -9,9 +9,17 @@ from statehouse_proto.v2 import state_pb2
 from statehouse._calls import history
 from statehouse._session.session import Session
 from statehouse._wire import decode, requests
-from statehouse.errors import NotFoundError
+from statehouse.errors import InvalidRequestError, NotFoundError, UpgradeNeededError
 from statehouse.models.events import ReplayEvent
 from statehouse.models.impact import Impact
+
+
+def target(version: tuple[str, str, int]) -> wire.ImpactTarget:
+    """Build one entry of a request's `also`."""
+    match version:
+        case (agent_id, key, number):
+            return requests.build(wire.ImpactTarget, agent_id=agent_id, key=key, version=number)
+    raise InvalidRequestError(f"also has {version!r:.60}; pass tuples of agent, key and version")
 
 
 async def page(
@@ -29,10 +37,12 @@ async def page(
         responses: list[wire.ImpactResponse] = await session.collect(request)
         readers += [_reader(event) for response in responses for event in response.events]
         last = responses[-1]
+        if last.also_count != len(request.also):
+            raise UpgradeNeededError("this node finds the readers of only one key; upgrade it")
         # Stop at the first response's head, so that concurrent commits cannot prolong the scan.
         request.after, trimmed, end = last.through, trimmed or last.trimmed, end or last.served_at
         if progress is not None:
-            progress(min(last.through, end) - start, end - start)
+            progress(max(min(last.through, end) - start, 0), end - start)
         if last.through >= end or len(readers) == limit:
             break
     return Impact(
@@ -65,7 +75,7 @@ async def _find_version(session: Session, request: wire.ImpactRequest) -> tuple[
     async with aclosing(history.versions(session, lookup)) as batches:
         rows = [row async for batch in batches for row in batch]
     if rows and (rows[0].trimmed or version in (0, rows[0].version)):
-        return version or rows[0].version, 0 if rows[0].trimmed else rows[0].commit_ts
+        return version or rows[0].version or 1, 0 if rows[0].trimmed else rows[0].commit_ts
     subject = f"has no version {version}" if version else "was never written"
     raise NotFoundError(f"key {request.key!r} of agent {request.agent_id!r} {subject}")
 

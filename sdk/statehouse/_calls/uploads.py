@@ -13,6 +13,7 @@ from statehouse._wire import commits
 _WRITES: Final = (state.ACTION_WRITE, state.ACTION_CREATE)
 _UPLOADED_BYTES_MIN: Final = 256
 """A manifest would save next to nothing on a shorter value."""
+_PARTS_PER_CALL_MAX: Final = 128
 
 
 class LargeValue(NamedTuple):
@@ -20,6 +21,14 @@ class LargeValue(NamedTuple):
 
     header: state.UploadValue
     data: bytes
+
+
+class _Part(NamedTuple):
+    """The index of a value in its upload and of a part in that value, and the part's data."""
+
+    value: int
+    part: int
+    data: memoryview
 
 
 def extract(fields: list[bytes]) -> tuple[list[bytes], list[LargeValue]]:
@@ -71,24 +80,41 @@ def _check_size(subject: str, size_bytes: int, limit: str) -> None:
 
 
 async def upload(session: Session, values: list[LargeValue]) -> bytes:
-    """Upload the values, and return the id for their commit. Each part has its own timeout.
+    """Upload the values, and return the id for their commit. Each call has its own timeout.
 
     Raises:
         NotFoundError: The cluster closed the upload meanwhile.
     """
     request = state.BeginUploadRequest(values=[value.header for value in values])
     upload_id: bytes = (await session.unary("BeginUpload", request)).upload_id
+    parts = [
+        _Part(number, index, data)
+        for number, value in enumerate(values)
+        for index, data in enumerate(manifests.split(value.data))
+    ]
     try:
-        for number, value in enumerate(values):
-            for index, data in enumerate(manifests.split(value.data)):
-                part = state.UploadPartRequest(
-                    upload_id=upload_id, value=number, part=index, data=bytes(data)
-                )
-                await session.unary("UploadPart", part)
+        while parts:
+            response = await session.unary("UploadPart", _next_request(upload_id, parts))
+            del parts[: 1 + response.further_stored]
     except errors.StatehouseError as error:
         await abort(session, upload_id, error)
         raise
     return upload_id
+
+
+def _next_request(upload_id: bytes, parts: list[_Part]) -> state.UploadPartRequest:
+    """Return a request with as many of the first parts as fit into one call."""
+    first, *further = parts[:_PARTS_PER_CALL_MAX]
+    request = state.UploadPartRequest(
+        upload_id=upload_id, value=first.value, part=first.part, data=bytes(first.data)
+    )
+    size_bytes = len(first.data)
+    for value, part, data in further:
+        size_bytes += len(data)
+        if size_bytes > limits.PART_BYTES_MAX:
+            break
+        request.further.add(value=value, part=part, data=bytes(data))
+    return request
 
 
 async def abort(session: Session, upload_id: bytes, cause: BaseException | None) -> None:

@@ -22,8 +22,10 @@ from statehouse._shared.backup_format import (
     READ_BYTES,
     SUMS_ENTRY,
     BackupError,
+    ContentCheck,
     Manifest,
     StoredFile,
+    corrupt_source_error,
     parse_manifest,
 )
 from statehouse._shared.object_store import ObjectPath
@@ -84,6 +86,8 @@ class StreamReader:
         self._file, self._name, self._advance = file, name, advance
         self._directory, self._reserve = directory, reserve
         self._digests: dict[str, str] = {}
+        self._problems: dict[str, str] = {}
+        """By entry. They count only if the manifest lists it: it may have been abandoned."""
 
     def read_first(self) -> Manifest:
         """Read and verify the first backup. Raises BackupError or OSError."""
@@ -149,6 +153,8 @@ class StreamReader:
                 raise BackupError(
                     f"{self._name} is corrupt: {file.entry} does not match its checksum; {ADVICE}"
                 )
+            if problem := self._problems[file.entry]:
+                raise corrupt_source_error(self._name, file, problem)
 
     def _members(self) -> Iterator[tarfile.TarInfo]:
         while block := self._file.read(BLOCK_BYTES):
@@ -166,12 +172,15 @@ class StreamReader:
         with (
             _temporary_path(directory, member.name).open("wb")
             if directory
-            else nullcontext() as out
+            else nullcontext() as out,
+            ContentCheck() as content,
         ):
             for data in self._content(member):
                 digest.update(data)
+                content.update(data)
                 if out is not None:
                     out.write(data)
+            self._problems[member.name] = content.problem(member.name)
         self._digests[member.name] = digest.hexdigest()
 
     def _skip(self, member: tarfile.TarInfo) -> None:

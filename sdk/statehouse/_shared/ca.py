@@ -205,6 +205,11 @@ class CertificateAuthority:
         _write(self.directory / "ca.crt", self._trusted_pem)
         (self.directory / "vouched.crt").unlink(missing_ok=True)
 
+    def token_digest(self, name: str) -> str:
+        """Return the hash of the token in a user's credentials here, or "" if there is none."""
+        token = self._token_of(name) if name in self.users() else ""
+        return token and sha256(token.encode()).hexdigest()
+
     def _token_of(self, name: str) -> str:
         file = self.directory / f"{name}.toml"
         return str(tomllib.loads(file.read_text("utf-8")).get("token", "")) if file.exists() else ""

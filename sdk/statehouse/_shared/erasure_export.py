@@ -2,6 +2,14 @@
 
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Final
+
+AFTER_REWRITE: Final = "erasing deleted checkpoints"
+"""The reason of an erasure that also covers values still in use, which were written again first.
+
+Repeating it in a history that lacks those copies would destroy them. Never change it: it is in
+the erasure logs of all releases.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -225,11 +225,12 @@ class Auth(Group):
         self._change_user(user, change, metadata)
         return token
 
-    def export_credentials(self, token: str) -> str:
+    def export_credentials(self, token: str, url: config.Url | None = None) -> str:
         """Build a credentials file for a token, from this client's addresses and CA.
 
         Args:
             token: A token from `create_token`.
+            url: Other addresses to put in the file.
 
         Returns:
             The TOML text of the file. It contains the token, so store it with restricted
@@ -238,7 +239,7 @@ class Auth(Group):
         Raises:
             InvalidRequestError: This client does not use TLS.
         """
-        return config.credentials_file_for(self._config, token)
+        return config.credentials_file_for(self._config, token, url)
 
     def revoke_token(self, token_id: str, **metadata: Unpack[MetadataFields]) -> int:
         """Revoke a token immediately, including on open connections.

@@ -36,6 +36,11 @@ def expired_message(credentials: Credentials | None) -> str:
     return _describe(credentials, "expired", validity[1]) if validity[1] < _now() else ""
 
 
+def has_expired(pem: str) -> bool:
+    """Return whether the first certificate in the text has expired."""
+    return (validity := _validity(pem)) is not None and validity[1] < _now()
+
+
 def _now() -> datetime:
     return datetime.fromtimestamp(time.time_ns() / 1e9, UTC)  # noqa: TID251  # for messages only
 
@@ -55,7 +60,7 @@ def _validity(pem: str) -> tuple[datetime, datetime] | None:
     """Return notBefore and notAfter (RFC 5280 §4.1), or None without a readable certificate.
 
     The SDK does not depend on `cryptography`, and `ssl` decodes only a peer's certificate. The
-    dates are used for messages only.
+    dates are only reported, and grant nothing.
     """
     if (match := _PEM_CERTIFICATE.search(pem)) is None:
         return None

@@ -5,6 +5,7 @@ import ssl
 from typing import Final
 
 import grpc
+from statehouse_proto import anonymous
 
 from statehouse._transport.channel import channel_credentials, open_channel
 from statehouse.config import Credentials
@@ -24,6 +25,7 @@ def requires_certificate(address: str, ca: str, timeout_s: float) -> bool | None
     host = host.strip("[]")
     try:
         context = ssl.create_default_context(cadata=ca)
+        context.load_cert_chain(anonymous.FILE)
         context.set_alpn_protocols(["h2"])
         with (
             socket.create_connection((host, int(port)), timeout_s) as plain,

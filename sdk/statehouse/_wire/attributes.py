@@ -9,7 +9,7 @@ from statehouse_proto.v2 import state_pb2 as state
 from statehouse import limits
 from statehouse._wire.requests import checked_name, checked_number, checked_text
 from statehouse.errors import InvalidRequestError, TooLargeError
-from statehouse.models.attributes import Attributes, FoundAgent, SortKey
+from statehouse.models.attributes import AttributeHistory, Attributes, FoundAgent, SortKey
 from statehouse.models.state import datetime_of_us, us_of_datetime
 
 _SORT_KEY_MAX: Final = 2**63 - 1
@@ -30,12 +30,17 @@ def pairs(attributes: Attributes | None, argument: str) -> list[state.Attribute]
     return [state.Attribute(name=name, value=value) for name, value in distinct]
 
 
-def names(attribute_names: str | Iterable[str]) -> list[str]:
+def names(attribute_names: str | Iterable[str], argument: str = "remove") -> list[str]:
     """Validate one attribute name or several."""
     listed = [attribute_names] if isinstance(attribute_names, str) else attribute_names
     distinct = list(dict.fromkeys(map(_name, listed)))
-    _check_count(len(distinct), "remove")
+    _check_count(len(distinct), argument)
     return distinct
+
+
+def emptied(attributes: Attributes | None) -> list[str]:
+    """Return the names that are given without values: no pair would replace their old ones."""
+    return [name for name, values in (attributes or {}).items() if _is_list(values) and not values]
 
 
 def sort_key(key: SortKey | None, argument: str = "sort_key") -> int | None:
@@ -81,6 +86,12 @@ def found_agent(message: state.FoundAgent) -> FoundAgent:
     agent_id, key, commit_ts = message.agent_id, message.sort_key, message.commit_ts
     attributes, time = values_by_name(message.attributes), datetime_of_us(message.committed_at_us)
     return FoundAgent(agent_id, attributes, key, commit_ts, time, f"{key}.{commit_ts}.{agent_id}")
+
+
+def history(message: state.AttributeHistory) -> AttributeHistory:
+    """Decode a result of a search of past attributes."""
+    values, last = values_by_name(message.values), values_by_name(message.last)
+    return AttributeHistory(message.agent_id, values, last, message.removed)
 
 
 def _is_list(values: Any) -> bool:

@@ -258,6 +258,7 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     },
     "Agent": lambda message: message.agent_id,
     "Attribute": lambda message: (message.name, message.value),
+    "AttributeHistory": attributes.history,
     "FoundAgent": attributes.found_agent,
     "AccessRole": lambda message: to_model(auth.Role, message, message.role),
     "AccessUser": lambda message: to_model(auth.User, message, message.user),
@@ -311,13 +312,15 @@ def diff_of(request: history_pb2.DiffRequest, responses: list[history_pb2.DiffRe
         other=request.other_agent_id or request.agent_id,
         a=responses[0].a if responses else 0,
         b=responses[0].b if responses else 0,
-        keys=tuple([change for change in changes if _differs(change)]),
+        keys=tuple([change for change in changes if _differs(change, request.with_attachments)]),
     )
 
 
-def _differs(change: KeyChange) -> bool:
+def _differs(change: KeyChange, with_attachments: bool) -> bool:
     before, after = change.before, change.after
-    return before is None or after is None or not same(before.value, after.value)
+    if before is None or after is None or not same(before.value, after.value):
+        return True
+    return with_attachments and before.attachment != after.attachment
 
 
 def _result_if_exists(record: state_pb2.Record, at: int) -> StateResult | None:

@@ -36,3 +36,21 @@ class FoundAgent(Model):
     commit_ts: int
     committed_at: datetime
     cursor: str
+
+
+@dataclass(frozen=True, slots=True)
+class AttributeHistory(Model):
+    """A result of `attribute_history`.
+
+    Attributes:
+        agent_id: The agent.
+        values: The values that it ever had of the requested names, the most recent first: up to 32
+            of each name, and any others that were searched for. All, if only it was examined.
+        last: Its attributes now, or else the last ones that it had.
+        removed: Whether the agent is removed now.
+    """
+
+    agent_id: str
+    values: dict[str, list[str]]
+    last: dict[str, list[str]]
+    removed: bool

@@ -13,7 +13,6 @@ from statehouse._sync.client import Statehouse
 from statehouse import AsyncStatehouse
 from tests.fakes.fake_cluster import FakeCluster
 from tests.helpers.blocking_adapter import BlockingAdapter
-from tests.helpers.served_node import run, serving
 
 
 @pytest.fixture
@@ -78,6 +77,8 @@ def external_url():
 @pytest.fixture
 def run_with_client(tmp_path):
     """Run an async scenario with a client of a new node."""
+    # The other fixtures must work on Windows, where the server cannot be imported.
+    from tests.helpers.served_node import run, serving
 
     async def main(scenario):
         async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:

@@ -10,6 +10,7 @@ from hashlib import sha256
 import pytest
 from statehouse._shared import backup_format as backup_file
 from statehouse._shared.backup_format import FORMAT, BackupError, Manifest, Reader, Writer, resume
+from statehouse_platform import rocksdb_files
 
 MANIFEST_FIELDS = {
     "taken_at_us": 9,
@@ -21,6 +22,12 @@ MANIFEST_FIELDS = {
     "chain_head": "ab",
     "store_format": 4,
 }
+
+
+@pytest.fixture(autouse=True)
+def arbitrary_content(monkeypatch):
+    """These tests are about the archive. tests/unit/cli/test_backup.py has real tables."""
+    monkeypatch.setattr(rocksdb_files, "check_content", lambda name, file: None)
 
 
 def add(writer, name, content):

@@ -158,12 +158,15 @@ def test_nesting_is_allowed_to_its_limit_and_not_beyond():
         codec.encode(nested(50_000))
 
 
-def test_deep_value_on_a_deep_stack_is_rejected_without_a_crash():
+def test_deep_value_on_a_deep_stack_does_not_crash():
     def descend(levels):
         if levels:
             return descend(levels - 1)
         return codec.encode(nested(JSON_DEPTH_MAX))
 
+    if sys.version_info >= (3, 12):  # The recursion limit no longer applies to C code.
+        assert descend(sys.getrecursionlimit() - 200) == descend(0)
+        return
     with pytest.raises(InvalidValueError, match="shallower"):
         descend(sys.getrecursionlimit() - 200)
 
@@ -173,7 +176,9 @@ def test_shared_object_is_not_a_cycle():
     assert round_trip({"a": shared, "b": [shared, shared]}) == {"a": [1], "b": [[1], [1]]}
 
 
-@pytest.mark.parametrize("value", [b"x" * (VALUE_BYTES_MAX + 2), "x" * VALUE_BYTES_MAX])
+@pytest.mark.parametrize(
+    "value", [b"x" * (VALUE_BYTES_MAX + 2), "x" * VALUE_BYTES_MAX], ids=["bytes", "text"]
+)
 def test_a_value_too_large_names_the_limit(value):
     with pytest.raises(TooLargeError, match="value_bytes_max") as caught:
         codec.encode(value)

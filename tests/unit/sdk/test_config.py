@@ -59,11 +59,28 @@ def test_token_requires_a_ca(tmp_path):
         resolve(None, None, None, {"STATEHOUSE_TOKEN": "x", "STATEHOUSE_CA": "/none"})
 
 
+def secrets_of(credentials: Credentials):
+    return credentials.ca, credentials.certificate, credentials.key, credentials.token
+
+
+def test_the_ca_file_of_a_token_is_reloaded(tmp_path):
+    file = tmp_path / "ca.crt"
+    file.write_text("CA")
+    environment = {"STATEHOUSE_TOKEN": "mine", "STATEHOUSE_CA": str(file)}
+    credentials = resolve(None, None, None, environment).credentials
+    file.write_text("")
+    assert credentials.renewed() is credentials
+    file.write_text("new CA")
+    assert secrets_of(credentials.renewed()) == ("new CA", "", "", "mine")
+
+
 def test_token_argument_replaces_every_other_identity(tmp_path):
     file = tmp_path / "admin.toml"
     file.write_text('url = "db:1"\nca = "CA"\ncertificate = "C"\nkey = "K"\ntoken = "admin"')
     config = resolve(None, None, None, {"STATEHOUSE_TOKEN": "other"}, file, token="mine")
-    assert (config.endpoints, config.credentials) == (("db:1",), Credentials("CA", token="mine"))
+    assert (config.endpoints, secrets_of(config.credentials)) == (("db:1",), ("CA", "", "", "mine"))
+    file.write_text(file.read_text().replace('"CA"', '"new CA"'))
+    assert secrets_of(config.credentials.renewed()) == ("new CA", "", "", "mine")
     with pytest.raises(InvalidRequestError, match="token must be a token"):
         resolve(None, None, None, {}, file, token="")
     with pytest.raises(InvalidRequestError, match="tokens require TLS"):

@@ -25,6 +25,8 @@ from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 CHECKPOINT_PREFIX = "langgraph/checkpoint//"
 CHAT_AGENTS = ["chat-list", "chat-delta", "chat-transcript"]
 # The agent IDs of the recorded sessions of frameworks other than LangGraph.
@@ -60,12 +62,24 @@ def texts(conversation):
     return [message.text for message in conversation.messages]
 
 
+FRAMEWORKS = ("langgraph", "langchain_core", "agents", "pydantic_ai")
+
+
+@pytest.fixture
+def without_frameworks(monkeypatch):
+    """Makes importing a framework fail, even if another test has imported it."""
+    for name in [*FRAMEWORKS, *sys.modules]:
+        if name.partition(".")[0] in FRAMEWORKS:
+            monkeypatch.setitem(sys.modules, name, None)
+
+
+@pytest.mark.usefixtures("without_frameworks")
 @pytest.mark.parametrize("agent", EXPECTED)
 def test_recorded_conversations_decode_without_their_frameworks(recorded, agent):
     conversation = conversations.read(recorded, agent)
     assert outline(conversation) == EXPECTED[agent]
     assert json.loads(json.dumps(conversation.to_dict()))["agent_id"] == agent
-    assert not {"langgraph", "langchain_core", "agents", "pydantic_ai"} & sys.modules.keys()
+    assert not any(map(sys.modules.get, FRAMEWORKS))
 
 
 def test_the_asyncio_client_reads_the_same_conversations(server, recorded):
@@ -391,10 +405,12 @@ def corrupted(value, random):
 @pytest.mark.parametrize("agent", ["refund-delta", "refund-transcript", "nested", *SESSIONS])
 def test_corrupt_data_never_raises(recorded, agent):
     rows, random = recorded.scan_prefix(agent, ""), Random(agent)
+    framework = conversations.read(recorded, agent).framework
     for number in range(CORRUPTION_ROUNDS):
         prefix, _, name = agent.rpartition("/")
         corrupt_agent = f"{prefix}/{name}-{number}".lstrip("/")
         with recorded.begin_transaction() as tx:
+            conversations.tag_thread(tx, corrupt_agent, framework)
             for row in rows:
                 is_intact = random.random() < 0.6 or row.key.startswith(
                     ("record/", "langgraph/new")
@@ -462,6 +478,8 @@ def test_decoded_commits_resume_the_conversation_that_stored_them(recorded):
 
 def test_entries_that_were_stored_ahead_of_their_conversation_cannot_be_resumed(recorded, client):
     entry = recorded.scan_prefix("pydantic-ai", "line/")[0]
-    client.put("store", entry.key, entry.value)
+    with client.begin_transaction() as tx:
+        tx.write("store", entry.key, entry.value)
+        conversations.tag_thread(tx, "store", "pydantic-ai")
     (commit,) = conversations.decode_commits(client, "store", client.replay("store")).values()
     assert [step.resume for step in commit.steps] == [None]

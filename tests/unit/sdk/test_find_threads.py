@@ -54,7 +54,7 @@ def test_pages_are_filtered_and_ordered_across_ties_and_overflow(client):
     assert ids(client, framework="another") == []
 
 
-def test_a_status_alone_keeps_the_metadata_and_new_metadata_replaces_it(client):
+def test_a_status_alone_keeps_the_metadata_and_new_metadata_replaces_its_names(client):
     metadata = {"user_id": "ada", "request_id": "r1", "framework": "mine", "nested": {}, "": "\n"}
     tag(client, "t", metadata=metadata, tags=["vip"])
     tag(client, "t", status="waiting")
@@ -63,8 +63,8 @@ def test_a_status_alone_keeps_the_metadata_and_new_metadata_replaces_it(client):
     assert thread.to_dict()["metadata"] == {name: [value] for name, value in metadata.items()}
     assert thread.framework == "own"
     tag(client, "t", metadata={"user_id": "bob"})
-    assert ids(client, metadata={"request_id": "r1"}) == ids(client, status="waiting") == []
-    assert ids(client, metadata={"user_id": "bob"}) == ["t"]
+    assert ids(client, metadata={"user_id": "ada"}) == ids(client, status="waiting") == []
+    assert ids(client, metadata={"user_id": "bob", "request_id": "r1"}, tags=["vip"]) == ["t"]
 
 
 @pytest.mark.parametrize(

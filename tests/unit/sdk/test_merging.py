@@ -17,6 +17,8 @@ from statehouse import (
 )
 from tests.helpers.served_node import run, serving
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def merge_on(tmp_path):

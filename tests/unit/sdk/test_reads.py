@@ -10,6 +10,7 @@ from statehouse import AsyncStatehouse, Get, Head, Preview, Scan
 from tests.helpers.served_node import run, serving
 
 
+@pytest.mark.extended
 def test_batch_read_across_agents_uses_one_commit(run_with_client):
     async def scenario(client):
         await client.put("a", "goal", "water")
@@ -52,6 +53,7 @@ def test_batch_read_across_agents_uses_one_commit(run_with_client):
     run_with_client(scenario)
 
 
+@pytest.mark.extended
 def test_long_values_are_truncated_and_report_their_size(run_with_client):
     async def scenario(client):
         text = "\u00e9" * 1000
@@ -91,6 +93,7 @@ def test_long_values_are_truncated_and_report_their_size(run_with_client):
     run_with_client(scenario)
 
 
+@pytest.mark.extended
 def test_replay_reports_reads_and_previous_values(run_with_client):
     async def scenario(client):
         await client.put("a", "k", 1)
@@ -129,6 +132,7 @@ def test_replay_reports_reads_and_previous_values(run_with_client):
     run_with_client(scenario)
 
 
+@pytest.mark.extended
 def test_recent_activity_is_paginated_and_grouped(run_with_client):
     async def scenario(client):
         for name in ("chat/1", "a", "chat/2", "b"):
@@ -159,6 +163,7 @@ def test_recent_activity_is_paginated_and_grouped(run_with_client):
     run_with_client(scenario)
 
 
+@pytest.mark.extended
 def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
     async def scenario(client):
         for _ in range(30):
@@ -183,6 +188,7 @@ def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
     run_with_client(scenario)
 
 
+@pytest.mark.extended
 def test_verified_reads_reject_data_modified_on_disk(tmp_path):
     """Covers every read of the client and of a transaction. Other reads still succeed."""
 
