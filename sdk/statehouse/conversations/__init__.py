@@ -29,6 +29,7 @@ from statehouse.conversations.sessions import Entry, SessionDecoder
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import tag_thread
 from statehouse.conversations.threads import find_threads
+from statehouse.conversations.users import User
 
 __all__ = [
     "AgentCommit",
@@ -48,6 +49,7 @@ __all__ = [
     "Thread",
     "TokenUsage",
     "ToolCall",
+    "User",
     "decode_commits",
     "find_threads",
     "impact",

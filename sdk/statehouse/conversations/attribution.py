@@ -8,7 +8,8 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple, cast
 
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
-from statehouse.conversations.decoders import Decoder, decoder_of, installed, is_framework_key
+from statehouse.conversations.decoders import Decoder, decoder_of, installed
+from statehouse.conversations.detection import framework_keys
 from statehouse.conversations.model import (
     INPUT,
     STORE_WRITES,
@@ -115,7 +116,8 @@ async def impact(
         for event in page.readers:
             if not _only_attaches(event, address):
                 commit = replace(
-                    _agent_commit(event, address), read=next(iter(event.reads or ()), None)
+                    await agent_commit(client, event, address),
+                    read=next(iter(event.reads or ()), None),
                 )
                 is_correction = await _is_correction(client, event, written_at)
                 (corrections if is_correction else readers).append(commit)
@@ -178,7 +180,7 @@ async def written_by(
         return None
     linked = [explanation.commits.get(ts) for ts in write.linked]
     visible = [write, *(commit for commit in linked if commit is not None and commit.txn_id)]
-    commits = [_agent_commit(commit, address) for commit in visible]
+    commits = [await agent_commit(client, commit, address) for commit in visible]
     decoded = await _decode(client, commits)
     own, *causes = _with_steps(commits, decoded)
     if own.steps:
@@ -222,7 +224,7 @@ async def _listing_step(client: Client, write: AgentCommit, key: Key) -> AgentCo
         async with aclosing(each(events)) as stream:
             async for event in stream:
                 if str(write.commit_ts) in event.metadata.extra.get(STORE_WRITES, "").split():
-                    commits = [_agent_commit(event, key)]
+                    commits = [await agent_commit(client, event, key)]
                     (commit,) = _with_steps(commits, await _decode(client, commits))
                     return commit if commit.steps else None
     return None
@@ -350,15 +352,20 @@ def _only_attaches(event: ReplayEvent, key: Key) -> bool:
     )
 
 
-def _agent_commit(commit: ReplayEvent | ExplainedCommit, key: Key) -> AgentCommit:
+async def agent_commit(
+    client: Client, commit: ReplayEvent | ExplainedCommit, key: Key
+) -> AgentCommit:
     """Attribute a commit to one agent. Prefer conversations, then agents other than the key's."""
     # Operations on agents that the caller may not read have no namespace.
     visible = [operation for operation in commit.operations if operation.namespace]
-    main = max(
-        visible,
-        key=lambda row: (is_framework_key(row.agent_id, row.key), row.agent_id != key.agent_id),
-        default=None,
-    )
+    rows = sorted(visible, key=lambda row: row.agent_id == key.agent_id)
+    main = next(iter(rows), None)
+    if len({(row.namespace, row.agent_id) for row in rows}) > 1:
+        for row in rows:
+            scoped = client.with_options(namespace=row.namespace)
+            if await resolved(framework_keys(scoped, row.agent_id, [row.key], commit.commit_ts)):
+                main = row
+                break
     agent = key[:2] if main is None else (main.namespace, main.agent_id)
     keys = tuple(row.key for row in visible if (row.namespace, row.agent_id) == agent and row.key)
     committed_at = cast("datetime", commit.committed_at)
@@ -392,24 +399,76 @@ def _with_steps(
 
 
 async def _answer(client: Client, reader: AgentCommit) -> Message | None:
-    """Return the assistant's last text from a reader's step until the next input."""
+    """Return the assistant's last text from a reader's step until the end of its turn."""
     if not reader.steps:
         return None
+    can_overlap = reader.steps[-1].run_id and any(
+        decoder.turns_overlap and decoder.owns(reader.agent_id, reader.steps[-1].id)
+        for decoder in installed()
+    )
     answer = None
     with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-        async with aclosing(_steps_from(client, reader)) as steps:
+        turn = (_overlapping_turn if can_overlap else _turn)(client, reader)
+        async with aclosing(turn) as steps:
             async for step in steps:
-                if _starts_turn(step) and _is_later(step, reader):
-                    break
                 texts = [item for item in step.messages if item.role == "assistant" and item.text]
                 answer = texts[-1] if texts else answer
     return answer
 
 
-def _starts_turn(step: Step) -> bool:
+async def _turn(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
+    """Yield the steps from a reader's until the next input."""
+    async with aclosing(_steps_from(client, reader)) as steps:
+        async for step in steps:
+            if starts_turn(step) and _is_later(step, reader):
+                return
+            yield step
+
+
+async def _overlapping_turn(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
+    """Yield the steps from a reader's that belong to its turn, among those of other turns.
+
+    These are the steps of its run. Another run takes over an unanswered turn, as after an approval
+    or a failure, unless that run has a question of its own or follows a later one.
+    """
+    runs, other_runs = {reader.steps[-1].run_id}, set[str]()
+    is_answered = has_later_question = False
+    async with aclosing(_steps_from(client, reader)) as steps:
+        async for step in steps:
+            if _has_question(step) and _is_later(step, reader):
+                if is_answered or step.run_id in runs:
+                    return
+                has_later_question = True
+            elif step.run_id not in runs | other_runs and not (is_answered or has_later_question):
+                is_other = await _run_has_question(client, reader, step.run_id)
+                (other_runs if is_other else runs).add(step.run_id)
+            if step.run_id in runs and step.messages:
+                yield step
+                last = step.messages[-1]
+                is_answered = last.role == "assistant" and bool(last.text) and not last.tool_calls
+                if is_answered and has_later_question:
+                    return
+
+
+async def _run_has_question(client: Client, reader: AgentCommit, run_id: str) -> bool:
+    """Whether a run of the reader's conversation began with a question, before the reader."""
+    if not run_id:
+        return False
+    client = client.with_options(namespace=reader.namespace)
+    options: dict[str, Any] = {"run_id": run_id, "limit": 1, "preview_bytes": 0}
+    events = each(client.replay(reader.agent_id, None, reader.commit_ts, **options))
+    keys = {event.commit_ts: [row.key for row in event.operations] async for event in events}
+    commits = await decode_keys(client, reader.agent_id, keys)
+    return any(_has_question(step) for commit in commits.values() for step in commit.steps)
+
+
+def _has_question(step: Step) -> bool:
+    return any(message.role == "user" for message in step.messages)
+
+
+def starts_turn(step: Step) -> bool:
     """A run that only resumes, after an approval or a failure, still uses what was read before."""
-    has_question = any(message.role == "user" for message in step.messages)
-    return step.starts_run and (has_question or step.name in _TURN_STARTS)
+    return step.starts_run and (_has_question(step) or step.name in _TURN_STARTS)
 
 
 def _is_later(step: Step, reader: AgentCommit) -> bool:

@@ -153,6 +153,11 @@ def _block_text(block: Any) -> str:
         return ""
     if kind == "compaction":
         return summary_of(block.get("content"))
+    match block:
+        case {"type": "search_result", "content": content} | {"type": "json", "json": content}:
+            return text_of(content)
+        case {"type": "document", "source": {"type": "text", "data": str(text)}}:
+            return text
     return as_text(block.get("text", block.get("refusal", f"[{kind}]")))
 
 

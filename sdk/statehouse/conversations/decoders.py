@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pkgutil import resolve_name
-from typing import Final
+from typing import Any, Final
 
 from statehouse._shared.threads import wait_for_thread
 from statehouse._values.names import NAMES
@@ -36,15 +36,18 @@ class Decoder(ABC):
         hides_bookkeeping: Whether its commits without steps count as decoded, so that a replay
             leaves them out. Otherwise a replay shows their keys.
         shares_agent: Whether one agent has many threads, which `threads` lists.
+        turns_overlap: Whether the steps of concurrent turns interleave, so that only their
+            `run_id` tells them apart.
     """
 
     framework: str
     hides_bookkeeping: bool = True
     shares_agent: bool = False
+    turns_overlap: bool = False
 
     @abstractmethod
     def owns(self, agent_id: str, key: str) -> bool:
-        """Return whether a key's name fits the integration's layout."""
+        """Return whether a key is the integration's, given that the integration wrote the agent."""
 
     @abstractmethod
     async def paths(self, source: Source) -> list[str]:
@@ -62,6 +65,10 @@ class Decoder(ABC):
     ) -> dict[int, list[Step]]:
         """Return the steps of commits, given the keys that each wrote."""
 
+    async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
+        """Return, by name, the values that the framework would load but `read` leaves out."""
+        return {}
+
     def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
         """Return which steps of a commit can have made a write that links to that commit."""
         return steps
@@ -69,6 +76,14 @@ class Decoder(ABC):
     def steps_wrote_other_keys(self, commit: Metadata) -> bool:
         """Return whether a commit's steps also wrote those of its keys that `owns` rejects."""
         return True
+
+    def redacted(self, key: str, value: Any) -> Any:
+        """Return a stored value for display, without the credentials in a run's metadata.
+
+        It is called for every record with `metadata` in its key or value, whichever agent has it.
+        The value may be a `Preview`.
+        """
+        return value
 
     async def thread_id(self, source: Source) -> str:
         """Return the framework's id of the thread in an agent. Called for every listed thread."""
@@ -114,10 +129,18 @@ def decoder_of(framework: str | None) -> Decoder | None:
     return next((decoder for decoder in installed() if decoder.framework == framework), None)
 
 
-def is_framework_key(agent_id: str, key: str, framework: str | None = None) -> bool:
-    """Return whether a key's name fits the layout of a framework's integration, or of any."""
-    return key.startswith((NAMES, LABELS)) or any(
-        decoder.owns(agent_id, key)
-        for decoder in installed()
-        if framework in (None, decoder.framework)
-    )
+def is_framework_key(agent_id: str, key: str, framework: str | None) -> bool:
+    """Return whether a key belongs to the integration that wrote an agent, if one did.
+
+    Args:
+        agent_id: The agent.
+        key: The key.
+        framework: The agent's framework, as in its `Conversation`, or None if it has none.
+    """
+    decoder = decoder_of(framework)
+    return key.startswith((NAMES, LABELS)) or bool(decoder and decoder.owns(agent_id, key))
+
+
+def fits_any_layout(agent_id: str, key: str) -> bool:
+    """Return whether a key could be an integration's. An application can use the same names."""
+    return any(is_framework_key(agent_id, key, decoder.framework) for decoder in installed())

@@ -7,6 +7,7 @@ from typing import Any, Self
 
 from statehouse._values.times import time_in
 from statehouse.conversations.tagging import check_status
+from statehouse.conversations.users import User, users_of
 from statehouse.errors import InvalidRequestError
 
 
@@ -98,6 +99,11 @@ class ThreadFilter:
             if metadata.setdefault(name, value) != value:
                 raise InvalidRequestError(f"a filter can have only one value of {name!r}")
         return metadata
+
+    @property
+    def user(self) -> User | None:
+        """The user that `where` names, if any."""
+        return next(iter(users_of({name: [value] for name, value in self.metadata.items()})), None)
 
 
 def _time(text: str, now: datetime) -> datetime | None:

@@ -1,8 +1,9 @@
 """Decodes one message of a model provider or library, whose format it recognizes by its shape.
 
 The formats are OpenAI's Chat Completions and Responses, Anthropic's Messages, Bedrock's Converse
-(which Strands uses), Google's contents, and the model and UI messages of the AI SDK. They differ
-mostly in their content blocks, so each block is recognized on its own. No JSON value raises.
+(which Strands uses), Google's contents, the messages of LangChain, Mistral and AG-UI, and the model
+and UI messages of the AI SDK. They differ mostly in their content blocks, so each block is
+recognized on its own. No JSON value raises.
 """
 
 from dataclasses import dataclass, field, replace
@@ -16,6 +17,7 @@ from statehouse.conversations.content import (
     reasoning_of,
     role_of,
     summary_of,
+    text_of,
     tool_call,
 )
 from statehouse.conversations.images import MARKER, image_url
@@ -35,7 +37,11 @@ _MEDIA_TYPES: Final = (
     "video",
 )
 """Blocks that are named instead of shown, because they mostly hold encoded bytes."""
-_GOOGLE_MEDIA_PARTS: Final = ("inlineData", "fileData", "executableCode", "codeExecutionResult")
+_GOOGLE_MEDIA_PARTS: Final = (
+    *("inlineData", "fileData", "executableCode", "codeExecutionResult"),
+    *("inline_data", "file_data", "executable_code", "code_execution_result"),
+)
+_LANGCHAIN_TYPES: Final = ("system", "human", "ai", "tool")
 _INTERACTION_ROLES: Final = {"user_input": "user", "model_output": "assistant"}
 
 
@@ -55,6 +61,8 @@ def messages_of(item: dict[str, Any]) -> list[Message]:
     kind = as_text(item.get("type"))
     if kind in _INTERACTION_ROLES:  # Google's Interactions API.
         item = item | {"role": _INTERACTION_ROLES[kind]}
+    if kind in _LANGCHAIN_TYPES and "content" in item:
+        item = {"role": kind} | item
     if item.get("parts") and isinstance(item["parts"], list):
         return _messages({"role": "user"} | item, item["parts"])
     if "role" in item:
@@ -64,14 +72,12 @@ def messages_of(item: dict[str, Any]) -> list[Message]:
     return [responses.message_of(item)]
 
 
-def text_in(content: Any) -> str:
-    """Return the text of a string or a list of content blocks."""
-    return _joined(_content_of(content).texts)
-
-
 def _messages(item: dict[str, Any], blocks: Any) -> list[Message]:
     content = _content_of(blocks)
-    content.calls += map(_completions_call, as_list(item.get("tool_calls")))
+    # LangChain lists a call both here and in the provider's own block.
+    block_ids = {call.id for call in content.calls if call.id}
+    listed = map(_completions_call, as_list(item.get("tool_calls") or item.get("toolCalls")))
+    content.calls += [call for call in listed if call.id not in block_ids]
     if function := item.get("function_call"):
         content.calls.append(_completions_call({"function": function}))
     message = Message(
@@ -79,7 +85,7 @@ def _messages(item: dict[str, Any], blocks: Any) -> list[Message]:
         _joined(content.texts) or as_text(item.get("refusal")),
         name=as_text(item.get("name")),
         tool_calls=tuple(content.calls),
-        tool_call_id=as_text(item.get("tool_call_id")),
+        tool_call_id=as_text(item.get("tool_call_id") or item.get("toolCallId")),
         reasoning=_joined(content.reasoning)
         or as_text(item.get("reasoning_content") or item.get("reasoning")),
         images=tuple(content.images),
@@ -129,7 +135,7 @@ def _call_in(block: dict[str, Any]) -> ToolCall | None:
             return tool_call(*map(block.get, ("id", "name", "input")))
         case {"toolUse": dict(call)}:  # Bedrock
             return tool_call(*map(call.get, ("toolUseId", "name", "input")))
-        case {"functionCall": dict(call)}:  # Google
+        case {"functionCall": dict(call)} | {"function_call": dict(call)}:  # Google
             return tool_call(*map(call.get, ("id", "name", "args")))
         case {"type": "tool-call"}:  # AI SDK
             arguments = block.get("input", block.get("args"))
@@ -148,7 +154,7 @@ def _result_in(block: dict[str, Any]) -> Message | None:
         case {"toolResult": dict(result)}:  # Bedrock
             is_error = result.get("status") == "error"
             return _result(result.get("toolUseId"), result.get("content"), is_error)
-        case {"functionResponse": dict(result)}:  # Google
+        case {"functionResponse": dict(result)} | {"function_response": dict(result)}:  # Google
             return _result(result.get("id"), result.get("response"), name=result.get("name"))
         case {"type": "tool-result"}:  # AI SDK
             output, is_error = _ai_sdk_output(block)
@@ -206,6 +212,8 @@ def _reasoning_in(block: dict[str, Any]) -> str | None:
             | {"reasoningContent": {"reasoningText": {"text": text}}}  # Bedrock
         ):
             return as_text(text)
+        case {"type": "thinking", "thinking": list(chunks)}:  # Mistral
+            return text_of(chunks)
         case {"type": "thinking" | "reasoning"}:
             return reasoning_of([block])
     return None
@@ -219,11 +227,15 @@ def _block_text(block: Any) -> str:
             return as_text(value)
         case {"type": "step-start"} | {"cachePoint": _}:
             return ""
+        case {"type": "tool-approval-request" | "tool-approval-response"}:
+            return ""  # They belong to the step: see `approvals`.
         case {"type": "compaction"}:
             return summary_of(block.get("content"))
         case {"type": str(kind)}:
             return f"[{kind}]" if kind in _MEDIA_TYPES else as_text(block)
-    names = [name for name in (*_MEDIA_TYPES, *_GOOGLE_MEDIA_PARTS) if name in as_dict(block)]
+    # A part from Google's `model_dump()` has every field, and None in those that it does not use.
+    used = {name for name, value in as_dict(block).items() if value is not None}
+    names = [name for name in (*_MEDIA_TYPES, *_GOOGLE_MEDIA_PARTS) if name in used]
     return " ".join(f"[{name}]" for name in names) or as_text(block)
 
 

@@ -30,13 +30,17 @@ def image_url(block: Any) -> str:
             return url
         case {"type": "file", "mediaType": str(kind), "url": str(url)}:  # AI SDK
             return url if kind.startswith("image/") else ""
-        case {"file_data": {"mime_type": str(kind), "file_uri": str(url)}}:  # Google
+        case (
+            {"file_data": {"mime_type": str(kind), "file_uri": str(url)}}  # Google
+            | {"fileData": {"mimeType": str(kind), "fileUri": str(url)}}
+        ):
             return url if kind.startswith("image/") else ""
         case (
             {"source": {"media_type": str(kind), "data": str(data)}}  # Anthropic
             | {"mime_type": str(kind), "base64": str(data)}  # LangChain 1
             | {"mime_type": str(kind), "data": str(data)}  # LangChain 0.3
             | {"inline_data": {"mime_type": str(kind), "data": str(data)}}  # Google
+            | {"inlineData": {"mimeType": str(kind), "data": str(data)}}
             | {"type": "image", "mediaType": str(kind), "image": str(data)}  # AI SDK
             | {"type": "image-data" | "media", "mediaType": str(kind), "data": str(data)}  # AI SDK
             | {"kind": "binary", "media_type": str(kind), "data": str(data)}  # Pydantic AI

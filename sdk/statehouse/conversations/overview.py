@@ -44,9 +44,15 @@ class Stop:
 @for_both_clients
 async def title_of(client: Client, thread: Thread, at: int) -> str:
     """Return the text of a thread's first user message, or "" if it has none that can be read."""
-    if decoder := decoder_of(thread.framework):
+    return await resolved(first_message(client, thread.framework, thread.agent_id, thread.path, at))
+
+
+@for_both_clients
+async def first_message(client: Client, framework: str, agent_id: str, path: str, at: int) -> str:
+    """Like `title_of`, for a conversation that was not found in a list of threads."""
+    if decoder := decoder_of(framework):
         with suppress(*UNREADABLE):
-            messages = await decoder.opening(Source(client, thread.agent_id, at), thread.path)
+            messages = await decoder.opening(Source(client, agent_id, at), path)
             return next((item.text for item in messages if item.role == "user" and item.text), "")
     return ""
 
@@ -62,8 +68,8 @@ async def labels_of(client: Client, agent_id: str, path: str, at: int) -> Labels
             state = (await decoder.read(source, [path], path, 1, None)).state
             return Labels.of([as_dict(state.get("metadata"))])
         if UNINDEXED in attributes:
-            return await stored_labels(source)
-        return Labels.of_attributes(attributes)
+            return (await stored_labels(source, attributes)).redacted()
+        return Labels.of_attributes(attributes).redacted()
     return Labels()
 
 

@@ -4,7 +4,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.conversations.decoders import Decoder, installed
+from statehouse.conversations.decoders import installed
+from statehouse.conversations.detection import detect, is_written_by
 from statehouse.conversations.model import Conversation, DecodedCommit
 from statehouse.conversations.source import Source
 from statehouse.errors import InvalidRequestError, NotFoundError
@@ -48,7 +49,7 @@ async def read(
     """
     check_positive(limit=limit)
     source = await _source(client, agent_id, at)
-    decoder, paths = await _detect(source)
+    decoder, paths = await detect(source)
     if decoder is None:
         raise NotFoundError(
             f"agent {agent_id!r} has no conversation at commit_ts {source.commit_ts}; only the"
@@ -86,7 +87,7 @@ async def list_paths(
         PointOutOfRangeError: The point is after the latest commit, or a time before the first.
         TrimmedError: Retention has removed the point.
     """
-    return (await _detect(await _source(client, agent_id, at)))[1]
+    return (await detect(await _source(client, agent_id, at)))[1]
 
 
 @for_both_clients
@@ -131,6 +132,10 @@ async def decode_keys(
         if not keys_by_commit:
             continue
         source = await _source(client, agent_id, None)
+        # The thread may have been deleted since, even by the first of these commits.
+        first, last = min(keys_by_commit), max(keys_by_commit)
+        if not await is_written_by(source, decoder, last, first, first - 1):
+            continue
         steps = await decoder.steps(source, keys_by_commit)
         decoded |= {
             commit_ts: DecodedCommit(
@@ -152,10 +157,3 @@ def check_positive(**numbers: int | None) -> None:
 async def _source(client: Client, agent_id: str, at: At | None) -> Source:
     pinned: Any = client.as_of(at, agent_id)
     return Source(client, agent_id, (await resolved(pinned)).commit_ts)
-
-
-async def _detect(source: Source) -> tuple[Decoder | None, list[str]]:
-    for decoder in installed():
-        if paths := await decoder.paths(source):
-            return decoder, paths
-    return None, []

@@ -58,6 +58,10 @@ class SessionDecoder(Decoder):
         """Return the steps of consecutive entries, given the one that each has by itself."""
         return [step for _, step in pairs]
 
+    def in_reading_order(self, steps: list[Step]) -> list[Step]:
+        """Return a page's steps, which are in stored order, so that each run is in one piece."""
+        return steps
+
     def name_results(self, steps: list[Step]) -> list[Step]:
         """Name each tool result after its call, among the steps that were read together."""
         named: list[Step] = []
@@ -87,7 +91,8 @@ class SessionDecoder(Decoder):
         pairs = [
             (entry, step) for entry in entries if (step := self._step_of(source, path, entry, path))
         ]
-        steps = _mark_runs(self.name_results(await self.combine(source, pairs)))
+        steps = self.name_results(await self.combine(source, pairs))
+        steps = _mark_runs(self.in_reading_order(steps))
         conversation = Conversation(
             self.framework,
             source.agent_id,

@@ -6,19 +6,25 @@ metadata. The sort key is the time of the last activity. See docs/design/integra
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, get_args
 
 from statehouse._values.names import RESERVED, fit_name
+from statehouse.config import DEFAULT_USER_METADATA, user_metadata
 from statehouse.conversations.clients import Client, resolved
+from statehouse.conversations.credentials import REDACTED, is_credential
+from statehouse.conversations.users import User, users_of
 from statehouse.errors import InvalidRequestError
 from statehouse.limits import ATTRIBUTE_NAME_BYTES_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX
 
 if TYPE_CHECKING:
-    from statehouse import AsyncTransaction, FoundAgent, Transaction
+    from statehouse import AsyncTransaction, FoundAgent, StateResult, Transaction
 
 ThreadStatus = Literal["waiting", "failed"]
 Pair = tuple[str, str]
@@ -29,16 +35,27 @@ TAG: Final = "tag"
 OVERFLOW: Final = "overflow"
 """Present if a pair did not fit. The thread may then match any filter."""
 UNINDEXED: Final = "unindexed"
-"""Present if `LABELS` has metadata or tags that the attributes lack."""
+"""Present if the `LABELS` keys may have metadata or tags that the attributes lack."""
+UNINDEXED_TAGS: Final = "unindexed_tags"
+"""Present if the attributes lack some of the tags that were given last."""
+USER_ATTRIBUTE: Final = "user_attribute"
+"""Tells the node which names identify the thread's user, besides the default ones."""
 UNORDERED: Final = "unordered"
 """Present if the sort key says nothing about the order in which the framework lists the thread."""
 LABELS: Final = f"{RESERVED}labels"
-"""The key of all the metadata and tags of a thread that is marked `UNINDEXED`."""
+"""The prefix of the keys with the metadata and tags of a thread that is marked `UNINDEXED`.
+
+Writers do not read, so there is one key for each set of names that was given together.
+"""
 
 CONDITIONS_MAX: Final = 6
 """Metadata and tags that one query of the index names. Any others are checked afterwards."""
 
-_OWN_NAMES: Final = frozenset({FRAMEWORK, STATUS, TAG, OVERFLOW, UNINDEXED, UNORDERED})
+_OWN_NAMES: Final = frozenset(
+    {FRAMEWORK, STATUS, TAG, OVERFLOW, UNINDEXED, UNINDEXED_TAGS, UNORDERED, USER_ATTRIBUTE}
+)
+_LABEL_PAIRS_MAX: Final = ATTRIBUTES_MAX - 6
+"""Leaves room for the own names that one thread can have at once."""
 _ESCAPE: Final = "metadata."
 """Distinguishes the application's names from `_OWN_NAMES`."""
 _UNINDEXED_NAME: Final = re.compile(
@@ -84,10 +101,24 @@ class Labels:
         }
         return cls(metadata, tuple(attributes.get(TAG, ())))
 
+    @property
+    def users(self) -> tuple[User, ...]:
+        """The thread's users; see `users_of`."""
+        return users_of(self.metadata)
+
+    def redacted(self) -> Self:
+        """Return the labels for display. Threads of 0.3.0 have credentials in their attributes."""
+        hidden = {name: (REDACTED,) for name in self.metadata if is_credential(name)}
+        return type(self)({**self.metadata, **hidden}, self.tags)
+
+    def names(self) -> list[str]:
+        """Return the names in the metadata, beginning with those that identify a user."""
+        first = [name for name in user_metadata() if name in self.metadata]
+        return list(dict.fromkeys([*first, *self.metadata]))
+
     def pairs(self) -> list[Pair]:
-        """Return all labels as attributes, with `user_id` first."""
-        names = sorted(self.metadata, key=lambda name: name != "user_id")
-        pairs = [(_escaped(name), value) for name in names for value in self.metadata[name]]
+        """Return all labels as attributes. The user is first, so that an overflow spares it."""
+        pairs = [(_escaped(name), value) for name in self.names() for value in self.metadata[name]]
         return pairs + [(TAG, tag) for tag in self.tags]
 
     def indexed_pairs(self) -> list[Pair]:
@@ -95,9 +126,17 @@ class Labels:
         return [(name, value) for name, value in self.pairs() if _is_indexed(name, value)]
 
     def attributes(self) -> dict[str, list[str]]:
-        """Return the indexed pairs that fit in one agent, and `OVERFLOW` if there are more."""
-        pairs, count = self.indexed_pairs(), ATTRIBUTES_MAX - len(_OWN_NAMES)
-        return grouped(pairs[:count]) | ({OVERFLOW: ["true"]} if pairs[count:] else {})
+        """Return the users and indexed pairs that fit, and `OVERFLOW` if there are more."""
+        users = [
+            (_escaped(name), attribute_value(value))
+            for name in user_metadata()
+            for value in self.metadata.get(name, ())
+            if value
+        ]
+        names = [(USER_ATTRIBUTE, name) for name, _ in users if name not in DEFAULT_USER_METADATA]
+        pairs = list(dict.fromkeys([*names, *users, *self.indexed_pairs()]))
+        overflow = {OVERFLOW: ["true"]} if len(pairs) > _LABEL_PAIRS_MAX else {}
+        return grouped(pairs[:_LABEL_PAIRS_MAX]) | overflow
 
     def includes(self, other: Labels) -> bool:
         """Return whether these labels have all of the other's."""
@@ -116,16 +155,16 @@ def tag_thread(
 ) -> None:
     """Make `find_threads` list an agent. Call this in a transaction that writes the thread.
 
-    It reads nothing and adds no conflicts. If `metadata` or `tags` is given, both replace the
-    earlier ones, and all other attributes of the agent. Otherwise those are kept.
+    It reads nothing and adds no conflicts.
 
     Args:
         tx: The transaction.
         agent_id: The thread's agent.
         framework: The integration's name, as in its `Decoder`.
-        metadata: The application's metadata, such as `user_id`. Only strings, numbers and booleans
-            are kept.
-        tags: The application's tags.
+        metadata: The application's metadata, such as `user_id`. It replaces the values of these
+            names, and keeps the others. A value that is not a string, a number or a boolean
+            removes its name, unless that identifies the user.
+        tags: The application's tags, which replace the earlier ones. None keeps those.
         status: Whether the thread now waits for a human or has failed. None clears the status.
         last_activity: A timezone-aware time. Defaults to that of the commit.
 
@@ -135,16 +174,90 @@ def tag_thread(
     check_status(status)
     own: dict[str, list[str]] = {FRAMEWORK: [framework], STATUS: [status] if status else []}
     sort_key = sort_key_of(last_activity) if last_activity else None
-    if metadata is None and tags is None:
-        tx.update_attributes(agent_id, set=own, sort_key=sort_key)
-        return
     labels = Labels.of([metadata or {}], tags or ())
     stored = labels.attributes()
+    marker = {USER_ATTRIBUTE: stored.pop(USER_ATTRIBUTE)} if USER_ATTRIBUTE in stored else None
+    if tags is not None:
+        is_complete = set(labels.tags).issubset(stored.setdefault(TAG, []))
+        own[UNINDEXED_TAGS] = [] if is_complete else ["true"]
+    if not Labels.of_attributes(stored).includes(labels):
+        own[UNINDEXED] = ["true"]
+        _write_labels(tx, agent_id, labels, has_tags=tags is not None)
+    outdated = _replaced_names(metadata or {}, stored)
+    # One update removes a limited number of names, some of which are those without values in `own`.
+    while len(outdated) > _LABEL_PAIRS_MAX:
+        tx.update_attributes(agent_id, remove=outdated[:ATTRIBUTES_MAX], sort_key=sort_key)
+        del outdated[:ATTRIBUTES_MAX]
+    tx.update_attributes(agent_id, set=own | stored, add=marker, remove=outdated, sort_key=sort_key)
+
+
+def tag_as_first_release(
+    tx: AsyncTransaction,
+    agent_id: str,
+    framework: str,
+    labels: Labels,
+    status: ThreadStatus | None,
+) -> None:
+    """Buffer what `tag_thread` did in release 0.3.0, to be compared with a commit of that time."""
+    own = {FRAMEWORK: [framework]} | ({STATUS: [status]} if status else {})
+    stored = labels.attributes()
+    stored.pop(USER_ATTRIBUTE, None)
     if not Labels.of_attributes(stored).includes(labels):
         own[UNINDEXED] = ["true"]
         values = {name: value for name, (value,) in labels.metadata.items()}
         tx.write(agent_id, LABELS, {"metadata": values, "tags": list(labels.tags)})
-    tx.set_attributes(agent_id, own | stored, sort_key=sort_key)
+    tx.set_attributes(agent_id, own | stored)
+
+
+def _replaced_names(metadata: Mapping[str, Any], stored: Mapping[str, Any]) -> list[str]:
+    """Return the attributes that must go because their names' new values are not attributes."""
+    users = user_metadata()
+    names = (_escaped(name) for name in metadata if isinstance(name, str) and name not in users)
+    return [name for name in names if name not in stored and _is_indexed(name, "any")]
+
+
+def _write_labels(
+    tx: Transaction | AsyncTransaction, agent_id: str, labels: Labels, *, has_tags: bool
+) -> None:
+    values = {name: value for name, (value,) in labels.metadata.items()}
+    digest = sha256(json.dumps([sorted(values), has_tags]).encode()).hexdigest()[:16]
+    record = {"metadata": values, "tags": list(labels.tags) if has_tags else None}
+    tx.write(agent_id, f"{LABELS}/{digest}", record)
+
+
+def merged_labels(attributes: Mapping[str, Sequence[str]], rows: Iterable[StateResult]) -> Labels:
+    """Return all labels of a thread, given its attributes and its `LABELS` keys."""
+    indexed = Labels.of_attributes(attributes)
+    metadata: dict[str, tuple[str, ...]] = {}
+    tags = indexed.tags
+    for row in sorted(rows, key=lambda row: row.commit_ts):
+        match row.value:
+            case {"metadata": dict(values), "tags": list() | None as given}:
+                labels = Labels.of([values], given or ())
+                metadata |= labels.metadata
+                # Release 0.3.0 wrote one key and no marker. Its tags hold until others are given.
+                is_current = row.key == LABELS and [*indexed.tags] == labels.attributes().get(
+                    TAG, []
+                )
+                if given is not None and (UNINDEXED_TAGS in attributes or is_current):
+                    tags = labels.tags
+    for name, texts in indexed.metadata.items():
+        if texts != tuple(map(attribute_value, metadata.get(name, ()))):
+            metadata[name] = texts
+    return Labels(metadata, tags)
+
+
+def attribute_value(user_id: str) -> str:
+    """Return the form that a user's id has in attributes: itself, unless it must be shortened."""
+    return fit_name(user_id, ATTRIBUTE_VALUE_BYTES_MAX)
+
+
+def user_attributes(attributes: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the names of the attributes that may identify the users of a thread."""
+    configured = map(_escaped, user_metadata())
+    return list(
+        dict.fromkeys([*configured, *attributes.get(USER_ATTRIBUTE, ()), *DEFAULT_USER_METADATA])
+    )
 
 
 async def tagged_agents(
@@ -208,8 +321,18 @@ def _escaped(name: str) -> str:
 def _is_indexed(name: str, value: str) -> bool:
     """Writers and queries apply the same rule, so a filter on any other pair scans."""
     return (
-        bool(name and value)
-        and not _UNINDEXED_NAME.fullmatch(name)
-        and fit_name(name, ATTRIBUTE_NAME_BYTES_MAX) == name
+        bool(value)
+        and _is_indexed_name(name)
         and fit_name(value, ATTRIBUTE_VALUE_BYTES_MAX) == value
+    )
+
+
+@lru_cache(maxsize=1024)
+def _is_indexed_name(name: str) -> bool:
+    """Every checkpoint asks about the same few names."""
+    return (
+        bool(name)
+        and not _UNINDEXED_NAME.fullmatch(name)
+        and not is_credential(name)
+        and fit_name(name, ATTRIBUTE_NAME_BYTES_MAX) == name
     )

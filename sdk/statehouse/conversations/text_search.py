@@ -1,13 +1,19 @@
-"""Finds text in conversations by decoding them, newest first. There is no index."""
+"""Finds text in conversations, newest first. There is no index.
+
+The node's search of stored values rules out most threads, and the others are decoded.
+"""
 
 import json
 import re
+import string
 import unicodedata
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable, Iterator
+from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.model import Message, Placeholder, Step, Thread
 from statehouse.conversations.overview import UNREADABLE
 from statehouse.conversations.reading import read
@@ -17,6 +23,8 @@ from statehouse.errors import InvalidRequestError
 _TERMS_MAX: Final = 32
 _STEPS_PER_READ: Final = 200
 _THREADS_PER_READ: Final = 100
+_THREADS_BEFORE_SCAN: Final = 25
+"""These are decoded at once, so that recent hits and narrow filters need not wait for the node."""
 _EXCERPT_LENGTH: Final = 240
 _EXCERPT_LEAD: Final = 60
 """An excerpt starts this many characters before the first match."""
@@ -29,6 +37,17 @@ _LINE_MARKS: Final = re.compile(r"^[ \t]*(?:(?:#{1,6}|[-*+>]) +)+", re.MULTILINE
 _TABLE_ROW: Final = re.compile(r"^[ \t]*\|.*\|[ \t\r]*$", re.MULTILINE)
 _EMPHASIS: Final = re.compile(r"([*_])(?<!\w.)(?!\s)([^*_\n]+)(?<!\s)\1(?!\w)")
 _LINK: Final = re.compile(r"\[([^\[\]\n]+)\]\((https?://[^()\s]+)\)")
+_WORD: Final = re.compile(r"""[^\x00-\x20\s{}\[\]()<>:,"]{1,64}""")
+"""A piece of a term without the characters that a decoder puts between stored strings."""
+_DECODER_WORDS: Final = (
+    "calls returned true false null nan inf days image node arg unknown error the model reported"
+)
+"""Decoded text can have these although the stored data does not."""
+_PACKED_NUMBER: Final = re.compile(r"[0-9]{1,2}|1[0-2][0-9]")
+"""MessagePack stores a number below 128 in one byte, which cannot be searched for."""
+_DATE_END: Final = re.compile(r"(?:-[0-9]{0,2}){1,2}$")
+"""The month and the day of a `date` are such numbers."""
+_WITHOUT_PUNCTUATION: Final = str.maketrans("", "", string.punctuation + "\u2212\u0307")
 
 Excerpt = tuple[tuple[str, bool], ...]
 """Pieces of a text, each with whether it matches."""
@@ -36,6 +55,9 @@ Excerpt = tuple[tuple[str, bool], ...]
 
 class TextQuery:
     """Words and "quoted phrases" that must all occur in one text, in any case.
+
+    Attributes:
+        words: The pieces of the terms to search for with `find_text`, ignoring punctuation.
 
     Raises:
         InvalidRequestError: There are no words, or too many.
@@ -49,6 +71,19 @@ class TextQuery:
         self._terms = [re.compile(pattern, re.IGNORECASE) for pattern in patterns]
         self._any_term = re.compile("|".join(patterns), re.IGNORECASE)
         self._whole = _plain(text).strip('"').casefold()
+        words = {word for term in terms for word in _WORD.findall(term) if _bare(word)}
+        self.words = sorted(words, key=lambda word: (-len(word), word))[:_TERMS_MAX]
+
+    @property
+    def stored_words(self) -> list[str]:
+        """The words that the stored form of any matching conversation has."""
+        words = (_DATE_END.sub("", word) for word in self.words)
+        return [
+            word
+            for word in words
+            if _bare(word).lower() not in _DECODER_WORDS
+            and not _PACKED_NUMBER.fullmatch(_bare(word))
+        ]
 
     def equals(self, text: str) -> bool:
         """Return whether the query is this whole text."""
@@ -76,7 +111,8 @@ class Hit:
     """A text that matches.
 
     Attributes:
-        source: What has the text: a message's role, `error`, `question` or `thread`.
+        source: What has the text: a message's role, `state`, `error`, `question`, `answer` or
+            `thread`.
         excerpt: The text around the match.
         step: The step that shows it. None for a thread's id, metadata and tags.
     """
@@ -106,11 +142,24 @@ class Matches:
     is_partial: bool = False
 
 
+class Candidate(NamedTuple):
+    """A thread to search. Unless `may_match`, its conversation lacks a word of the query."""
+
+    thread: Thread
+    may_match: bool = True
+
+
+class ScanProgress(NamedTuple):
+    """How many stored versions the node has searched so far."""
+
+    versions: int
+
+
 @for_both_clients
 async def search_conversation(
     client: Client, agent_id: str, path: str | None, query: TextQuery, limit: int
 ) -> Matches:
-    """Search the messages, tool calls and results, errors and questions of one conversation."""
+    """Search the messages, tool calls, state, errors, questions and answers of a conversation."""
     matches, seen = Matches(), set()
     at, before = None, None
     while True:
@@ -134,20 +183,58 @@ async def search_conversation(
 
 
 @for_both_clients
-async def search_thread(client: Client, thread: Thread, query: TextQuery, limit: int) -> Matches:
-    """Search a thread that `find_threads` found, including its id, metadata and tags."""
+async def search_thread(
+    client: Client, candidate: Candidate, query: TextQuery, limit: int
+) -> Matches:
+    """Search a thread from `candidates`, including its id, metadata and tags."""
+    thread, matches = candidate.thread, Matches()
     try:
-        matches = await resolved(
-            search_conversation(client, thread.agent_id, thread.path, query, limit)
-        )
+        if candidate.may_match:
+            matches = await resolved(
+                search_conversation(client, thread.agent_id, thread.path, query, limit)
+            )
     except UNREADABLE:
-        matches = Matches(is_partial=True)
+        matches.is_partial = True
     values = (value for values in thread.metadata.values() for value in values)
     # Only whole values count, because any short number occurs in some UUID.
     label = next(filter(query.equals, [thread.thread_id, *values, *thread.tags]), None)
     if label and not matches.hits:
         matches.hits.append(Hit("thread", ((label, True),)))
     return matches
+
+
+async def candidates(
+    client: Client, query: TextQuery, cursor: str | None = None, **filters: Any
+) -> AsyncGenerator[Candidate | ScanProgress, None]:
+    """Yield a candidate for each of `threads_to_search`, and progress while the node searches."""
+    words, count = query.stored_words, 0
+    agents: set[str] | None = None
+    async with aclosing(threads_to_search(client, cursor, **filters)) as threads:
+        async for thread in threads:
+            if words and count == _THREADS_BEFORE_SCAN:
+                agents = set()
+                async with aclosing(_add_agents_with(client, words, agents)) as scan:
+                    async for progress in scan:
+                        yield progress
+            count += 1
+            yield Candidate(thread, agents is None or thread.agent_id in agents)
+
+
+async def _add_agents_with(
+    client: Client, words: list[str], agents: set[str]
+) -> AsyncGenerator[ScanProgress, None]:
+    """Add the agents that ever stored all the words, and those whose data only a decoder reads."""
+    found, versions = defaultdict[str, set[int]](set), 0
+    yield ScanProgress(versions)
+    search = client.find_text(words, history=True, commits=False, ignore_punctuation=True)
+    async with aclosing(each(search)) as pages:
+        async for page in pages:
+            for match in page.matches:
+                found[match.agent_id].update(match.texts)
+            agents.update(row.agent_id for row in page.unsearchable if row.reason == "opaque")
+            versions += page.searched
+            yield ScanProgress(versions)
+    agents.update(agent_id for agent_id, texts in found.items() if len(texts) == len(words))
 
 
 async def threads_to_search(
@@ -198,8 +285,12 @@ def _texts_of(step: Step) -> Iterator[tuple[str, str, str]]:
         yield "error", "error", step.error
     for interrupt in step.interrupts:
         yield interrupt.id or step.id, "question", _text_of(interrupt.value)
+    for name, value in step.updates.items():
+        yield name, "state", _text_of(value)
     for message in reversed(step.messages):
         yield message.id or step.id, message.role, _content_of(message)
+    for answer in reversed(step.answers):
+        yield step.id, "answer", _text_of(answer)
 
 
 def _content_of(message: Message) -> str:
@@ -221,6 +312,13 @@ def _text_of(value: Any) -> str:
         case list():
             return f"[{', '.join(map(_text_of, value))}]"
     return json.dumps(value)
+
+
+def _bare(word: str) -> str:
+    """Return what `find_text` compares of a word, apart from its case."""
+    word = unicodedata.normalize("NFKD", word).translate(_WITHOUT_PUNCTUATION)
+    kept = (char for char in word if not unicodedata.category(char).startswith(("P", "Cf")))
+    return "".join("".join(kept).split())
 
 
 def _plain(text: str) -> str:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final
 
+from statehouse.config import user_metadata
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.decoders import Decoder, decoder_of, installed
 from statehouse.conversations.model import Thread
@@ -25,6 +26,7 @@ from statehouse.conversations.tagging import (
     ThreadStatus,
     as_label,
     check_status,
+    merged_labels,
     sort_key_of,
     tagged_agents,
     time_of,
@@ -115,7 +117,7 @@ class _Search:
         for decoder in installed():
             if decoder.shares_agent and self.framework in (None, decoder.framework):
                 found = await self._search_shared_agents(decoder, found)
-        return [replace(thread, cursor=_cursor_of(thread)) for thread in found]
+        return list(map(_as_result, found))
 
     async def _search_index(
         self, where: list[tuple[str, str]], found: list[Thread]
@@ -209,17 +211,18 @@ async def _all_labels(
 ) -> Labels:
     """Read a thread's labels, including those that its attributes lack."""
     if UNINDEXED in attributes:
-        return await stored_labels(source)
-    return (await decoder.labels(source) if decoder else None) or Labels.of_attributes(attributes)
+        return await stored_labels(source, attributes)
+    indexed = Labels.of_attributes(attributes)
+    labels = (await decoder.labels(source) if decoder else None) or indexed
+    # Only the attributes have a user's id that the framework does not store.
+    users = {name: indexed.metadata[name] for name in user_metadata() if name in indexed.metadata}
+    return replace(labels, metadata={**users, **labels.metadata})
 
 
-async def stored_labels(source: Source) -> Labels:
+async def stored_labels(source: Source, attributes: dict[str, list[str]]) -> Labels:
     """Return the metadata and tags of a thread that is marked `UNINDEXED`."""
-    (row,) = await source.read(source.key(LABELS))
-    match row.value:
-        case {"metadata": dict(metadata), "tags": list(tags)}:
-            return Labels.of([metadata], tags)
-    return Labels()
+    (rows,) = await source.read(source.prefix(LABELS))
+    return merged_labels(attributes, rows)
 
 
 def _wanted_labels(metadata: Mapping[str, Any], tags: Iterable[str]) -> Labels:
@@ -243,6 +246,11 @@ def _sort_key(time: datetime, name: str) -> int:
 def position_of(thread: Thread) -> _Position:
     """Return what orders a thread among the others. The highest is listed first."""
     return sort_key_of(thread.last_activity), thread.agent_id, thread.path
+
+
+def _as_result(thread: Thread) -> Thread:
+    metadata = dict(Labels(thread.metadata).redacted().metadata)
+    return replace(thread, metadata=metadata, cursor=_cursor_of(thread))
 
 
 def _cursor_of(thread: Thread) -> str:
