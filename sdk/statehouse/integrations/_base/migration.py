@@ -1,12 +1,25 @@
-"""One run of `statehouse-import`, which each integration's `migration.run` takes part in."""
+"""One run of `statehouse-import`, which each integration's `migration.run` takes part in.
 
+`statehouse-export` reports in the same way.
+"""
+
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.database import Database
+
+_EMAIL: Final = re.compile(r"[\w+-]@[\w-]+\.[a-z]", re.IGNORECASE)
+_UUID_OR_DATE: Final = re.compile(
+    r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?<![\d+])(19|20)\d\d-\d\d-\d\d", re.IGNORECASE
+)
+_PHONE_NUMBER: Final = re.compile(
+    r"(\+\d([ ().-]{0,2}\d){7,14}|(?<![^\W_])\d([ ().-]{0,2}\d){9,14})(?![^\W_])"
+)
+"""E.164 allows 15 digits. Without a plus sign, a short number is more likely a row's id."""
 
 
 @dataclass(slots=True)
@@ -28,10 +41,12 @@ class Counts:
 
 
 class Migration:
-    """The source of an import, and what has become of its tables.
+    """The source of an import or the target of an export, and what has become of its tables.
 
     Attributes:
-        database: The source.
+        database: The source or the target.
+        url: The address of Statehouse, or None for the default.
+        note: Shows a message that is no failure.
         progress: Wraps items, and optionally their number, in a progress bar.
         unread: The tables that no integration has taken yet.
         results: The counts of each kind of item that was copied.
@@ -43,8 +58,12 @@ class Migration:
         database: Database,
         progress: Callable[..., AbstractContextManager[Iterable[Any]]],
         show: Callable[[str, Counts], None],
+        note: Callable[[str], None],
+        url: str | None = None,
     ) -> None:
         self.database = database
+        self.url = url
+        self.note = note
         self.progress = progress
         self._show = show
         self.unread = set(database.tables)
@@ -59,6 +78,15 @@ class Migration:
         """Record and show the result for one kind of item."""
         self.results.append(counts)
         self._show(noun, counts)
+
+    def warn_of_personal_ids(self, noun: str, ids: Iterable[str]) -> None:
+        """Warn about ids that look like personal data, because names cannot be erased."""
+        if count := sum(map(_looks_personal, ids)):
+            self.note(
+                f"warning: {count} {noun} look like email addresses or phone numbers. Ids stay in"
+                " Statehouse's history even after `forget`. If you must be able to erase them,"
+                " replace them in a copy of the source, and import that into a new cluster"
+            )
 
     def skip(self, table: str, reason: str) -> None:
         self.skipped.append(f"table {table}: not copied: {reason}")
@@ -77,3 +105,7 @@ class Migration:
             "it has an unexpected name, or is in a PostgreSQL schema outside the search_path"
             " (add ?options=-csearch_path%3DSCHEMA)",
         )
+
+
+def _looks_personal(name: str) -> bool:
+    return bool(_EMAIL.search(name) or _PHONE_NUMBER.search(_UUID_OR_DATE.sub("x", name)))

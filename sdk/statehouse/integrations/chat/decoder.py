@@ -1,16 +1,28 @@
 """The decoder for chats."""
 
+import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby, takewhile
 from typing import Any, ClassVar, Final
 
 from statehouse._values.names import NAMES, is_shortened
+from statehouse.conversations.approvals import pending_in, requests_in, responses_in
 from statehouse.conversations.content import as_dict, as_text
 from statehouse.conversations.formats import messages_of
-from statehouse.conversations.model import INPUT, Interrupt, Message, ResumePoint, Step
+from statehouse.conversations.model import (
+    INPUT,
+    Conversation,
+    Interrupt,
+    Message,
+    ResumePoint,
+    Step,
+    Thread,
+)
 from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
 from statehouse.conversations.source import Source
+from statehouse.errors import TrimmedError
 from statehouse.integrations.chat.layout import FRAMEWORK, HAS_WRITES, ITEMS, Details, batch_of
 from statehouse.models.events import Metadata
 
@@ -28,6 +40,7 @@ class ChatDecoder(SessionDecoder):
     """
 
     framework = FRAMEWORK
+    turns_overlap = True
     resume_code_parts: ClassVar[dict[str, tuple[str, str]]] = {
         "": ("chat = Chat(", ", client)\nmessages = chat.messages()"),
         "typescript": (
@@ -65,18 +78,40 @@ class ChatDecoder(SessionDecoder):
         code = self.resume_code_parts.get(language) or self.resume_code_parts[""]
         return ResumePoint(entry.row.commit_ts, agent_prefix=f"{self.framework}/", code_parts=code)
 
-    def step(self, item: dict[str, Any], base_step: Step) -> Step:
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        """Only the AI SDK gives a request an id that differs from its call's."""
+        responses = [
+            {"type": "tool-approval-response", "approvalId": question.id, "approved": True}
+            for question in questions
+            if question.id != as_dict(question.value).get("id")
+        ]
+        if not responses:
+            return ""
+        return (
+            f"const chat = new Chat({json.dumps(thread.thread_id)}, client);\n"
+            "const turn = chat.turn(); // Your tools read and write through it.\n"
+            f'await turn.append([{{ role: "tool", content: {json.dumps(responses)} }}]);\n'
+            "const messages = await chat.messages();\n"
+            "await generateText({ model, tools, messages, ...turn.hooks });\n"
+            "await turn.finish();"
+        )
+
+    def step(self, item: dict[str, Any], base_step: Step) -> Step | None:
         messages = messages_of(item)
+        decisions = {f"approval {name}": text for name, text in responses_in(item).items()}
+        if messages == [Message("tool")] and isinstance(item.get("content"), list):
+            # Without a decision either, it is a mark of the TypeScript package's `chatHandler`.
+            return replace(base_step, name=INPUT, updates=decisions) if decisions else None
         if message_id := as_text(item.get("id")):
             own = -1 if messages[0].role == "tool" else 0
             messages[own] = replace(messages[own], id=message_id)
         is_input = all(message.role in ("user", "system") for message in messages)
         name = INPUT if is_input or item.get("type") == "mcp_approval_response" else ""
-        step = replace(base_step, name=name, messages=tuple(messages))
-        if item.get("type") != "mcp_approval_request" or not messages[0].tool_calls:
-            return step
-        interrupt = Interrupt(message_id, messages[0].tool_calls[0].to_dict())
-        return replace(step, status="interrupted", interrupts=(interrupt,))
+        step = replace(base_step, name=name, messages=tuple(messages), updates=decisions)
+        requests = tuple(requests_in(item))
+        return replace(step, status="interrupted", interrupts=requests) if requests else step
 
     async def page(
         self, source: Source, path: str, limit: int | None, before: str | None
@@ -93,15 +128,41 @@ class ChatDecoder(SessionDecoder):
 
     async def combine(self, source: Source, pairs: Sequence[_Decoded]) -> list[Step]:
         steps: list[Step] = []
+        run_ids = await _run_ids(source, [step.commit_ts for _, step in pairs])
         for _, group in groupby(await _with_tool_names(source, pairs), _step_identity):
-            members = [step for _, step in group]
+            members = [replace(step, run_id=run_ids.get(step.commit_ts, "")) for _, step in group]
             inputs = list(takewhile(lambda step: step.name == INPUT, members[:-1]))
             steps += [*inputs, _merged(members[len(inputs) :])]
         return steps
 
+    def in_reading_order(self, steps: list[Step]) -> list[Step]:
+        """Move each step behind the question with its run id, if turns have overlapped."""
+        turns: list[list[Step]] = [[]]
+        by_run: dict[str, list[Step]] = {}
+        for step in steps:
+            if any(message.role == "user" for message in step.messages):
+                turns.append([])
+                by_run |= {step.run_id: turns[-1]} if step.run_id else {}
+            by_run.get(step.run_id, turns[-1]).append(step)
+        return [step for turn in turns for step in turn]
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        return replace(conversation, interrupts=tuple(pending_in(item for _, item in entries)))
+
     def name_results(self, steps: list[Step]) -> list[Step]:
         """`combine` has named all those whose call is certain."""
         return steps
+
+
+async def _run_ids(source: Source, commits: Sequence[int]) -> dict[int, str]:
+    """Return the run id of these commits, and of others between them."""
+    if commits:
+        with suppress(TrimmedError):
+            events = await replace(source, commit_ts=max(commits)).events(ITEMS, min(commits))
+            return {event.commit_ts: event.metadata.run_id for event in events}
+    return {}
 
 
 def _step_identity(decoded: _Decoded) -> tuple[object, ...]:
@@ -120,6 +181,7 @@ def _merged(steps: list[Step]) -> Step:
         messages=tuple(replace(item, step_id=last.id) for step in steps for item in step.messages),
         status="interrupted" if interrupts else last.status,
         interrupts=interrupts,
+        updates={name: value for step in steps for name, value in step.updates.items()},
     )
 
 

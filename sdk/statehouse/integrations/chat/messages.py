@@ -4,6 +4,7 @@ import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from statehouse import InvalidValueError, StateResult, TypeMismatchError
@@ -76,15 +77,30 @@ def _as_json(value: Any, path: Path, binary: list[Path]) -> Any:
         case list() | tuple():
             return [_as_json(part, (*path, index), binary) for index, part in enumerate(value)]
         case _ if callable(getattr(value, "model_dump", None)):
-            # As the SDKs of OpenAI and Anthropic do when such an object is passed back to them.
-            # The result of their `parse` does not match its own annotations, hence no warnings.
-            exclude = getattr(value, "__api_exclude__", None)
-            fields = value.model_dump(
-                mode="json", by_alias=True, exclude_unset=True, exclude=exclude, warnings=False
-            )
-            return _as_json(fields, path, binary)
+            return _as_json(_fields_of(value), path, binary)
     problem = "a name that is not a string" if isinstance(value, Mapping) else type(value).__name__
     location = "".join(f"[{name!r}]" for name in path)
     raise InvalidValueError(
         f"message{location} is not JSON data ({problem}); nothing was written. Convert it first"
     )
+
+
+def _fields_of(model: Any) -> Any:
+    """Return a Pydantic model's fields, except those that are None only by default.
+
+    Providers reject some of those, while other defaults are essential: many classes have their
+    `role` or `type` as one.
+    """
+    # `__api_exclude__` has what the SDKs of OpenAI and Anthropic do not send back. The result of
+    # their `parse` does not match its own annotations, hence no warnings.
+    exclude = getattr(model, "__api_exclude__", None)
+    dump = partial(model.model_dump, mode="json", by_alias=True, exclude=exclude, warnings=False)
+    return _with_defaults(dump(exclude_unset=True), dump(exclude_none=True))
+
+
+def _with_defaults(given: Any, complete: Any) -> Any:
+    if isinstance(given, dict) and isinstance(complete, dict):
+        return complete | {name: _with_defaults(given[name], complete.get(name)) for name in given}
+    if isinstance(given, list) and isinstance(complete, list) and len(given) == len(complete):
+        return list(map(_with_defaults, given, complete))
+    return given

@@ -15,6 +15,7 @@ from statehouse.conversations.content import (
     tool_call,
     usage_of,
 )
+from statehouse.conversations.credentials import with_redacted_field
 from statehouse.conversations.images import MARKER, image_url, images_of
 from statehouse.conversations.model import (
     Conversation,
@@ -47,6 +48,9 @@ class GoogleAdkDecoder(SessionDecoder):
     async def paths(self, source: Source) -> list[str]:
         return [""] if _is_session(source.agent_id) and await source.has_or_had("session") else []
 
+    def redacted(self, key: str, value: Any) -> Any:
+        return with_redacted_field(value, "custom_metadata") if key.startswith("event/") else value
+
     async def thread_id(self, source: Source) -> str:
         return await last_name(source)
 
@@ -73,8 +77,10 @@ class GoogleAdkDecoder(SessionDecoder):
         ]
         return (
             f"parts = [{', '.join(parts) or 'types.Part(text=new_input)'}]\n"
-            f"runner.run_async(user_id={user!r}, session_id={thread.thread_id!r},"
-            " new_message=types.Content(role='user', parts=parts))"
+            "message = types.Content(role='user', parts=parts)\n"
+            f"async for event in runner.run_async(user_id={user!r},"
+            f" session_id={thread.thread_id!r}, new_message=message):\n"
+            "    pass"
         )
 
     def step(self, item: dict[str, Any], base_step: Step) -> Step:

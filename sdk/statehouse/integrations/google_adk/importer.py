@@ -6,10 +6,11 @@ commit.
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StateResult
 from statehouse._shared.extras import requires_extra
+from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations._base.batching import batches, encoded
 from statehouse.integrations._base.items import items_of
 from statehouse.integrations._base.migration import Counts
@@ -20,8 +21,6 @@ with requires_extra("google-adk"):
     from google.adk.errors.already_exists_error import AlreadyExistsError
     from google.adk.events.event import Event
     from google.adk.sessions import Session, State
-
-_REASON: Final = "import"
 
 
 async def copy_state(
@@ -161,7 +160,7 @@ async def _commit(
         return tx
 
     try:
-        tx = await client.transact(write, actor=records.ACTOR, reason=_REASON, **metadata)
+        tx = await client.transact(write, actor=records.ACTOR, reason=IMPORT_REASON, **metadata)
     except (AlreadyExistsError, ConflictError) as error:
         raise ValueError(str(error)) from None
     return int(tx.commit_ts)
@@ -170,7 +169,7 @@ async def _commit(
 async def _was_imported(client: AsyncStatehouse, agent_id: str, row: StateResult) -> bool:
     versions = client.history(agent_id, row.key, reverse=True, limit=1, preview_bytes=0)
     latest = [(version.commit_ts, version.metadata.reason) async for version in versions]
-    return latest == [(row.commit_ts, _REASON)]
+    return latest == [(row.commit_ts, IMPORT_REASON)]
 
 
 async def _verify(

@@ -3,9 +3,19 @@
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from statehouse._values.names import fit_name, is_shortened
+from statehouse._values.names import fit_name, is_shortened, name_or_segment
 
 ADK_STATE: Final = "state/"
+ADK_AGENTS: Final = "google-adk"
+"""Begins the ids of the agents of the session service and of the memory service."""
+
+
+def adk_user_of(agent_id: str) -> str | None:
+    """Return the user whose state or memories are in an agent. None for a session or an app."""
+    match agent_id.split("/"):
+        case ["google-adk" | "google-adk-memory", _, user]:
+            return name_or_segment(user)
+    return None
 
 
 def adk_state_entry(name: str, value: Any) -> tuple[str, Any]:

@@ -269,13 +269,13 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
                 append, actor=records.ACTOR, run_id=event.invocation_id
             )
             if dedup_record is None:
-                session._storage_update_marker = str(tx.commit_ts)
+                _set_revision(session, tx.commit_ts)
                 self._shared_reads.pop(id(session), None)
             elif event in session.events:
                 return event
             elif dedup_record.value["revision"] == getattr(session, "_storage_update_marker", None):
                 # The call that stored it failed after its commit.
-                session._storage_update_marker = str(dedup_record.commit_ts)
+                _set_revision(session, dedup_record.commit_ts)
             event = await super().append_event(session, event)
             session.last_update_time = event.timestamp
             return event
@@ -330,5 +330,9 @@ def _session(names: tuple[str, ...], session_record: Any, state: dict[str, Any])
         state=state,
         last_update_time=session_record.value or session_record.committed_at.timestamp(),
     )
-    session._storage_update_marker = str(session_record.commit_ts)
+    _set_revision(session, session_record.commit_ts)
     return session
+
+
+def _set_revision(session: Session, commit_ts: int | None) -> None:
+    session._storage_update_marker = str(commit_ts)  # noqa: SLF001  # as ADK's own services do

@@ -1,1 +1,1 @@
-"""`statehouse-import`: copies framework data from SQLite or PostgreSQL into Statehouse."""
+"""The commands that copy framework data between Statehouse and SQLite or PostgreSQL."""

@@ -1,21 +1,23 @@
-"""The `statehouse-import` command."""
+"""The commands `statehouse-import` and `statehouse-export`."""
 
 import re
 import sqlite3
 import sys
-from collections.abc import Iterable
-from contextlib import nullcontext
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, nullcontext
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from pkgutil import iter_modules
-from typing import Any, Final
+from pkgutil import iter_modules, resolve_name
+from typing import Any, Final, NoReturn
 
 import click
 
 from statehouse import StatehouseError, integrations
-from statehouse._shared.extras import MissingDependencyError
-from statehouse.integrations._base.database import Database, open_postgres, open_sqlite
+from statehouse._shared.extras import MissingDependencyError, requires_extra
+from statehouse.integrations._base.clients import Clients
+from statehouse.integrations._base.database import open_postgres, open_sqlite, open_writable
 from statehouse.integrations._base.migration import Counts, Migration
 
 POSTGRES_URL_PREFIXES = ("postgresql://", "postgres://")
@@ -23,33 +25,97 @@ POSTGRES_URL_PREFIXES = ("postgresql://", "postgres://")
 _SQLALCHEMY_DRIVER: Final = re.compile(r"^(\w+)\+\w+(?=://)")
 
 
+_url_option = click.option(
+    "--url",
+    metavar="HOST:PORT[,...]|DIR",
+    help="Statehouse's endpoints, or a data directory such as ./agent-data. Defaults to"
+    " STATEHOUSE_URL. Set the namespace with STATEHOUSE_NAMESPACE.",
+)
+
+
 @click.command()
 @click.argument("source")
-def main(source: str) -> None:
+@_url_option
+def main(source: str, url: str | None) -> None:
     """Copy an agent framework's data into Statehouse.
 
     SOURCE is a SQLite file or a postgresql:// URL that contains LangGraph threads, a LangGraph
     store, OpenAI Agents SDK sessions or Google ADK sessions. It is opened read-only. Values are
     copied in serialized form, and each copy is compared with its source. Run the command again to
     resume an interrupted import. The exit code is 1 if anything was skipped.
-
-    Set STATEHOUSE_URL to the cluster's address, or to a data directory such as ~/agent-data.
     """
-    expected_errors: tuple[type[Exception], ...] = (
-        sqlite3.Error,
-        StatehouseError,
-        *_postgres_errors(),
-    )
+    with _reported_errors("import"), _open(source) as database:
+        migration = Migration(database, _with_progress, partial(_show, "imported"), _note, url)
+        for module in _migration_modules():
+            import_module(module).run(migration)
+    if not migration.results and not migration.skipped:
+        raise click.ClickException(
+            "the source contains no LangGraph threads, LangGraph store, OpenAI sessions or ADK"
+            " sessions"
+        )
+    if migration.unread:
+        _note(f"tables that were not read: {', '.join(sorted(migration.unread))}")
+    _exit(migration)
+
+
+@click.command()
+@click.argument("target")
+@_url_option
+@click.option(
+    "--serde",
+    metavar="MODULE:NAME",
+    help="Your application's EncryptedSerializer, for encrypted threads that must be converted.",
+)
+def export(target: str, url: str | None, serde: str | None) -> None:
+    """Copy LangGraph threads and store items out of Statehouse.
+
+    TARGET is a SQLite file or a postgresql:// URL, in which LangGraph's own savers and stores then
+    continue them. Each copy is read back through those and compared with its source. Run the
+    command again to resume an interrupted export, or to copy what is new. It deletes nothing on
+    either side. The exit code is 1 if anything was skipped.
+    """
+    with _reported_errors("export"):
+        with requires_extra("export"):
+            from statehouse.integrations.langgraph.exporter import procedure
+
+        cipher = _cipher_of(serde) if serde else None
+        with closing(Clients(url)) as clients, open_writable(_location(target)) as database:
+            migration = Migration(database, _with_progress, partial(_show, "exported"), _note, url)
+            clients.run(procedure.export, migration, cipher)
+    if not migration.results and not migration.skipped:
+        raise click.ClickException(
+            f"the namespace {clients.namespace!r} has no LangGraph threads or store items;"
+            " check --url and STATEHOUSE_NAMESPACE"
+        )
+    _exit(migration)
+
+
+def _cipher_of(serde: str) -> Any:
+    sys.path.append(str(Path.cwd()))
     try:
-        with _open(source) as database:
-            is_complete = _import(database)
+        return resolve_name(serde).cipher
+    except (ImportError, AttributeError, ValueError) as error:
+        message = f"{serde} is not an EncryptedSerializer: {error}"
+        raise click.BadParameter(message, param_hint="--serde") from None
+
+
+@contextmanager
+def _reported_errors(verb: str) -> Iterator[None]:
+    expected: tuple[type[Exception], ...] = (sqlite3.Error, StatehouseError, *_postgres_errors())
+    try:
+        yield
     except MissingDependencyError as error:
         raise click.ClickException(str(error)) from None
-    except expected_errors as error:
+    except expected as error:
         raise click.ClickException(
-            f"{error}; copied data is kept: fix the cause and repeat the import to resume"
+            f"{error}; copied data is kept: fix the cause and repeat the {verb} to resume"
         ) from None
-    sys.exit(0 if is_complete else 1)
+
+
+def _exit(migration: Migration) -> NoReturn:
+    for line in migration.skipped:
+        _note(line)
+    sys.exit(1 if migration.skipped or any(counts.skipped for counts in migration.results) else 0)
 
 
 def _postgres_errors() -> tuple[type[Exception], ...]:
@@ -60,31 +126,25 @@ def _postgres_errors() -> tuple[type[Exception], ...]:
     return (psycopg.Error,)
 
 
-def _open(source: str) -> Any:
+def _location(argument: str) -> Path | str:
+    """Return the path of a SQLite file, or the URL of a PostgreSQL database."""
     # Applications that use SQLAlchemy have URLs such as sqlite+aiosqlite:///sessions.db.
-    source = _SQLALCHEMY_DRIVER.sub(r"\1", source).removeprefix("sqlite:///")
-    if source.startswith(POSTGRES_URL_PREFIXES):
-        return open_postgres(source)
-    if not Path(source).is_file():
-        raise click.ClickException(f"there is no file {source}")
-    return open_sqlite(Path(source))
+    argument = _SQLALCHEMY_DRIVER.sub(r"\1", argument).removeprefix("sqlite:///")
+    if argument.startswith(POSTGRES_URL_PREFIXES):
+        return argument
+    # SQLite would take the last two for a database that vanishes.
+    if "://" in argument or argument in ("", ":memory:"):
+        raise click.ClickException("the database must be a SQLite file or a postgresql:// URL")
+    return Path(argument)
 
 
-def _import(database: Database) -> bool:
-    """Copy all known tables, print the results, and return whether nothing was skipped."""
-    migration = Migration(database, _with_progress, _show)
-    for module in _migration_modules():
-        import_module(module).run(migration)
-    if not migration.results and not migration.skipped:
-        raise click.ClickException(
-            "the source contains no LangGraph threads, LangGraph store, OpenAI sessions or ADK"
-            " sessions"
-        )
-    for line in migration.skipped:
-        click.echo(line, err=True)
-    if migration.unread:
-        click.echo(f"tables that were not read: {', '.join(sorted(migration.unread))}", err=True)
-    return not migration.skipped and not any(counts.skipped for counts in migration.results)
+def _open(source: str) -> Any:
+    location = _location(source)
+    if isinstance(location, str):
+        return open_postgres(location)
+    if not location.is_file():
+        raise click.ClickException(f"there is no file {location}")
+    return open_sqlite(location)
 
 
 def _migration_modules() -> list[str]:
@@ -97,11 +157,15 @@ def _migration_modules() -> list[str]:
     return [name for name in names if find_spec(name)]
 
 
-def _show(noun: str, counts: Counts) -> None:
+def _note(message: str) -> None:
+    click.echo(message, err=True)
+
+
+def _show(verb: str, noun: str, counts: Counts) -> None:
     expired = f", {counts.expired} expired" if counts.expired else ""
-    click.echo(f"{counts.new} {noun} imported, {counts.present} already present{expired}")
+    click.echo(f"{counts.new} {noun} {verb}, {counts.present} already present{expired}")
     for message in counts.skipped:
-        click.echo(message, err=True)
+        _note(message)
 
 
 def _with_progress(items: Iterable[Any], length: int | None = None) -> Any:

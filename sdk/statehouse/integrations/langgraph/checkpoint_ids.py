@@ -11,7 +11,7 @@ from typing import Final
 
 from langgraph.checkpoint.base import id as ids
 
-from statehouse import AsyncStatehouse, Get, InvalidRequestError, Scan
+from statehouse import AsyncStatehouse, Get, InvalidRequestError, Scan, StateResult
 from statehouse.integrations._base.bridge import sleep
 from statehouse.integrations.langgraph.layout import GraphKeys
 
@@ -34,20 +34,23 @@ async def check_order(
     parent_id: str | None,
     *,
     is_parent_latest: bool,
-) -> None:
-    """Reject a new checkpoint that would be lost behind its parent or behind a later clock's."""
+) -> StateResult | None:
+    """Reject a new checkpoint that would be lost behind its parent or behind a later clock's.
+
+    Returns the record of the checkpoint that stays the latest, if that is another one.
+    """
     if not parent_id or _ticks_of(checkpoint_id) is None:
-        return
+        return None
     precedes_parent = checkpoint_id < parent_id and _ticks_of(parent_id) is not None
     if is_parent_latest and not precedes_parent:
-        return
+        return None
     own, parent, latest = await client.read(
         Get(graph.thread, graph.checkpoint(checkpoint_id)),
         Get(graph.thread, graph.checkpoint(parent_id)),
         Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
     )
     if own.exists or not latest:
-        return
+        return None
     latest_id = latest[0].value["id"]
     ahead_s = _ahead_s(latest_id)
     # A later id that is not ahead of this clock is that of a concurrent run, which may win.
@@ -58,6 +61,7 @@ async def check_order(
             f" is {ahead_s:.0f} s ahead of this host's clock. Synchronize the hosts' clocks and"
             " retry once that time has passed, or continue in a new thread"
         )
+    return latest[0] if checkpoint_id < latest_id else None
 
 
 def _ahead_s(checkpoint_id: str) -> float:

@@ -17,11 +17,14 @@ from statehouse import (
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import remove_if_empty
+from statehouse.integrations.langgraph.current import label_latest
 from statehouse.integrations.langgraph.erasure import check_no_copies, copies_of, erase_deleted
 from statehouse.integrations.langgraph.layout import (
     CHANNELS,
     CHECKPOINTS,
+    LATEST_LABELS,
     NEWEST,
+    THREAD_DELETED,
     THREAD_KEYS,
     WRITES,
     GraphKeys,
@@ -39,15 +42,15 @@ async def delete_thread(client: AsyncStatehouse, begin: Begin, thread: str) -> N
     """Delete the saver's keys, and remove the agent if it has no others."""
 
     async def attempt() -> None:
-        tx = begin(client, thread, reason="thread deleted")
-        tx._mark_step("remove", thread)
+        tx = begin(client, thread, reason=THREAD_DELETED)
+        tx._mark_step("remove", thread)  # noqa: SLF001  # a gateway's repeat must find this commit
         first = await tx.list_keys(thread, limit=1)
         last = await tx.list_keys(thread, limit=1, reverse=True)
         if not all(key.startswith(THREAD_KEYS) for key in first + last):
             await delete_thread_keys(client, begin, thread)
             # That takes any number of commits, so an empty one tells a repeat that it is done.
-            done = client.begin_transaction(actor="langgraph", reason="thread deleted")
-            if done._mark_step("remove", thread):
+            done = client.begin_transaction(actor="langgraph", reason=THREAD_DELETED)
+            if done._mark_step("remove", thread):  # noqa: SLF001  # the same step as above
                 await done.commit()
         elif first or await _is_emptied_thread(client, thread):
             tx.remove_agent(thread)
@@ -62,7 +65,7 @@ async def _is_emptied_thread(client: AsyncStatehouse, agent_id: str) -> bool:
     if (await client.list_agents(prefix=agent_id, limit=1)) != [agent_id]:
         return False
     versions = client.history(agent_id, GraphKeys(agent_id, "").newest, reverse=True, limit=1)
-    return bool([version async for version in versions])
+    return bool([version async for version in versions if version.version])
 
 
 async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str) -> None:
@@ -70,13 +73,17 @@ async def delete_thread_keys(client: AsyncStatehouse, begin: Begin, thread: str)
     keys = await client.list_keys(thread, prefix=THREAD_KEYS, reverse=True)
     # Delete children before parents, and values last: an interruption leaves intact checkpoints.
     keys.sort(key=lambda key: (not key.startswith(NEWEST), not key.startswith(CHECKPOINTS)))
-    await _delete_keys(client, begin, thread, keys, "thread deleted")
-    await retag(client, RawCodec(), partial(begin, client, thread, reason="thread deleted"), thread)
+    await _delete_keys(client, begin, thread, keys, THREAD_DELETED)
+    for label in await client.labels.list(thread):
+        if label.name.startswith(LATEST_LABELS):
+            with suppress(NotFoundError):
+                await client.labels.delete(thread, label.name, actor="langgraph")
+    await retag(client, RawCodec(), partial(begin, client, thread, reason=THREAD_DELETED), thread)
 
 
 async def erase_thread(client: AsyncStatehouse, thread: str) -> None:
     """Erase the saver's keys in a deleted thread and its copies, and remove emptied copies."""
-    metadata: dict[str, Any] = {"actor": "langgraph", "reason": "thread deleted"}
+    metadata: dict[str, Any] = {"actor": "langgraph", "reason": THREAD_DELETED}
     try:
         erased = await client.erase(thread, prefix=THREAD_KEYS, forks=True, timeout=0, **metadata)
     except NotFoundError:
@@ -118,7 +125,10 @@ async def delete_for_runs(
                     retained |= await _dependencies(client, codec, graph, record)
             if erase:
                 await check_no_copies(client, thread)
-            await _delete(client, codec, begin, thread, to_delete - retained, f"run {run_id}")
+            to_delete -= retained
+            await _delete(
+                client, codec, begin, thread, to_delete, f"run {run_id}", keep_users=False
+            )
             if erase:
                 await erase_deleted(client, codec, begin, thread)
 
@@ -152,7 +162,7 @@ async def prune(
         retained |= {record.key, *await _dependencies(client, codec, graph, record)}
     if erase:
         await check_no_copies(client, thread)
-    await _delete(client, codec, begin, thread, set(keys) - retained, "pruning")
+    await _delete(client, codec, begin, thread, set(keys) - retained, "pruning", keep_users=True)
     if erase:
         await erase_deleted(client, codec, begin, thread)
 
@@ -176,6 +186,8 @@ async def _delete(
     thread: str,
     checkpoints: set[str],
     cause: str,
+    *,
+    keep_users: bool,
 ) -> None:
     """Delete checkpoints, their pending writes, and channels that no later checkpoint uses."""
     if not checkpoints:
@@ -185,6 +197,7 @@ async def _delete(
     for newest in await client.scan_prefix(thread, NEWEST):
         ns = newest.key.removeprefix(NEWEST)
         if f"{CHECKPOINTS}{ns}/{newest.value}" in checkpoints:
+            await _label_remaining(client, begin, thread, f"{CHECKPOINTS}{ns}/", checkpoints)
             await _delete_channels(client, begin, thread, newest, f"{CHANNELS}{ns}/")
     for key in await client.list_keys(thread, prefix=WRITES):
         ns, checkpoint_id = key.removeprefix(WRITES).split("/")[:2]
@@ -192,7 +205,19 @@ async def _delete(
             to_delete.append(key)
     to_delete += sorted(checkpoints)
     await _delete_keys(client, begin, thread, to_delete, f"deleted by {cause}")
-    await retag(client, codec, partial(begin, client, thread, reason=f"deleted by {cause}"), thread)
+    begin = partial(begin, client, thread, reason=f"deleted by {cause}")
+    await retag(client, codec, begin, thread, keep_users=keep_users)
+
+
+async def _label_remaining(
+    client: AsyncStatehouse, begin: Begin, thread: str, prefix: str, deleted: set[str]
+) -> None:
+    """Keep retention from trimming the checkpoint that becomes a graph's latest, if one remains."""
+    if remaining := set(await client.list_keys(thread, prefix=prefix)) - deleted:
+        record = await client.get_state(thread, max(remaining))
+        graph, _ = GraphKeys.of_checkpoint(thread, record.key)
+        tx = begin(client, thread, reason="an earlier checkpoint becomes the latest")
+        await label_latest(tx, graph, record)
 
 
 async def _delete_keys(

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from typing import Any, Final
+from typing import Any
 
 from statehouse import (
     AsyncStatehouse,
@@ -19,6 +19,7 @@ from statehouse import (
     NotFoundError,
     TrimmedError,
 )
+from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse._values.names import name_or_segment
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import batches, to_bytes
@@ -41,8 +42,6 @@ from statehouse.integrations.langgraph.writer import GraphState
 from statehouse.models.attributes import ATTRIBUTES_KEY
 
 Begin = Callable[..., AsyncTransaction]
-
-_REASON: Final = "erasing deleted checkpoints"
 
 
 async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
@@ -71,7 +70,7 @@ async def check_no_copies(client: AsyncStatehouse, thread: str) -> None:
 async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str) -> None:
     """Erase every value of the saver that no live checkpoint of the thread needs."""
     start = (await client.get_state(thread, NEWEST)).served_at
-    begin = partial(begin, client, thread, reason=_REASON)
+    begin = partial(begin, client, thread, reason=AFTER_REWRITE)
     # A writer that finds the `NEWEST` key deleted rewrites all channels, and reuses no older chunk.
     for keys in batches((await client.list_keys(thread, prefix=NEWEST)), len):
         tx = begin()
@@ -82,10 +81,11 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
     state: dict[GraphKeys, GraphState | None] = {}
     for key in await client.list_keys(thread, prefix=CHECKPOINTS):
         graph, _ = GraphKeys.of_checkpoint(thread, key)
-        state[graph] = await _rewrite_checkpoint(client, begin, graph, key, state.get(graph))
-    erase = partial(erase_values, client, thread, actor="langgraph", reason=_REASON)
+        state[graph] = await _rewrite_checkpoint(client, codec, begin, graph, key, state.get(graph))
+    erase = partial(erase_values, client, thread, actor="langgraph", reason=AFTER_REWRITE)
+    retagged_at = await retag(client, codec, begin, thread, before_erasure=True)
     await erase(prefixes=[THREAD_KEYS], before=start)
-    await erase(keys=[ATTRIBUTES_KEY], before=await retag(client, codec, begin, thread))
+    await erase(keys=[ATTRIBUTES_KEY], before=retagged_at)
 
 
 async def _rewrite_rows(
@@ -131,7 +131,12 @@ async def _unreachable_entries(
 
 
 async def _rewrite_checkpoint(
-    client: AsyncStatehouse, begin: Begin, graph: GraphKeys, key: str, state: GraphState | None
+    client: AsyncStatehouse,
+    metadata_codec: Codec,
+    begin: Begin,
+    graph: GraphKeys,
+    key: str,
+    state: GraphState | None,
 ) -> GraphState | None:
     """Commit a checkpoint again, unless it was deleted, and return the graph's new state."""
     codec = RawCodec()
@@ -149,7 +154,8 @@ async def _rewrite_checkpoint(
         values = await _readable_values(client, codec, graph, record)
         lost = tuple(name for name in stored if name not in values)
         content["channel_values"] = values
-        checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost)
+        decoded = metadata_codec.metadata(metadata)
+        checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost, decoded)
         begin_guarded = partial(_begin_unchanged, begin, graph.thread, record)
         return (await writer.put(client, codec, begin_guarded, graph, known, checkpoint))[1]
 

@@ -4,15 +4,14 @@ The gateway calls it, and consecutive calls of one run may reach different gatew
 remembers only saves reads. See docs/design/integrations.md#langgraphjs.
 """
 
-import asyncio
 import base64
 import copy
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 from langgraph.checkpoint.base import (
-    WRITES_IDX_MAP,
+    CheckpointMetadata,
     CheckpointTuple,
     get_checkpoint_id,
     get_checkpoint_metadata,
@@ -23,15 +22,25 @@ from statehouse import (
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
+    Get,
+    IdempotencyKeyError,
     InvalidRequestError,
 )
 from statehouse._values.cache import Cache, Partition
+from statehouse._values.names import fit_name
+from statehouse._values.retry_key import RetryKey
 from statehouse.conversations.content import as_dict
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import to_bytes
-from statehouse.integrations.langgraph import deletion
+from statehouse.integrations.langgraph import deletion, reasons
 from statehouse.integrations.langgraph.cache import GraphCache
 from statehouse.integrations.langgraph.decoder import serialization
+from statehouse.integrations.langgraph.group_commit import (
+    CheckpointCommit,
+    TaskResult,
+    takes_results,
+    task_result,
+)
 from statehouse.integrations.langgraph.layout import (
     ERROR,
     INTERRUPT,
@@ -227,6 +236,7 @@ class RawSaver(StatehouseSaver):
         values: RawValues,
         tasks: Sequence[TaskWrites] = (),
         inputs: Inputs = NO_INPUTS,
+        idempotency_key: str | None = None,
     ) -> tuple[str, bool]:
         """Store a checkpoint, and writes that follow its parent, in one commit if possible.
 
@@ -235,30 +245,53 @@ class RawSaver(StatehouseSaver):
         """
         graph, parent_id = GraphKeys.of(config), get_checkpoint_id(config)
         new = RawCheckpoint(graph, fields, values, metadata, parent_id, [])
-        *results, outcome = await asyncio.gather(
-            *(self.aput_writes(config, task.writes, task.id, task.path) for task in tasks),
-            self._put_raw(config | {_INPUTS: inputs, _NEW: new}, new),
-            return_exceptions=True,
-        )
-        etag = digest_of(values)
-        if not isinstance(outcome, BaseException):
-            self._remember(Loaded(new, etag))
-        elif not isinstance(outcome, _AlreadyStoredError):
-            raise outcome
-        return etag, not any(isinstance(result, BaseException) for result in results)
+        etag, has_stored_tasks = digest_of(values), True
+        with self._group_commit.checkpoint(graph) as commit:
+            # The request alone decides on the commits, so that a repeat uses the same keys.
+            for number, task in enumerate(tasks):
+                result = self._result_of(config, task)
+                if not (result and takes_results(metadata, values, inputs) and commit.add(result)):
+                    key = _key_of(idempotency_key, f"task {number} before {new.id}")
+                    try:
+                        await self.store_writes(config, task, NO_INPUTS, key)
+                    except InvalidRequestError:
+                        has_stored_tasks = False
+            saver = self._with_key(_key_of(idempotency_key, f"checkpoint {new.id}"))
+            try:
+                await saver._put_raw(_with(config, {_INPUTS: inputs, _NEW: new}), new, commit)  # noqa: SLF001  # a copy of self
+            except (AlreadyCommittedError, IdempotencyKeyError):
+                pass  # An earlier attempt committed, and may have found another state.
+            except _AlreadyStoredError:
+                has_stored_tasks &= await self._has_results(graph, commit)
+            else:
+                self._remember(Loaded(new, etag))
+        return etag, has_stored_tasks
 
     async def store_writes(
         self, config: Config, task: TaskWrites, inputs: Inputs, idempotency_key: str | None
     ) -> None:
         """Store a task's writes, and its provenance."""
-        saver = self
-        # The first result of a task wins, but errors, interrupts and resume values overwrite, and
-        # each commit with inputs is another reader.
-        if inputs or any(channel in WRITES_IDX_MAP for channel, _ in task.writes):
-            saver = copy.copy(self)
-            saver._idempotency_key = idempotency_key
-        with suppress(AlreadyCommittedError):  # A repeat can differ in the thread's status.
-            await saver.aput_writes(config | {_INPUTS: inputs}, task.writes, task.id, task.path)
+        saver, config = self._with_key(idempotency_key), _with(config, {_INPUTS: inputs})
+        # A repeat can differ in the thread's status.
+        with self._group_commit.writing(GraphKeys.of(config)), suppress(AlreadyCommittedError):
+            # Not `aput_writes`: another request's checkpoint would commit it without its key.
+            await saver._put_writes(self._client, config, task.writes, task.id, task.path)  # noqa: SLF001  # a copy of self
+
+    def _with_key(self, idempotency_key: str | None) -> Self:
+        """Return a saver for one commit. Once a thread is erased, only the key reveals a repeat."""
+        saver = copy.copy(self)
+        saver._idempotency_key = idempotency_key  # noqa: SLF001  # a copy of self
+        return saver
+
+    def _result_of(self, config: Config, task: TaskWrites) -> TaskResult | None:
+        packed = self._pack_writes(config, task.writes, task.id, task.path)
+        reason = reasons.of_writes(task.writes, task.path)
+        return task_result(reason, packed, task.path) if packed else None
+
+    async def _has_results(self, graph: GraphKeys, commit: CheckpointCommit) -> bool:
+        reads = [Get(graph.thread, result.key) for result in commit.results]
+        rows = await self._client.read(*reads, preview_bytes=0) if reads else []
+        return all(row.exists for row in rows)
 
     async def adelete_thread(self, thread_id: str) -> None:
         await super().adelete_thread(thread_id)
@@ -290,21 +323,25 @@ class RawSaver(StatehouseSaver):
 
         While the parent is the latest checkpoint, the condition on that has the same effect.
         """
-        new: RawCheckpoint = config[_NEW]
+        new = cast("RawCheckpoint", config.get(_NEW))
         key = new.graph.checkpoint(new.id)
         record = await self._client.get_state(new.graph.thread, key)
         if record.exists and new.parent_id != new.id:
             with suppress(LostValueError):
                 saved = await load(self._client, self.codec, new.graph, record)
-                if _raw_checkpoint(saved)._replace(writes=[]) == new:
+                stored = _raw_checkpoint(saved)
+                # It may also have values of its parent that the graph does not declare.
+                values = {name: stored.values[name] for name in stored.values.keys() & new.values}
+                if stored._replace(values=values, writes=[]) == new:
                     raise _AlreadyStoredError
         return {key: record.version}
 
-    async def _put_raw(self, config: Config, new: RawCheckpoint) -> None:
+    async def _put_raw(self, config: Config, new: RawCheckpoint, commit: CheckpointCommit) -> None:
         content = new.fields | {"channel_values": new.values, LANGUAGE: TYPESCRIPT}
-        if added := get_checkpoint_metadata(config, new.metadata).keys() - new.metadata.keys():
+        metadata = cast("CheckpointMetadata", new.metadata)
+        if added := get_checkpoint_metadata(config, metadata).keys() - metadata.keys():
             content[RUN_METADATA] = sorted(added)
-        await self.aput(config, content, new.metadata, {})
+        await self._put(self._client, config, content, metadata, {}, commit)
 
     def _known(self, graph: GraphKeys) -> Loaded | None:
         """Return what this saver last saw as a graph's latest checkpoint."""
@@ -321,15 +358,26 @@ class RawSaver(StatehouseSaver):
         self._latest.put(checkpoint.graph, known, size)
 
 
+def _key_of(request_key: str | None, name: str) -> str | None:
+    """Return the idempotency key for one of a request's commits."""
+    if isinstance(request_key, RetryKey):
+        return request_key.part(name)
+    return None if request_key is None else fit_name(f"langgraph/{name}/{request_key}")
+
+
+def _with(config: Config, entries: dict[str, Any]) -> Config:
+    return cast("Config", {**config, **entries})
+
+
 def _raw_checkpoint(saved: CheckpointTuple) -> RawCheckpoint:
     fields = dict(as_dict(saved.checkpoint))
     if not fields.pop(LANGUAGE, None):
         raise _python_thread_error()
     values, added = fields.pop("channel_values"), fields.pop(RUN_METADATA, ())
     metadata = {name: value for name, value in saved.metadata.items() if name not in added}
-    parent_id = saved.parent_config and get_checkpoint_id(saved.parent_config)
+    parent_id = get_checkpoint_id(saved.parent_config) if saved.parent_config else None
     graph = GraphKeys.of(saved.config)
-    return RawCheckpoint(graph, fields, values, metadata, parent_id, saved.pending_writes)
+    return RawCheckpoint(graph, fields, values, metadata, parent_id, saved.pending_writes or [])
 
 
 def _position(graph: GraphKeys, checkpoint_id: str) -> tuple[str, tuple[str, str]]:

@@ -1,11 +1,20 @@
 """Rebuilds a thread's attributes from its checkpoints, after some of those were deleted."""
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
 from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import FRAMEWORK, STATUS, UNORDERED, Labels, sort_key_of
+from statehouse.conversations.tagging import (
+    FRAMEWORK,
+    STATUS,
+    UNORDERED,
+    USER_ATTRIBUTE,
+    Labels,
+    attribute_value,
+    sort_key_of,
+    user_attributes,
+)
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.langgraph.decoder import summary
 from statehouse.integrations.langgraph.layout import (
@@ -18,32 +27,89 @@ from statehouse.integrations.langgraph.layout import (
 from statehouse.integrations.langgraph.listing import metadata_of
 from statehouse.integrations.langgraph.records import Codec
 from statehouse.integrations.langgraph.tagging import NAME
+from statehouse.limits import ATTRIBUTES_MAX, TRANSACTION_ATTRIBUTE_UPDATES_MAX
+
+_USERS_PER_COPY: Final = ATTRIBUTES_MAX // 2
+_COPIES_PER_COMMIT: Final = (TRANSACTION_ATTRIBUTE_UPDATES_MAX - 1) // 2
+
+_Copy = tuple[str, tuple[str, ...]]
+"""The name of an attribute, and some users that it had."""
 
 
 async def retag(
-    client: AsyncStatehouse, codec: Codec, begin: Callable[[], AsyncTransaction], thread: str
+    client: AsyncStatehouse,
+    codec: Codec,
+    begin: Callable[[], AsyncTransaction],
+    thread: str,
+    *,
+    keep_users: bool = True,
+    before_erasure: bool = False,
 ) -> int:
     """Replace the attributes. A thread without checkpoints loses them, and is no longer listed.
 
-    Returns a commit_ts before which all versions of the attributes are obsolete.
+    Any other keeps its users, since its state still has the messages of pruned checkpoints. Without
+    `keep_users`, it does so only if no checkpoint names a user. The history always has them all.
+
+    Returns a commit_ts before which all versions of the attributes are obsolete. They may be erased
+    only with `before_erasure`, which copies the users that they name.
     """
+    uncopied: list[_Copy] = []
+    first_commit_ts = 0
 
     async def attempt() -> int:
         tx = begin()
         records, marker = await tx.read(Scan(thread, CHECKPOINTS), Get(thread, STOPPED))
+        attributes = await client.get_attributes(thread)
         if records:
-            await _tag(tx, Source(client, thread, marker.served_at), codec, records)
-        elif NAME in (attributes := await client.get_attributes(thread)).get(FRAMEWORK, ()):
-            tx.set_attributes(thread, {})
+            source = Source(client, thread, marker.served_at)
+            new, sort_key = await _attributes(source, codec, records, attributes, keep_users)
+            if before_erasure and not first_commit_ts:
+                uncopied[:] = await _past_users(client, thread, new)
+            # The same commit replaces these versions.
+            for name, users in uncopied[:_COPIES_PER_COMMIT]:
+                tx.set_attributes(thread, {FRAMEWORK: NAME, USER_ATTRIBUTE: name, name: users})
+                tx.set_attributes(thread, {FRAMEWORK: []})
+            tx.set_attributes(thread, new, sort_key=sort_key)
+        elif NAME in attributes.get(FRAMEWORK, ()):
+            tx.set_attributes(thread, {FRAMEWORK: []})
         else:
             tx.abort()
             return 1 if attributes else int(marker.served_at)  # Any others are the application's.
         return await tx.commit()
 
-    return await retry_conflicts(client, attempt)
+    first_commit_ts = await retry_conflicts(client, attempt)
+    while uncopied := uncopied[_COPIES_PER_COMMIT:]:
+        await retry_conflicts(client, attempt)
+    return first_commit_ts
 
 
-async def _tag(tx: AsyncTransaction, source: Source, codec: Codec, records: list[Any]) -> None:
+async def _past_users(
+    client: AsyncStatehouse, thread: str, attributes: dict[str, list[str]]
+) -> list[_Copy]:
+    """Return the users that the history has, and these attributes lack."""
+    declared = await client.attribute_history(agent_id=thread, names=[USER_ATTRIBUTE])
+    names = user_attributes(declared[0].values if declared else {})
+    history = await client.attribute_history(agent_id=thread, names=names)
+    past: list[Mapping[str, Sequence[str]]] = [agent.values for agent in history]
+    # The attributes of release 0.3.0 may lack a user.
+    past += [labels.metadata for labels in await summary.past_labels(client, thread)]
+    copies = []
+    for name in names:
+        users = {attribute_value(user) for values in past for user in values.get(name, ()) if user}
+        lost = tuple(sorted(users.difference(attributes.get(name, ()))))
+        starts = range(0, len(lost), _USERS_PER_COPY)
+        copies += [(name, lost[start : start + _USERS_PER_COPY]) for start in starts]
+    return copies
+
+
+async def _attributes(
+    source: Source,
+    codec: Codec,
+    records: list[Any],
+    attributes: dict[str, list[str]],
+    keep_users: bool,
+) -> tuple[dict[str, list[str]], int | None]:
+    """Return a thread's new attributes and sort key."""
     client: Any = source.client
     metadata, tags, times = [], [], []
     for record in records:
@@ -54,8 +120,13 @@ async def _tag(tx: AsyncTransaction, source: Source, codec: Codec, records: list
     own = {FRAMEWORK: [NAME]} | ({} if all(times) else {UNORDERED: ["true"]})
     if status := await summary.status(source):
         own[STATUS] = [status]
-    tx.set_attributes(
-        source.agent_id,
-        own | Labels.of(metadata, tags).attributes(),
-        sort_key=max(map(sort_key_of, filter(None, times)), default=None),
-    )
+    sort_key = max(map(sort_key_of, filter(None, times)), default=None)
+    if keep_users or not Labels.of(metadata).users:
+        names = user_attributes(attributes)
+        users = Labels.of_attributes({name: attributes.get(name, []) for name in names}).metadata
+        metadata[:0] = [{name: user} for name in users for user in users[name]]
+    labels = Labels.of(metadata, tags).attributes()
+    # The writer may have had another setting for the names of the user.
+    if declared := [*attributes.get(USER_ATTRIBUTE, ()), *labels.get(USER_ATTRIBUTE, ())]:
+        labels[USER_ATTRIBUTE] = declared
+    return own | labels, sort_key

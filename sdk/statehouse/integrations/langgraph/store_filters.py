@@ -1,8 +1,8 @@
 """The store's filters and namespace patterns.
 
 They give the results of LangGraph's SQLite store, and also accept what only its PostgreSQL store
-supports: any field name, and `$eq` or `$ne` with a list or an object. `$in` and `$nin` are from
-LangGraph.js.
+supports: any field name, and `$eq` or `$ne` with a list or an object. `$in`, `$nin`, `$exists`
+and containment are from the PostgreSQL store of LangGraph.js.
 """
 
 import json
@@ -26,7 +26,9 @@ _COMPARISONS: Final = {
     "$lte": operator.le,
 }
 _LIST_OPERATORS: Final = ("$in", "$nin")
-_OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *_LIST_OPERATORS)
+_CONTAINS: Final = "$contains"
+_OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *_LIST_OPERATORS, "$exists", _CONTAINS)
+_MISSING: Final = object()
 _LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 
 
@@ -50,8 +52,7 @@ def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
                 f" '{field}.{name}' for a nested field"
             )
     return lambda value: all(
-        _evaluate_operator(field_at(value, field), name, operand)
-        for field, name, operand in conditions
+        _is_match(value, field, name, operand) for field, name, operand in conditions
     )
 
 
@@ -63,16 +64,45 @@ def matches(condition: MatchCondition, namespace: Namespace) -> bool:
     return extra_labels >= 0 and all(pattern in ("*", label) for pattern, label in pairs)
 
 
-def field_at(value: Any, path: str) -> Any:
-    """Return the field with this name, or else at this dotted path. None if it is missing."""
+def field_at(value: Any, path: str, default: Any = None) -> Any:
+    """Return the field with this name, or else at this dotted path, or else the default."""
     if path in value:
         return value[path]
     for name in path.split("."):
-        value = value.get(name) if isinstance(value, dict) else None
+        value = value.get(name, default) if isinstance(value, dict) else default
     return value
 
 
+def contains(value: Any, part: Any) -> bool:
+    """Compare like `@>` in PostgreSQL. As in the index, 1 equals 1.0, but neither "1" nor True."""
+    if isinstance(value, dict) and isinstance(part, dict):
+        return all(name in value and contains(value[name], part[name]) for name in part)
+    if isinstance(value, list | tuple) and isinstance(part, list | tuple):
+        return all(any(contains(item, wanted) for item in value) for wanted in part)
+    return isinstance(value, bool) == isinstance(part, bool) and bool(value == part)
+
+
+def of_javascript(filter: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a filter of LangGraph.js, where an object without operators is a pattern."""
+
+    def is_pattern(clause: Any) -> bool:
+        return isinstance(clause, dict) and not any(name.startswith("$") for name in clause)
+
+    return {
+        field: {_CONTAINS: clause} if is_pattern(clause) else clause
+        for field, clause in filter.items()
+    }
+
+
+def _is_match(value: Mapping[str, Any], field: str, name: str, operand: Any) -> bool:
+    if name == "$exists":
+        return (field_at(value, field, _MISSING) is not _MISSING) == bool(operand)
+    return _evaluate_operator(field_at(value, field), name, operand)
+
+
 def _evaluate_operator(value: Any, name: str, operand: Any) -> bool:
+    if name == _CONTAINS:
+        return contains(value, operand)
     if name == "$eq":
         return bool(value == operand)
     if name == "$ne":

@@ -4,9 +4,9 @@ The item `key` in the namespace `(a, b, c)` is the key `b/c/:key` of the agent `
 value is the item's value. So any write of that key leaves a valid item.
 
 The attachment has the vectors, and under "langgraph" a JSON object of details, all optional:
-"created_at", "updated_at", "has_ttl", "index" (the argument of `put`), "imported" and "edited" (by
-a tool that has no embedding model). If the agent id or the key had to be shortened, there are also
-"namespace" and "key".
+"created_at", "updated_at", "has_ttl", "index" (the argument of `put`), "users" (the ids that the
+writing run named), "imported" and "edited" (by a tool that has no embedding model). If the agent
+id or the key had to be shortened, there are also "namespace" and "key".
 
 People name that item `a/b/c/key`. Percent-encoding keeps such names unambiguous.
 """
@@ -28,7 +28,9 @@ AGENTS: Final = "store/"
 WRITER_NAME_CHARS_MAX: Final = 256
 """A write's metadata has this much of the names of the thread and the node that made it."""
 
-_DETAILS: Final = "langgraph"
+DETAILS: Final = "langgraph"
+"""The field of an item's attachment that has its details."""
+USERS: Final = "users"
 
 
 def agent_of(namespace: Namespace) -> str:
@@ -79,7 +81,7 @@ def item_names(agent_id: str, key: str, details: Mapping[str, Any]) -> tuple[Nam
 
 def details_in(attachment: bytes) -> dict[str, Any]:
     """Return an item's details. They are empty if it was written without the store."""
-    text = (fields_of(attachment) or {}).get(_DETAILS)
+    text = (fields_of(attachment) or {}).get(DETAILS)
     details: dict[str, Any] = json.loads(text) if text else {}
     return details
 
@@ -87,7 +89,7 @@ def details_in(attachment: bytes) -> dict[str, Any]:
 def attachment_of(details: Mapping[str, Any], embedding: Embedding | None) -> bytes:
     """Return the attachment of an item."""
     # Unlike MessagePack, JSON can hold a name with a lone surrogate.
-    return pack({_DETAILS: json.dumps(details, separators=(",", ":"))}, embedding)
+    return pack({DETAILS: json.dumps(details, separators=(",", ":"))}, embedding)
 
 
 def is_memory(agent_id: str, key: str) -> bool:

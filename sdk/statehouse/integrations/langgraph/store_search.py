@@ -67,7 +67,7 @@ async def _ranked_in_agent(
     find = partial(client.search, prefix=key_prefix(namespace), where=may_match)
     limit = count
     while True:
-        hits = await find(agent_id, op.query, limit=limit, **options)
+        hits = await find(agent_id, op.query or "", limit=limit, **options)
         matches = [
             Match(StoredItem(agent_id, hit.record), hit.score)
             for hit in hits

@@ -14,8 +14,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
+from uuid import UUID
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
+from statehouse.config import user_metadata
 from statehouse.conversations.tagging import (
     FRAMEWORK,
     STATUS,
@@ -49,7 +51,12 @@ def no_tag(tx: AsyncTransaction) -> None:
 
 def labels_of(graph: GraphKeys, config: Mapping[str, Any], metadata: Mapping[str, Any]) -> Labels:
     """Return the labels of a checkpoint. A subgraph's tags include LangGraph's own."""
-    return Labels.of([metadata], () if graph.ns else config.get("tags") or ())
+    # LangGraph leaves a UUID out of a checkpoint's metadata, even if it is the user's id.
+    given = {**config["configurable"], **(config.get("metadata") or {}), **metadata}
+    users = {
+        name: str(given[name]) for name in user_metadata() if isinstance(given.get(name), UUID)
+    }
+    return Labels.of([metadata, users], () if graph.ns else config.get("tags") or ())
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,11 +1,15 @@
 """The decoder for sessions of the OpenAI Agents SDK, whose items are those of the Responses API."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import ClassVar
 
-from statehouse.conversations.model import Interrupt, Thread
+from statehouse.conversations.content import as_dict, as_text
+from statehouse.conversations.model import Conversation, Interrupt, Placeholder, Thread
+from statehouse.conversations.sessions import Entry
 from statehouse.conversations.source import Source
 from statehouse.integrations.chat.decoder import ChatDecoder
+from statehouse.integrations.chat.layout import ITEMS
 
 
 class OpenAIAgentsDecoder(ChatDecoder):
@@ -15,6 +19,21 @@ class OpenAIAgentsDecoder(ChatDecoder):
     resume_code_parts: ClassVar[dict[str, tuple[str, str]]] = {
         "": ("await Runner.run(agent, new_input, session=StatehouseSession(", ", client))")
     }
+
+    async def complete(
+        self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
+    ) -> Conversation:
+        """The SDK stores no request for approval: it ends the run with the call unanswered."""
+        conversation = await super().complete(source, conversation, entries, paths)
+        questions = _open_calls(conversation, entries)
+        if not questions or conversation.interrupts:
+            return conversation
+        newest, _ = await self.scan(source, ITEMS, 1, None)
+        if newest[-1].row.key != entries[-1].row.key:
+            return conversation  # The results may be on a later page.
+        *earlier, last = conversation.steps
+        last = replace(last, status="interrupted", interrupts=questions)
+        return replace(conversation, steps=(*earlier, last), interrupts=questions)
 
     async def resume_code(
         self, source: Source, thread: Thread, questions: Sequence[Interrupt]
@@ -26,3 +45,16 @@ class OpenAIAgentsDecoder(ChatDecoder):
             f"session = StatehouseSession({thread.thread_id!r}, client)\n"
             "await Runner.run(agent, state, session=session)"
         )
+
+
+def _open_calls(conversation: Conversation, entries: list[Entry]) -> tuple[Interrupt, ...]:
+    """Return the calls since the user's last message that have no result."""
+    # A hosted tool's call has no `call_id`, and includes its result.
+    local = {as_text(as_dict(entry.item).get("call_id")) for entry in entries} - {""}
+    calls: dict[str, Interrupt] = {}
+    for message in conversation.messages:
+        if message.role == "user" or isinstance(message.text, Placeholder):
+            calls.clear()
+        calls.pop(message.tool_call_id, None)
+        calls |= {call.id: Interrupt(call.id, call.to_dict()) for call in message.tool_calls}
+    return tuple(call for call in calls.values() if call.id in local)

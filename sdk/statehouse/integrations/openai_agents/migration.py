@@ -34,8 +34,12 @@ async def _copy_sessions(migration: Migration, table: str) -> Counts:
     from statehouse.integrations.openai_agents.importer import copy_session, session_ids
 
     counts, database = Counts(), migration.database
+    migration.warn_of_personal_ids("session ids", map(str, session_ids(database, table)))
     # Two concurrent imports would both add the same items.
-    async with AsyncStatehouse() as client, client.lease("statehouse-import", "openai-agents"):
+    async with (
+        AsyncStatehouse(migration.url) as client,
+        client.lease("statehouse-import", "openai-agents"),
+    ):
         with migration.progress(session_ids(database, table)) as sessions:
             for session_id in sessions:
                 with counts.skip_invalid(f"session {session_id}"):

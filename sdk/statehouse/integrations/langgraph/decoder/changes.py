@@ -4,14 +4,15 @@ A list is stored in one of three ways: as a complete value split into chunks; as
 transcript; or, for a `DeltaChannel`, as periodic snapshots plus the writes after each.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Any, Final
 
 from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, unreadable
 from statehouse.conversations.model import Message, Placeholder
 from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX, chunk_count
+from statehouse.integrations.langgraph.decoder.functional import PREVIOUS, split_messages
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
 from statehouse.integrations.langgraph.decoder.serialization import (
     TRANSCRIPT,
@@ -45,11 +46,14 @@ class Change:
 
 
 class MessageChannel:
-    """The channel that holds a graph's messages."""
+    """The channel that holds a graph's messages. `decode` converts each one."""
 
-    def __init__(self, reader: GraphReader, name: str) -> None:
+    def __init__(
+        self, reader: GraphReader, name: str, decode: Callable[[Any], Message] = message_of
+    ) -> None:
         self.name = name
         self._reader = reader
+        self._decode = decode
         self._decoded_messages: dict[bytes, Message] = {}
         self._known_ids: set[str] = set()
         """The ids of the messages seen so far. A later write with such an id is an edit."""
@@ -69,27 +73,35 @@ class MessageChannel:
                 )
             ]
         )
-        changes = []
+        changes, is_lost = [], False
         for edge in edges:
-            changes.append(await self._change(*edge) if self._has_changed(*edge) else Change())
-            self._known_ids.update(message.id for message in changes[-1].new)
+            if is_lost and await self._is_stored_again(edge[1]):
+                change = Change([], await self.messages(edge[1]), is_reset=True)
+                is_lost = False
+            else:
+                change = await self._change(*edge) if self._has_changed(*edge) else Change()
+                is_lost = is_lost or any(map(_is_trimmed, change.new))
+            changes.append(change)
+            self._known_ids.update(message.id for message in change.new)
         return changes
 
     async def pending_change(self, checkpoint: Checkpoint, task: Task) -> Change:
         """Return the change that a task's writes will make once a checkpoint applies them."""
         writes, items = task.values(self.name), task.messages(self.name)
+        if self.name == PREVIOUS and writes:
+            return Change(await self.messages(checkpoint), split_messages(writes[-1])[0])
         # A subgraph returns all messages, not only the new ones.
         needs_list = len(items) > 1 or any(map(is_removal, items))
         needs_list = needs_list or any(overwrite_of(value) is not None for value in writes)
-        old = await self._all_messages(checkpoint) if needs_list else []
+        old = await self.messages(checkpoint) if needs_list else []
         by_id = {message.id or object(): message for message in old}
-        _apply_writes(by_id, [task], self.name)
+        self._apply_writes(by_id, [task])
         return Change(old, list(by_id.values()))
 
     async def opening(self, checkpoint: Checkpoint) -> list[Message]:
         """Return the first messages of a checkpoint. Of a long list, only the start is read."""
         if not self._is_array(checkpoint):
-            return await self._all_messages(checkpoint)
+            return await self.messages(checkpoint)
         keys = self._reader.chunk_keys(checkpoint, self.name)[:_OPENING_CHUNKS]
         chunks = await self._reader.chunks([(key, checkpoint.commit_ts) for key in keys])
         return self._items(chunks, checkpoint)
@@ -98,20 +110,26 @@ class MessageChannel:
         version = child.versions.get(self.name)
         return parent is None or version is None or version != parent.versions.get(self.name)
 
+    async def _is_stored_again(self, checkpoint: Checkpoint) -> bool:
+        """Whether a list can be read although its ancestors' cannot, as a branch rewrites it."""
+        if self.name in checkpoint.descriptors:
+            return not await self._trimmed_placeholder(checkpoint)
+        return self.name in checkpoint.restored_seeds
+
     async def _change(self, parent: Checkpoint | None, child: Checkpoint) -> Change:
         if placeholder := child.loss or await self._trimmed_placeholder(child):
             return Change([], [unreadable(placeholder, child.id)], is_reset=True)
         if parent is not None and (parent.loss or await self._trimmed_placeholder(parent)):
-            return Change([], await self._all_messages(child), is_reset=True)
+            return Change([], await self.messages(child), is_reset=True)
         change = None
         if parent is not None:
             if self.name in child.deltas:
                 change = await self._delta_change(parent)
             elif self._is_array(parent) and self._is_array(child):
                 change = await self._chunk_change(parent, child)
-            else:
+            elif self.name != PREVIOUS:
                 change = await self._transcript_change(parent, child)
-        return change or Change(await self._all_messages(parent), await self._all_messages(child))
+        return change or Change(await self.messages(parent), await self.messages(child))
 
     async def _trimmed_placeholder(self, checkpoint: Checkpoint) -> Placeholder | None:
         """Return a placeholder if retention removed the end of a checkpoint's list."""
@@ -122,7 +140,7 @@ class MessageChannel:
                 return chunk
         return None
 
-    async def _all_messages(self, checkpoint: Checkpoint | None) -> list[Message]:
+    async def messages(self, checkpoint: Checkpoint | None) -> list[Message]:
         """Return all messages of a checkpoint."""
         if checkpoint is None:
             return []
@@ -133,8 +151,10 @@ class MessageChannel:
             return [unreadable(value, f"{checkpoint.versions.get(self.name, checkpoint.id)}")]
         if pointer := _transcript_pointer(value):
             return await self._transcript(*pointer, after=0, at=checkpoint.commit_ts)
+        if self.name == PREVIOUS:
+            return split_messages(value)[0]
         items = value if isinstance(value, list) else written_items(value)
-        return [message_of(item) for item in items]
+        return [self._decode(item) for item in items]
 
     # -- Chunks
 
@@ -182,7 +202,7 @@ class MessageChannel:
         try:
             for item in split_items(b"".join(chunk.value for chunk in readable)):
                 if item not in self._decoded_messages:
-                    self._decoded_messages[item] = message_of(loads_item(kind, item))
+                    self._decoded_messages[item] = self._decode(loads_item(kind, item))
                 messages.append(self._decoded_messages[item])
         except IndexError:
             placeholder = placeholder or Placeholder.of("malformed")
@@ -212,7 +232,8 @@ class MessageChannel:
             (rows,) = await source.scan([source.prefix(f"{key}/", at, **page)])
             if isinstance(rows, Placeholder):
                 return [unreadable(rows, f"{name}/{head}")]
-            entries |= {number: item for number, item in _entries(rows) if after < number <= last}
+            decoded = _entries(rows, self._decode)
+            entries |= {number: item for number, item in decoded if after < number <= last}
             if len(entries) == head - after:
                 break
             (record,) = await source.get([source.key(key, at)])
@@ -236,13 +257,15 @@ class MessageChannel:
         items = [item for value in writes for item in written_items(value)]
         if any(overwrite_of(value) is not None for value in writes) or any(map(is_removal, items)):
             return None
-        messages = [message_of(item) for item in items]
+        messages = [self._decode(item) for item in items]
         ids = [message.id for message in messages if message.id]
         is_new = self._known_ids.isdisjoint(ids) and len(set(ids)) == len(ids)
         return Change([], messages) if is_new else None
 
-    async def _rebuild(self, checkpoint: Checkpoint) -> list[Message]:
-        """Apply the writes since the last snapshot as `add_messages` would."""
+    async def since_snapshot(
+        self, checkpoint: Checkpoint
+    ) -> tuple[Checkpoint | None, list[Checkpoint]]:
+        """Return the checkpoint with the last snapshot, if any, and the chain from there on."""
         count = 64
         while True:
             chain = await self._reader.ancestry(checkpoint, count)
@@ -251,28 +274,38 @@ class MessageChannel:
                 break
             count *= 8
         chain = chain[max(snapshots, default=0) :]
-        messages = await self._all_messages(chain[0]) if snapshots else []
+        restored_at = [item.commit_ts for item in chain[1:] if self.name in item.restored_seeds]
+        seed = replace(chain[0], commit_ts=restored_at[-1]) if restored_at else chain[0]
+        return seed if snapshots else None, chain
+
+    async def _rebuild(self, checkpoint: Checkpoint) -> list[Message]:
+        """Apply the writes since the last snapshot as `add_messages` would."""
+        seed, chain = await self.since_snapshot(checkpoint)
+        messages = await self.messages(seed)
         if chain[0].loss:
             messages = [unreadable(chain[0].loss, chain[0].id)]
         by_id = {message.id or object(): message for message in messages}
         for tasks in await self._reader.tasks(chain[:-1]):
-            _apply_writes(by_id, tasks, self.name)
+            self._apply_writes(by_id, tasks)
         return list(by_id.values())
 
-
-def _apply_writes(by_id: dict[Any, Message], tasks: Sequence[Task], channel: str) -> None:
-    """Apply the writes of tasks to messages, as `add_messages` would."""
-    for value in (value for task in tasks for value in task.values(channel)):
-        if overwrite_of(value) is not None:
-            by_id.clear()
-        for item in written_items(value):
-            message = message_of(item)
-            if not is_removal(item):
-                by_id[message.id or object()] = message
-            elif message.id == _REMOVE_ALL:
+    def _apply_writes(self, by_id: dict[Any, Message], tasks: Sequence[Task]) -> None:
+        """Apply the writes of tasks to messages, as `add_messages` would."""
+        for value in (value for task in tasks for value in task.values(self.name)):
+            if overwrite_of(value) is not None:
                 by_id.clear()
-            else:
-                by_id.pop(message.id, None)
+            for item in written_items(value):
+                message = self._decode(item)
+                if not is_removal(item):
+                    by_id[message.id or object()] = message
+                elif message.id == _REMOVE_ALL:
+                    by_id.clear()
+                else:
+                    by_id.pop(message.id, None)
+
+
+def _is_trimmed(message: Message) -> bool:
+    return isinstance(message.text, Placeholder) and message.text.reason == "trimmed"
 
 
 def _transcript_pointer(value: Any) -> tuple[str, int] | None:
@@ -282,7 +315,7 @@ def _transcript_pointer(value: Any) -> tuple[str, int] | None:
     return None
 
 
-def _entries(rows: list[Any]) -> list[tuple[int, Message]]:
+def _entries(rows: list[Any], decode: Callable[[Any], Message]) -> list[tuple[int, Message]]:
     """Decode the entries of a transcript, with their positions. Unreadable ones are left out."""
     entries: list[tuple[int, Message]] = []
     for row in rows:
@@ -292,7 +325,7 @@ def _entries(rows: list[Any]) -> list[tuple[int, Message]]:
                 if isinstance(values, Placeholder):
                     messages = [unreadable(values, str(message_id)) for message_id in ids]
                 else:
-                    messages = [message_of(value) for value in values]
+                    messages = [decode(value) for value in values]
                 entries += enumerate(messages, int(packed.key.rpartition("/")[2]))
         except MALFORMED_ERRORS:
             continue

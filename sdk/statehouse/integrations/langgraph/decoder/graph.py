@@ -20,6 +20,7 @@ from statehouse.integrations.langgraph.layout import (
     BRANCH,
     IMPORTED_NODE,
     LARGE_METADATA,
+    RESUME,
     SENDS,
     START,
     TYPESCRIPT,
@@ -39,9 +40,11 @@ _CHUNKS_MAX: Final = 50_000
 
 _ANCESTOR_BATCH_SIZE: Final = 200
 
+_RESUME_KEY_SUFFIX: Final = "/-4"
+
 _RESERVED_CHANNELS: Final = frozenset(
     {
-        *(START, "__input__", "__previous__", "__no_writes__", "__snapshot_bumps__"),
+        *(START, "__input__", "__no_writes__", "__snapshot_bumps__"),
         *("__interrupt__", "__resume__", "__scheduled__", "__error__", "__error_source_node__"),
         *(WHOLE_CHECKPOINT, LARGE_METADATA),
     }
@@ -63,6 +66,7 @@ class _CheckpointRecord(msgspec.Struct):
     versions_seen: Any = None
     run_tags: Any = None
     language: Any = None
+    restored_seeds: Any = None
 
 
 @dataclass(slots=True)
@@ -89,6 +93,8 @@ class Checkpoint:
     tags: list[Any] = field(default_factory=list)
     is_typescript: bool = False
     """Whether LangGraph.js wrote it."""
+    restored_seeds: list[Any] = field(default_factory=list)
+    """The delta channels whose last snapshot its commit stored again."""
 
     @property
     def stored_channels(self) -> list[str]:
@@ -109,10 +115,22 @@ class Checkpoint:
         is_old_trigger = channel in self.versions_seen or channel.startswith(("branch:", "start:"))
         return not (join_of(channel) or (self.has_node_channels and is_old_trigger))
 
+    def is_empty_list(self, channel: str) -> bool:
+        """Return whether a channel's value is known to be `[]` without reading it."""
+        # The header is in hex, and 0x90 is an empty array in msgpack.
+        return bool(self.descriptors.get(channel, ("", ""))[1] == "90")
+
     @property
     def source(self) -> Any:
         """What created it: `input`, `loop`, `update` or `fork`."""
         return self.metadata.get("source")
+
+    @property
+    def caller(self) -> tuple[str, str] | None:
+        """In a subgraph, the path of the graph that called it and the checkpoint of that call."""
+        callers = as_dict(self.metadata.get("parents"))
+        path = max(callers, key=len, default=None)
+        return None if path is None else (path, as_text(callers[path]))
 
     @property
     def step(self) -> int:
@@ -139,6 +157,8 @@ class Task:
     """Channels and decoded values, including errors and interrupts."""
     node: str = ""
     """Its node, if the importer identified it."""
+    answers: tuple[Any, ...] = ()
+    """The answers to its interrupts that it received since the previous attempt."""
 
     def values(self, channel: str) -> list[Any]:
         """Return what it wrote to a channel."""
@@ -152,12 +172,18 @@ class Task:
 class GraphReader:
     """Reads one graph, and caches what it has read."""
 
-    def __init__(self, source: Source, path: str) -> None:
+    def __init__(self, source: Source, path: str, outer: Source | None = None) -> None:
         self.source = source
+        self._outer = outer or source
+        """Where the whole thread is read, if this subgraph is read at an earlier point."""
         self.keys = GraphKeys(source.agent_id, path)
         self._checkpoints: dict[str, Checkpoint] = {}
         self._tasks: dict[str, list[Task]] = {}
         self._chunks: dict[tuple[str, int], StateResult | Placeholder] = {}
+
+    def of_graph(self, path: str) -> "GraphReader":
+        """Return a reader of another graph. Its checkpoints may be committed after this one's."""
+        return GraphReader(self._outer, path)
 
     # -- Checkpoints
 
@@ -336,14 +362,26 @@ class GraphReader:
             self._tasks[name] = sorted(tasks, key=lambda task: (task.path, task.id, task.commit_ts))
 
     async def _attempts(self, task_id: str, rows: list[Any]) -> list[Task]:
-        """Split a task's records by commit. Each attempt overwrites the error or interrupt."""
+        """Split a task's records by commit. Each attempt overwrites the control writes."""
         records = list(rows)
         for row in rows:
-            if row.version > 1 and is_stop_key(row.key):
+            if row.version > 1 and (is_stop_key(row.key) or row.key.endswith(_RESUME_KEY_SUFFIX)):
                 records += [old for old in await self.source.earlier_versions(row) if old.exists]
         records.sort(key=lambda row: row.commit_ts)
         by_commit = groupby(records, lambda row: row.commit_ts)
-        return [_task_of(task_id, list(group)) for _, group in by_commit]
+        return _with_answers([_task_of(task_id, list(group)) for _, group in by_commit])
+
+
+def _with_answers(attempts: list[Task]) -> list[Task]:
+    """Fill in `answers`. Each attempt stores all the answers that the task has used so far."""
+    earlier: list[Any] = []
+    for attempt in attempts:
+        for value in attempt.values(RESUME):
+            answers = value if isinstance(value, list) else [value]
+            is_continued = answers[: len(earlier)] == earlier
+            attempt.answers = tuple(answers[len(earlier) :] if is_continued else answers)
+            earlier = answers
+    return attempts
 
 
 def _unseen_trigger_of(checkpoint: Checkpoint, channel: str) -> str:
@@ -407,6 +445,7 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
             format=record.v,
             tags=as_list(record.run_tags),
             is_typescript=record.language == TYPESCRIPT,
+            restored_seeds=as_list(record.restored_seeds),
         )
     except MALFORMED_ERRORS:
         return Checkpoint(checkpoint_id, row.commit_ts, loss=Placeholder.of("malformed"))

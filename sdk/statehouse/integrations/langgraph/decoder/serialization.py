@@ -34,6 +34,9 @@ TRANSCRIPT: Final = "__transcript__"
 
 OVERWRITE: Final = "__overwrite__"
 
+MESSAGES: Final = "messages"
+"""The usual name of the channel or field that holds messages."""
+
 # The serializer's msgpack extension types. Types 0 to 5 are constructor calls.
 _NUMPY_ARRAY: Final = 6
 _DELTA_SNAPSHOT: Final = 7
@@ -261,7 +264,17 @@ def is_removal(item: Any) -> bool:
     return as_dict(item).get("type") == "remove"
 
 
+def is_message(value: Any) -> bool:
+    """Return whether a value is a message by its shape alone. A document has content too."""
+    match value:
+        case {"content": _, "type": "chat", "role": str()}:
+            return True
+        case {"content": _} | [str(), str()]:
+            return message_of(value).role != "unknown"
+    return False
+
+
 def is_message_list(value: Any) -> bool:
-    """Return whether a value is a list of LangChain messages, and not empty."""
+    """Return whether a value is a list of messages, and not empty."""
     items = as_list(value)
-    return bool(items) and all({"content", "type"} <= as_dict(item).keys() for item in items)
+    return bool(items) and all(map(is_message, items))

@@ -1,8 +1,9 @@
 """Turns a graph's checkpoints and task results into steps."""
 
 import re
-from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
@@ -11,6 +12,7 @@ from statehouse.conversations.content import as_dict, as_list, as_text, unreadab
 from statehouse.conversations.model import (
     EARLIER,
     INPUT,
+    UPDATE,
     Interrupt,
     Message,
     Placeholder,
@@ -18,10 +20,18 @@ from statehouse.conversations.model import (
     Status,
     Step,
 )
+from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph.decoder.changes import Change, Edge, MessageChannel
+from statehouse.integrations.langgraph.decoder.functional import (
+    PREVIOUS,
+    content_of,
+    shown_values,
+    split_input,
+)
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
 from statehouse.integrations.langgraph.decoder.resume_code import code_of_fork
 from statehouse.integrations.langgraph.decoder.serialization import error_text, message_of
+from statehouse.integrations.langgraph.decoder.state import message_channel, read_state
 from statehouse.integrations.langgraph.layout import (
     ERROR,
     INTERRUPT,
@@ -31,10 +41,15 @@ from statehouse.integrations.langgraph.layout import (
     node_of_path,
 )
 
+INPUT_STEP_SUFFIX: Final = "/input"
+"""Ends the id of a step that shows an input which no task wrote to the state."""
+
 _NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
 _CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
-_STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": "update_state", "fork": "fork"}
+_STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": UPDATE, "fork": "fork"}
+_NO_EDITS: Final[tuple[str, object]] = ("hitl_edited_tool_calls", {})
+"""What `HumanInTheLoopMiddleware` writes after an answer that edits no call."""
 
 
 @dataclass(slots=True)
@@ -51,6 +66,19 @@ class Transition:
     """The changed state, unless the tasks account for all of it."""
     pending: dict[str, Change] = field(default_factory=dict)
     """Without a child, the change that each step will make, by its id."""
+    input: Step | None = None
+    """The run's input, unless a task has written it to the state."""
+    inherited: set[str] = field(default_factory=set)
+    """At the start of a subgraph, the fingerprints of the messages of the graph that called it."""
+
+    @property
+    def is_functional(self) -> bool:
+        """Whether it is known to run an `@entrypoint`, the only node that the input starts."""
+        if self.parent is None or START not in self.parent.next_nodes:
+            return False
+        names = {_name_of(task, self) for task in self.tasks if task.id != _NULL_TASK_ID} - {""}
+        is_other_node = bool(names) and INPUT not in names
+        return is_other_node or PREVIOUS in (self.child or self.parent).versions
 
     @property
     def send_nodes(self) -> list[str]:
@@ -89,6 +117,7 @@ async def read_transitions(
             transition.tasks = [] if child.source == "fork" else stopped_tasks
         if not transition.has_all_results:
             transition.updates = await _changed_state(reader, transition, child, channel.name)
+        await _read_run_start(reader, channel, transition)
         transitions.append(transition)
     return transitions
 
@@ -101,7 +130,62 @@ async def read_pending(
     transition = await _read_tasks(reader, checkpoint)
     for task in transition.tasks:
         transition.pending[_step_id(task)] = await channel.pending_change(checkpoint, task)
+    await _read_run_start(reader, channel, transition)
     return transition
+
+
+async def _read_run_start(
+    reader: GraphReader, channel: MessageChannel, transition: Transition
+) -> None:
+    """Fill in `input` and `inherited`, if a transition begins a run."""
+    parent, child = transition.parent, transition.child
+    has_input = parent is not None and START in parent.next_nodes
+    if parent and has_input and not (child and child.source == "fork"):
+        is_written = any(_status(task) == "completed" for task in transition.tasks)
+        if transition.is_functional or not (is_written or (child and child.source == "loop")):
+            transition.input = await _input_step(reader, channel, parent)
+    checkpoint = child or parent
+    is_start = has_input or (child is not None and START in _nodes_run(parent, child))
+    if checkpoint and is_start:
+        transition.inherited = set(map(_fingerprint, await _caller_messages(reader, checkpoint)))
+
+
+async def _input_step(reader: GraphReader, channel: MessageChannel, checkpoint: Checkpoint) -> Step:
+    (value,) = await reader.values([(checkpoint, START)])
+    messages, rest = split_input(value)
+    if len(messages) > 1:  # Some callers send the whole conversation with each question.
+        saved = list(map(content_of, await channel.messages(checkpoint)))
+        if saved == list(map(content_of, messages[:-1]))[: len(saved)]:
+            messages = messages[len(saved) :]
+    step_id, commit_ts = checkpoint.id + INPUT_STEP_SUFFIX, checkpoint.commit_ts
+    return Step(
+        id=step_id,
+        commit_ts=commit_ts,
+        name=INPUT,
+        started_at=checkpoint.created_at,
+        ended_at=checkpoint.created_at,
+        messages=tuple(replace(item, commit_ts=commit_ts, step_id=step_id) for item in messages),
+        updates={} if rest is None else {INPUT: rest},
+        path=reader.keys.ns,
+        starts_run=True,
+        run_id=as_text(checkpoint.metadata.get("run_id")),
+    )
+
+
+async def _caller_messages(reader: GraphReader, checkpoint: Checkpoint) -> list[Message]:
+    """Return the messages of the graph that called a subgraph, as far as they can be read."""
+    if checkpoint.caller is None:
+        return []
+    path, checkpoint_id = checkpoint.caller
+    caller = reader.of_graph(path)
+    with suppress(NotFoundError, TrimmedError):
+        (call,) = await caller.checkpoints([(checkpoint_id, caller.source.commit_ts)])
+        if not call.loss:
+            channel = MessageChannel(caller, await message_channel(caller, call))
+            (value,) = await caller.values([(call, START)])
+            messages = [*await channel.messages(call), *split_input(value)[0]]
+            return [message for message in messages if not _is_unreadable(message)]
+    return []
 
 
 async def _read_tasks(reader: GraphReader, checkpoint: Checkpoint) -> Transition:
@@ -129,7 +213,7 @@ async def _changed_state(
     names = [
         name
         for name, version in child.versions.items()
-        if version != before.get(name) and name != messages_channel
+        if version != before.get(name) and (name != messages_channel or name == PREVIOUS)
     ]
     state = await read_state(reader, child, names)
     (tasks,) = await reader.tasks([parent]) if parent else [[]]
@@ -137,25 +221,10 @@ async def _changed_state(
     for name in child.deltas.intersection(state):
         # A delta channel has no stored value, so show what was written to it.
         if writes := [value for task in others for value in task.values(name)]:
-            state[name] = writes[0] if len(writes) == 1 else writes
+            state[name] = _combined(writes)
         elif transition.tasks:
             del state[name]
     return state
-
-
-async def read_state(
-    reader: GraphReader, checkpoint: Checkpoint, channels: Iterable[str]
-) -> dict[str, Any]:
-    """Return the values of those of these channels that hold state."""
-    deltas = checkpoint.deltas
-    with_values = deltas.union(checkpoint.stored_channels)
-    names = [name for name in channels if name in with_values and checkpoint.is_state(name)]
-    values = await reader.values([(checkpoint, name) for name in names])
-    placeholder = Placeholder.of("unsupported", "rebuilt by the application's reducer")
-    return {
-        name: placeholder if name in deltas else value
-        for name, value in zip(names, values, strict=True)
-    }
 
 
 class StepBuilder:
@@ -176,6 +245,33 @@ class StepBuilder:
 
     def steps(self, transition: Transition) -> list[Step]:
         """Return the steps of the next transition."""
+        steps = self._with_input(transition, self._steps(transition))
+        shown = [message for step in steps for message in step.messages]
+        return [
+            replace(
+                step,
+                messages=tuple(
+                    item for item in step.messages if not _is_inherited(item, transition)
+                ),
+                updates=shown_values(step.updates, self._channel, shown),
+            )
+            for step in steps
+        ]
+
+    def _with_input(self, transition: Transition, steps: list[Step]) -> list[Step]:
+        """Begin the run with its input, if that needs a step of its own."""
+        first, parent = transition.input, transition.parent
+        if first is None or parent is None:
+            return steps
+        if [(step.name, step.status) for step in steps] == [(INPUT, "pending")]:
+            return [replace(steps[0], messages=first.messages, updates=first.updates)]
+        first = replace(first, resume=self._resume_point(parent.commit_ts, parent, reruns=True))
+        start = 1 if steps and steps[0].name == EARLIER else 0
+        following = [replace(step, starts_run=False) for step in steps[start : start + 1]]
+        self._starts_run = bool(transition.child and transition.child.source != "loop")
+        return [*steps[:start], first, *following, *steps[start + 1 :]]
+
+    def _steps(self, transition: Transition) -> list[Step]:
         parent, child = transition.parent, transition.child
         steps = self._task_steps(transition)
         if child is None:
@@ -223,12 +319,17 @@ class StepBuilder:
     def _task_step(self, transition: Transition, parent: Checkpoint, task: Task) -> Step:
         status, child = _status(task), transition.child
         updates = {
-            name: value
+            name: _combined(task.values(name))
             for name, value in task.writes
-            if name != self._channel
+            if (name != self._channel or name == PREVIOUS)
             and (child or parent).is_state(name)
             and not _is_node_write(parent, name, value)
+            and (name, value) != _NO_EDITS
         }
+        answers = () if task.id == _NULL_TASK_ID else task.answers
+        if answers and task.ended_at is None:
+            # Other savers keep a task's last question, but not always the answer to that one.
+            updates, answers = {"imported answers": list(answers)} | updates, ()
         if status == "completed" and child is not None:
             resume = self._resume_point(child.commit_ts, child, reruns=True)
         else:
@@ -244,6 +345,7 @@ class StepBuilder:
             interrupts=tuple(
                 item for value in task.values(INTERRUPT) for item in _interrupts(value)
             ),
+            answers=answers,
             path=self._path,
             run_id=as_text((child or parent).metadata.get("run_id")),
             resume=resume,
@@ -258,7 +360,9 @@ class StepBuilder:
         if source == "loop" and not transition.has_all_results:
             nodes = list(dict.fromkeys([*transition.send_nodes, *nodes]))
         # With LangGraph's `durability="exit"`, a run stores only one checkpoint.
-        is_whole_run = parent is None or START in nodes
+        is_whole_run = (
+            parent is None or START in nodes or bool(nodes and PREVIOUS in child.versions)
+        )
         name = ", ".join(node for node in nodes if node != START) or (INPUT if nodes else "")
         starts_run = is_whole_run or transition.has_stopped_task or source in _STEP_NAMES_BY_SOURCE
         return Step(
@@ -295,6 +399,7 @@ class StepBuilder:
         is_parent_unreadable = transition.change.is_reset or any(map(_is_unreadable, old))
         writer = authors.sole_writer or steps[-1].id
         added, removed = defaultdict(list), defaultdict(list)
+        inputs = list(transition.input.messages if transition.input else ())
         for message in new:
             # A message that was written without an id gets one in a DeltaChannel's next snapshot.
             matches = old_by_fingerprint.get(_fingerprint(message)) or old_by_fingerprint.get(
@@ -302,6 +407,11 @@ class StepBuilder:
             )
             if matches:
                 self._tail.append(matches.popleft()[1])
+                continue
+            if source := _pop_same(inputs, message):
+                self._tail.append(
+                    replace(message, commit_ts=source.commit_ts, step_id=source.step_id)
+                )
                 continue
             is_earlier = is_parent_unreadable and not _is_unreadable(message)
             step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
@@ -323,20 +433,26 @@ class StepBuilder:
 
     def _pending_steps(self, transition: Transition, steps: list[Step]) -> list[Step]:
         """Add finished tasks' messages to `steps`, and return the tasks without a result."""
+        inputs = list(transition.input.messages if transition.input else ())
         for index, step in enumerate(steps):
             change = transition.pending[step.id]
-            old, new = set(map(_fingerprint, change.old)), set(map(_fingerprint, change.new))
             added = [
                 replace(message, commit_ts=step.commit_ts, step_id=step.id)
-                for message in change.new
-                if _fingerprint(message) not in old
+                for message in _difference(change.new, change.old)
+                if not _pop_same(inputs, message)
             ]
-            removed = [message for message in change.old if _fingerprint(message) not in new]
+            removed = _difference(change.old, change.new)
             steps[index] = replace(step, messages=tuple(added), removed=tuple(removed))
         parent = transition.parent
         if parent is None:
             return []
         names = [INPUT if node == START else node for node in parent.next_nodes]
+        if transition.is_functional:
+            # The name of an `@entrypoint` is stored only with its result.
+            has_result = any(
+                not task.path.startswith(_CALL_PATH_PREFIX) for task in transition.tasks
+            )
+            names = [] if has_result else ["entrypoint"]
         names += transition.send_nodes
         for name in {task.id: _name_of(task, transition) for task in transition.tasks}.values():
             if name in names:
@@ -370,10 +486,11 @@ class StepBuilder:
         passes the checkpoint's id.
         """
         _, sends_header, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
-        # The header is in hex, and 0x90 is an empty array in msgpack.
-        has_work = self._path or checkpoint.next_nodes or sends_header not in ("", "90")
+        has_sends = sends_header and not checkpoint.is_empty_list(SENDS)
+        has_work = self._path or checkpoint.next_nodes or has_sends
         passes_checkpoint_id = reruns and has_work and not self._path
         code = code_of_fork(
+            checkpoint.metadata,
             is_interrupted=status == "interrupted",
             has_work=bool(has_work or status == "failed"),
             checkpoint_id=checkpoint.id if passes_checkpoint_id else None,
@@ -401,6 +518,53 @@ class _Authors:
             return self._by_id[message.id]
         candidates = self._by_content.get((message.role, message.text))
         return candidates.popleft() if candidates else None
+
+
+def pending_messages(
+    messages: Sequence[Message], transition: Transition, steps: Sequence[Step]
+) -> tuple[Message, ...]:
+    """Apply the changes of tasks that finished after the latest checkpoint, as `get_state` does."""
+    # LangGraph applies results by the paths of their tasks, whichever finished first.
+    order = [transition.input.id] if transition.input and transition.is_functional else []
+    order += map(_step_id, transition.tasks)
+    by_id = {step.id: step for step in steps}
+    result = list(messages)
+    for step in filter(None, map(by_id.get, order)):
+        edits = {message.id: message for message in step.messages if message.id}
+        result = _difference(result, [item for item in step.removed if item.id not in edits])
+        result = [edits.pop(message.id, message) for message in result]
+        result += [message for message in step.messages if not message.id or message.id in edits]
+    return tuple(result)
+
+
+def _difference(messages: Sequence[Message], others: Sequence[Message]) -> list[Message]:
+    """Return the messages that remain after taking away one for each of the others."""
+    counts, remaining = Counter(map(_fingerprint, others)), []
+    for message in messages:
+        counts[fingerprint := _fingerprint(message)] -= 1
+        if counts[fingerprint] < 0:
+            remaining.append(message)
+    return remaining
+
+
+def _pop_same(messages: list[Message], message: Message) -> Message | None:
+    """Remove and return the first of the messages that has the content of another."""
+    for index, candidate in enumerate(messages):
+        if content_of(candidate) == content_of(message):
+            return messages.pop(index)
+    return None
+
+
+def _is_inherited(message: Message, transition: Transition) -> bool:
+    # The subgraph's reducer may have given the message its id.
+    return bool(transition.inherited) and not transition.inherited.isdisjoint(
+        (_fingerprint(message), _fingerprint(message, ""))
+    )
+
+
+def _combined(writes: list[Any]) -> Any:
+    """Return a channel's only write, or else all of them: how they combine is up to its reducer."""
+    return writes[0] if len(writes) == 1 else writes
 
 
 def _is_unreadable(message: Message) -> bool:

@@ -1,10 +1,14 @@
 """Reads what `find_threads` needs to know about a thread beyond its attributes."""
 
+from typing import Any
+
 from statehouse._values.names import is_shortened
+from statehouse.conversations.clients import Client
 from statehouse.conversations.content import as_dict
+from statehouse.conversations.generations import readable_versions
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import Labels, ThreadStatus
-from statehouse.integrations.langgraph.decoder.graph import GraphReader, checkpoint_of
+from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, checkpoint_of
 from statehouse.integrations.langgraph.layout import (
     CHECKPOINTS,
     LARGE_METADATA,
@@ -31,12 +35,31 @@ async def labels(source: Source) -> Labels:
     for row in rows:
         graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, row.key)
         checkpoint = checkpoint_of(checkpoint_id, row)
-        metadata.append(checkpoint.metadata)
+        metadata.append(await metadata_of(source, graph.ns, checkpoint))
         tags += checkpoint.tags
-        if LARGE_METADATA in checkpoint.descriptors:
-            (large,) = await GraphReader(source, graph.ns).values([(checkpoint, LARGE_METADATA)])
-            metadata.append(as_dict(large))
     return Labels.of(metadata, tags)
+
+
+async def past_labels(client: Client, agent_id: str) -> list[Labels]:
+    """Return the labels of every checkpoint that the history has, oldest first.
+
+    They are empty for a checkpoint whose metadata cannot be read.
+    """
+    found = []
+    for row in await readable_versions(client, agent_id, CHECKPOINTS):
+        graph, checkpoint_id = GraphKeys.of_checkpoint(agent_id, row.key)
+        checkpoint = checkpoint_of(checkpoint_id, row)
+        metadata = await metadata_of(Source(client, agent_id, row.commit_ts), graph.ns, checkpoint)
+        found.append((checkpoint_id, Labels.of([metadata], checkpoint.tags)))
+    return [labels for _, labels in sorted(found, key=lambda item: item[0])]
+
+
+async def metadata_of(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:
+    """Return a checkpoint's metadata, including what is too large for its record."""
+    if LARGE_METADATA not in checkpoint.descriptors:
+        return checkpoint.metadata
+    (large,) = await GraphReader(source, path).values([(checkpoint, LARGE_METADATA)])
+    return checkpoint.metadata | as_dict(large)
 
 
 async def status(source: Source) -> ThreadStatus | None:

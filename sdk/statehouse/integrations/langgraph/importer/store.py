@@ -2,9 +2,11 @@
 
 import json
 from collections.abc import Iterator
+from decimal import Decimal
 from typing import Any
 
 from statehouse import AsyncStatehouse, ConflictError
+from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph.store_items import StoredItem, server_ttl, stored_form
@@ -49,7 +51,7 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
     namespace = tuple(prefix.split("."))
     agent_id, key = item_address(namespace, name)
     old = StoredItem(agent_id, await client.get_state(agent_id, key))
-    if old.row.exists and _is_same(old.value, value):
+    if old.row.exists and is_same(old.value, value):
         counts.present += 1
         return
     if old.row.exists and not old.details.get("imported"):
@@ -57,18 +59,26 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
     # A touch restarts the TTL that was written, so the remainder would shorten every later one.
     ttl = server_ttl(None if expires_at is None else ttl_minutes or remaining_minutes)
     try:
-        async with client.begin_transaction(actor=ACTOR, reason="import") as tx:
+        async with client.begin_transaction(actor=ACTOR, reason=IMPORT_REASON) as tx:
             tx.require(agent_id, key, version=old.row.version, unchanged_since=old.row.served_at)
             stored = stored_form(namespace, name, value, details)
             tx.put(agent_id, key, stored, ttl=ttl)
     except ConflictError:
         raise ValueError("another client wrote it during the import") from None
     copy = StoredItem(agent_id, await client.get_state(agent_id, key, at=tx.commit_ts))
-    if not (_is_same(copy.value, value) and details.items() <= copy.details.items()):
+    if not (is_same(copy.value, value) and details.items() <= copy.details.items()):
         raise ValueError("its copy differs from the source")
     counts.new += 1
 
 
-def _is_same(first: Any, second: Any) -> bool:
-    """Compare as JSON, where true is not 1."""
-    return json.dumps(first, sort_keys=True) == json.dumps(second, sort_keys=True)
+def is_same(first: Any, second: Any) -> bool:
+    """Compare as JSON, where true is not 1, and PostgreSQL writes 1e20 as an integer."""
+
+    def number(text: str) -> tuple[Decimal]:
+        return (Decimal(text),)
+
+    first, second = (
+        json.loads(json.dumps(value), parse_int=number, parse_float=number, parse_constant=str)
+        for value in (first, second)
+    )
+    return bool(first == second)

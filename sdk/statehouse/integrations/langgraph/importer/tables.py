@@ -81,7 +81,7 @@ class SaverTables:
             if self._has_blobs:
                 fields = self._with_blobs(graph, content, parent_id)
             else:
-                fields = _split(_serialized(kind, content), checkpoint_id)
+                fields = split_checkpoint(_serialized(kind, content), checkpoint_id)
             decoded_metadata = (
                 json.loads(metadata) if isinstance(metadata, bytes | str) else metadata or {}
             )
@@ -158,7 +158,7 @@ def _serialized(kind: str | None, data: bytes | str | None) -> Serialized:
     return Serialized(kind, data.encode() if isinstance(data, str) else bytes(data or b""))
 
 
-def _split(serialized: Serialized, checkpoint_id: str) -> dict[str, Any]:
+def split_checkpoint(serialized: Serialized, checkpoint_id: str) -> dict[str, Any]:
     """The fields of a SQLite checkpoint, with each channel's bytes as they were."""
     if serialized.kind in _SPLITTABLE_CODECS:
         decode, raw_map = _SPLITTABLE_CODECS[serialized.kind].decode, dict[str, msgspec.Raw]

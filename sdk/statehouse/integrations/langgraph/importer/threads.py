@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
+from statehouse.conversations.model import IMPORT_REASON
 from statehouse.conversations.tagging import Labels
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts
@@ -18,6 +19,7 @@ from statehouse.integrations.langgraph.layout import (
     ERROR,
     IMPORTED_NODE,
     INTERRUPT,
+    RESTORED_SEEDS,
     GraphKeys,
     StoredWrite,
     quoted,
@@ -115,7 +117,8 @@ class _ThreadCopier:
         rows = await self._client.scan_prefix(graph.thread, graph.channels, at=record.commit_ts)
         channels = read_channels(_CODEC, graph, record, rows)
         values = {name: value for name, (_, value) in channels.items()}
-        fields = {name: field for name, field in record.value.items() if name != "names"}
+        added = ("names", RESTORED_SEEDS)
+        fields = {name: field for name, field in record.value.items() if name not in added}
         is_equal = fields | {"values": {}} == checkpoint.record(_CODEC, {})
         if not is_equal or values != checkpoint.content["channel_values"]:
             advice = "; to replace it, delete the thread there and import again"
@@ -162,7 +165,7 @@ class _ThreadCopier:
             raise ValueError("Statehouse has different pending writes for it")
 
     def _begin(self, **metadata: Any) -> AsyncTransaction:
-        return self._client.begin_transaction(actor="langgraph", reason="import", **metadata)
+        return self._client.begin_transaction(actor="langgraph", reason=IMPORT_REASON, **metadata)
 
 
 async def _stored_writes(

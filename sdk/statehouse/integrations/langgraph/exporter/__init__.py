@@ -1,0 +1,1 @@
+"""Copies threads and store items to the tables of LangGraph's SQLite and PostgreSQL packages."""
