@@ -1,4 +1,1 @@
-"""Erases a customer's threads and memories, for the console and the CLI.
-
-See docs/design/data-lifecycle.md#forgetting-a-customer.
-"""
+"""Erases a customer's threads and memories, for the console and the CLI. Start at `procedure`."""

@@ -1,13 +1,15 @@
 """What to forget, and the report of what is erased and what remains."""
 
 import json
-from collections.abc import Callable
-from dataclasses import dataclass
+import unicodedata
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
+from urllib.parse import unquote
 
+from statehouse.config import user_metadata
 from statehouse.conversations.filters import ThreadFilter
-from statehouse.conversations.tagging import Labels
 from statehouse.errors import InvalidRequestError
 from statehouse.integrations.langgraph import store_layout
 from statehouse.models.state import Model
@@ -15,28 +17,45 @@ from statehouse.models.state import Model
 Progress = Callable[[str], object]
 """Receives a line of text that replaces the previous one."""
 
+Kind = Literal["thread", "memory", "agent", "copy"]
+State = Literal["selected", "erased", "proposed", "shared", "kept", "failed"]
+
 LIMITS: Final = (
-    "This covers what you may read in this namespace. Names, reasons, backups, and text that your"
-    " application copied to other threads are not erased."
+    "This covers one namespace. Names, reasons, backups, and text that your application copied"
+    " elsewhere are not erased."
 )
+UNREADABLE: Final = "you may not read every agent in this namespace, so data may have been missed"
+
+LOST_WRITERS: Final = (
+    "retention may have removed threads of this customer whose memories name no user; search for"
+    " those by checking a text"
+)
+
+_CHECK_CHARS_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A customer's data.
+    """A customer's data, and the operator's decisions about it.
 
     Attributes:
         filter: The threads. If it is empty, no thread is selected.
-        memories: A namespace of the LangGraph store, with those below it. Empty for none.
+        memories: Names of namespaces or items of the LangGraph store.
         include_shared: Whether to erase the threads that are shared with someone else.
+        erase: The names or groups of the proposals that are accepted.
+        keep: The names or groups of the proposals and shared threads that are declined.
+        checks: Texts that must no longer occur. They are sent only to the node's search.
 
     Raises:
         InvalidRequestError: It selects nothing, or does not identify a customer.
     """
 
     filter: ThreadFilter
-    memories: store_layout.Namespace = ()
+    memories: tuple[str, ...] = ()
     include_shared: bool = False
+    erase: frozenset[str] = frozenset()
+    keep: frozenset[str] = frozenset()
+    checks: tuple[str, ...] = field(default=(), repr=False)
 
     def __post_init__(self) -> None:
         values = [*self.filter.metadata.values(), *self.filter.tag]
@@ -45,83 +64,252 @@ class Request:
                 "say whom to forget, with metadata such as user_id=u217 or a tag, and no empty"
                 " value; nothing was erased"
             )
-        if not store_layout.has_own_prefix(self.memories):
+        # With an unset shell variable, memories/$USER_ID would select everyone's memories.
+        if not all(all(name.split("/")) for name in self.memories):
             raise InvalidRequestError(
-                "that memory namespace is too long to be told apart from others, so nothing was"
-                " erased; erase its memories one by one"
+                "the name of a memory is empty or has an empty part; nothing was erased"
+            )
+        if both := self.erase & self.keep:
+            raise InvalidRequestError(f"{min(both)} cannot be both erased and kept")
+        if not all(_letters(text) and len(text) <= _CHECK_CHARS_MAX for text in self.checks):
+            raise InvalidRequestError(
+                f"a text to check needs a letter or digit, and at most {_CHECK_CHARS_MAX}"
+                " characters; nothing was erased"
             )
 
     @property
-    def labels(self) -> Labels:
-        """The filter's metadata and tags."""
-        return Labels.of([self.filter.metadata], self.filter.tag)
+    def user(self) -> dict[str, str]:
+        """The conditions of the filter that name a user."""
+        names = user_metadata()
+        return {name: value for name, value in self.filter.metadata.items() if name in names}
+
+    @property
+    def identity(self) -> dict[str, str]:
+        """The conditions that identify the customer: the user, or else all metadata."""
+        return self.user or self.filter.metadata
 
     @property
     def run_id(self) -> str:
-        """Marks the erasures, so that a later attempt recognizes them. It is never erased."""
-        labels = json.dumps([sorted(self.filter.where), sorted(self.filter.tag)])
-        return f"forget-{sha256(labels.encode()).hexdigest()[:16]}"
+        """Marks the erasures if `is_marked`, so that a later attempt recognizes them."""
+        conditions = self.filter.query() or {"memories": sorted(self.memories)}
+        labels = [sorted(conditions.pop(name, ())) for name in ("where", "tag")]
+        digest = sha256(json.dumps([*labels, *conditions.items()]).encode()).hexdigest()
+        return f"forget-{digest[:16]}"
 
-    def covers(self, agent_id: str, key: str) -> bool:
-        """Return whether a key is in the selected memory namespace."""
-        return (
-            bool(self.memories)
-            and agent_id == store_layout.agent_of(self.memories)
-            and key.startswith(store_layout.key_prefix(self.memories))
-        )
+    @property
+    def is_marked(self) -> bool:
+        """False if `run_id`, which is never erased, would be a hash of one of `checks`."""
+        hashed = [str(self.filter)] if self.filter else map(unquote, self.memories)
+        return not any(map(self.mentions_check, hashed))
+
+    def mentions_check(self, text: str) -> bool:
+        """Return whether a text contains one of `checks`, whatever its case and punctuation."""
+        return any(_letters(check) in _letters(text) for check in self.checks)
+
+    def check_reason(self, reason: str, actor: str) -> None:
+        """Raise InvalidRequestError if the erasures would themselves store one of `checks`."""
+        if self.mentions_check(reason) or self.mentions_check(actor):
+            raise InvalidRequestError(
+                "the reason and the actor are kept permanently, so they must not contain a text to"
+                " check; nothing was erased"
+            )
 
 
-@dataclass(frozen=True, slots=True)
-class Remainder(Model):
-    """Something that may hold the customer's data, and is not erased.
+def _letters(text: str) -> str:
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", text).casefold()))
 
-    Attributes:
-        kind: `thread` if it matches the filter, `memory` if a thread wrote it, or else `copy`.
-        agent_id: Its agent.
-        key: Its key, or empty for the whole agent.
-        advice: Why it remains, and what to do.
-    """
 
-    kind: str
+class Address(NamedTuple):
+    """An agent, or in it one key, the keys with a prefix, or one of several conversations."""
+
     agent_id: str
-    key: str
-    advice: str
+    key: str = ""
+    prefix: str = ""
+    path: str = ""
 
     @property
     def name(self) -> str:
         """Its name in the console and the CLI."""
-        return store_layout.memory_name(self.agent_id, self.key) if self.key else self.agent_id
+        if self.key:
+            return store_layout.memory_name(self.agent_id, self.key)
+        if self.agent_id.startswith(store_layout.AGENTS):
+            labels, _ = store_layout.item_names(self.agent_id, f"{self.prefix}:", {})
+            return store_layout.namespace_name(labels)
+        return "/".join(filter(None, (self.agent_id, self.prefix, self.path)))
+
+    def contains(self, other: "Address") -> bool:
+        """Return whether erasing this erases the other too."""
+        if self.key or self.path:
+            return self == other
+        return self.agent_id == other.agent_id and (other.key or other.prefix).startswith(
+            self.prefix
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class Report(Model):
+class Item:
+    """Something that holds, or may hold, the customer's data.
+
+    Attributes:
+        kind: `agent` if it has the customer's attributes but is no thread, and `copy` if a fork or
+            a merge may have copied values to or from it.
+        address: Where it is stored.
+        why: Why it is proposed, or why it is not erased.
+        group: The customer's memory namespace that it is in, if any. One decision covers a group.
+        state: `selected` if it is yet to be erased. `proposed` and `shared` await a decision.
+        forks: The agents in which the same keys are erased with it.
+        key_count: The keys that have a value at some point in history, also in those forks.
+    """
+
+    kind: Kind
+    address: Address
+    why: str = ""
+    group: str = ""
+    state: State = "selected"
+    forks: tuple[str, ...] = ()
+    key_count: int = 0
+
+    @property
+    def name(self) -> str:
+        """Its name in the console and the CLI."""
+        return self.address.name
+
+    def contains(self, other: Address) -> bool:
+        """Return whether erasing this item erases an address too."""
+        agents = (self.address.agent_id, *self.forks)
+        return other.agent_id in agents and self.address._replace(agent_id=other.agent_id).contains(
+            other
+        )
+
+    def becomes(self, state: State, why: str | None = None) -> "Item":
+        """Return the item in another state."""
+        return replace(self, state=state, why=self.why if why is None else why)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields that are set, as a JSON-compatible dict."""
+        fields = {"name": self.name, "kind": self.kind, **self.address._asdict()}
+        details = {"why": self.why, "group": self.group, "forks": list(self.forks)}
+        return {name: value for name, value in (fields | details).items() if value}
+
+
+@dataclass(frozen=True, slots=True)
+class Finding(Model):
+    """A thread, memory or agent in which a checked text remains.
+
+    Attributes:
+        name: Its name, which may itself contain the text.
+        agent_id: Its agent.
+        key: The key of a memory. Empty for anything else.
+        places: Where the text is, in words.
+        texts: Which of the texts are there, counted from 1.
+    """
+
+    name: str
+    agent_id: str
+    key: str
+    places: tuple[str, ...]
+    texts: tuple[int, ...]
+
+    @property
+    def summary(self) -> str:
+        """Says what is where, without quoting it."""
+        return f"text {', '.join(map(str, self.texts))} is in {', '.join(self.places)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Check(Model):
+    """The result of searching all history for the request's texts.
+
+    Attributes:
+        findings: Where they remain.
+        encrypted: The versions that could not be searched, being encrypted or compressed.
+        embedded: The versions that were searched, except for images or other binary data in them.
+        is_limited: Whether the caller may not read every agent.
+    """
+
+    findings: tuple[Finding, ...]
+    encrypted: int
+    embedded: int
+    is_limited: bool
+
+    @property
+    def summary(self) -> str:
+        """Says what was searched, and the result."""
+        scope = "what you may read" if self.is_limited else "all history"
+        scope += f", except {self.encrypted:,} encrypted value(s)" if self.encrypted else ""
+        result = f"found in {len(self.findings):,} place(s)" if self.findings else "not found"
+        binary = f" Images and other binary data in {self.embedded:,} value(s) were not searched."
+        return f"Searched {scope}: {result}.{binary if self.embedded else ''}"
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
     """The state of a request, as read from the cluster.
 
     Attributes:
-        threads: The agents of the threads that are yet to be erased.
-        forks: Their other forks, which are erased with them.
-        memory_count: The memories that are yet to be erased, including deleted ones.
-        erased: The threads and forks that this or an earlier attempt erased, and that are empty.
-        remaining: What the request leaves.
-        incomplete: Whether `remaining` may lack copies: there are too many, or some are unreadable.
+        request: The request.
+        items: All that was found, in the order in which it was found.
+        unknown: Why something may be missing from `items`.
+        check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
     """
 
-    threads: tuple[str, ...]
-    forks: tuple[str, ...]
-    memory_count: int
-    erased: tuple[str, ...]
-    remaining: tuple[Remainder, ...]
-    incomplete: bool
+    request: Request
+    items: tuple[Item, ...]
+    unknown: tuple[str, ...] = ()
+    check: Check | None = None
     waiting: tuple[str, ...] = ()
 
+    def having(self, *states: State) -> list[Item]:
+        """Return the items in some states."""
+        return [item for item in self.items if item.state in states]
+
+    def groups(self, *states: State) -> dict[str, list[Item]]:
+        """Return the items in some states, by the name that decides about them together."""
+        groups: dict[str, list[Item]] = {}
+        for item in self.having(*states):
+            groups.setdefault(item.group or item.name, []).append(item)
+        return groups
+
     @property
-    def is_erased(self) -> bool:
-        """After `forget`: whether no matching thread or selected memory is left on any disk."""
-        has_thread = self.threads or any(item.kind == "thread" for item in self.remaining)
-        return not (has_thread or self.memory_count or self.waiting)
+    def check_summary(self) -> str:
+        """Says which search was made, if any."""
+        return self.check.summary if self.check else "No text was searched."
+
+    @property
+    def problems(self) -> list[str]:
+        """After `forget`: why the request is not complete. Empty if it is."""
+        return list(self._problems())
+
+    def _problems(self) -> Iterator[str]:
+        chosen = self.having("selected", "erased", "failed")
+        has_thread = self.having("shared") or any(item.kind == "thread" for item in chosen)
+        if self.request.filter and not has_thread and not (chosen and self.check):
+            yield (
+                f"no thread matches {self.request.filter}; check the filter"
+                if self.request.is_marked
+                else "no thread matches. The filter has a checked text, so it is not recorded, and"
+                " an earlier erasure cannot be told from a mistyped filter"
+            )
+        if count := len(self.having("selected")):
+            yield f"{count:,} item(s) were written after the preview; repeat the request"
+        if count := len(self.having("failed")):
+            yield f"{count:,} item(s) could not be erased"
+        if count := len(self.having("proposed", "shared")):
+            yield f"{count:,} proposal(s) or shared thread(s) are undecided"
+        if self.waiting:
+            yield f"the disks of {', '.join(self.waiting)} are not yet purged"
+        if self.check and self.check.findings:
+            yield "a checked text remains"
+        if self.check and self.check.encrypted:
+            yield "encrypted values could not be checked"
+        yield from self.unknown
 
     def to_dict(self) -> dict[str, Any]:
-        """Return all fields as a JSON-compatible dict, with the name of each remainder."""
-        remaining = [item.to_dict() | {"name": item.name} for item in self.remaining]
-        return Model.to_dict(self) | {"remaining": remaining}
+        """Return a JSON-compatible dict, with a list of items for each state."""
+        states: tuple[State, ...] = ("selected", "erased", "proposed", "shared", "kept", "failed")
+        return {state: [item.to_dict() for item in self.having(state)] for state in states} | {
+            "unknown": list(self.unknown),
+            "check": self.check and self.check.to_dict(),
+            "waiting": list(self.waiting),
+        }

@@ -1,29 +1,89 @@
-"""Previews, erases and verifies. All state is in the cluster, so any attempt can be repeated."""
+"""Forgets a customer: plans, erases, plans again, and searches for what is left.
 
-from collections.abc import Collection, Iterable
+Theory of operation
+
+A *plan* (`plan.py`) reads the cluster and gives every item that it finds one state:
+
+    selected ---------------> erased, or failed
+       ^  ^
+       |  '-- shared ---.     a thread that had several users
+       '----- proposed -+---> kept
+
+Only what is certain is *selected*: the threads that ever had the user (`threads.py`), and the
+memories that the operator names. What is merely likely is *proposed*: memories with the customer's
+id in their name, what the selected threads wrote, the threads that wrote the selected memories
+(`memories.py`), and the copies that forks and merges made. Only the operator moves an item out of
+`proposed` or `shared`. An accepted proposal is selected, so the plan follows its writes in turn,
+until nothing new appears.
+
+`forget` erases the selected items that the operator saw in a preview. Its report does not come from
+that work. It is a second plan, in which the node reads back each erasure, and in which anything
+that was missed or written meanwhile is still `selected`. Both plans share their blind spots, so the
+*check* (`check.py`) uses neither: it searches every stored version for texts that the operator
+knows. `Report.problems` is the only definition of success.
+
+There is no job record. An erasure destroys the attributes by which its thread was found, but its
+own commit stays, and carries a hash of the selection as its `run_id` (`attempts.py`). The metadata
+that links threads and memories stays too. So a repeat after a crash, or after success, finds the
+same items, and makes the same proposals. The exception is a selection that has a checked text,
+which must enter no hash.
+
+Whatever has to look at all agents is a query in the node. The number of calls depends only on the
+customer's own data. See docs/design/data-lifecycle.md#forgetting-a-customer.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
-from statehouse._forget.model import Progress, Remainder, Report, Request
-from statehouse._forget.selection import WHOLE_THREAD, Selection, select
-from statehouse._forget.writes import find_writes
+from statehouse._forget.attempts import PART, Erased, extra_of
+from statehouse._forget.check import check
+from statehouse._forget.model import UNREADABLE, Address, Item, Progress, Report, Request
+from statehouse._forget.plan import Plan, erase_arguments
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
-from statehouse.integrations.langgraph import store_layout
+from statehouse.errors import (
+    InvalidRequestError,
+    ManagedKeyError,
+    NotFoundError,
+    PermissionDeniedError,
+)
 from statehouse.models.retention import ErasureStatus
+
+ERASING: Final = "Erasing"
+"""Begins the progress of each erasure. Nothing is erased before the first."""
 
 
 @for_both_clients
-async def preview(client: Client, request: Request, now: datetime, progress: Progress) -> Report:
-    """Report what `forget` would erase and leave. Ages in the filter count back from `now`.
+async def preview(
+    client: Client, request: Request, now: datetime, progress: Progress, *, search: bool = False
+) -> Report:
+    """Report what `forget` would erase and leave.
+
+    Args:
+        client: The client.
+        request: What to forget.
+        now: Ages in the filter count back from this time.
+        progress: Receives the current step.
+        search: Whether to search for the request's texts, in what would remain.
 
     Raises:
-        InvalidRequestError: The customer's own memory namespace is directly below the chosen one.
-        NotFoundError: The memory namespace never existed.
+        InvalidRequestError: A decision contradicts the plan, or a named memory namespace is above
+            the customer's own.
+        NotFoundError: A named memory never existed.
     """
     client = client.with_options(stale=False)
-    return await _report(client, request, await select(client, request, now, progress), progress)
+    plan = Plan(client, request, progress)
+    report = await plan.read(now)
+    _check_decisions(report)
+    if not search:
+        return report
+    items = report.having("selected")
+    parts = [
+        replace(item, address=address) for item in items for address in _parts(plan, item, items)
+    ]
+    return await _with_check(client, report, progress, parts)
 
 
 @for_both_clients
@@ -33,154 +93,139 @@ async def forget(
     now: datetime,
     progress: Progress,
     *,
-    confirmed: Collection[str],
+    confirmed: Collection[str] | None,
     wait_s: float,
     actor: str,
     reason: str,
 ) -> Report:
-    """Erase the threads and then the memories, and read back what is left.
+    """Erase what is selected, and read back what is left.
 
     Args:
         client: The client.
         request: What to forget.
         now: Ages in the filter count back from this time.
         progress: Receives the current step.
-        confirmed: The `threads` of the preview. No others are erased, except their forks.
+        confirmed: The names of the items that the operator saw. No others are erased, except their
+            forks. None stands for all that is selected.
         wait_s: How long to wait for all members to clear their disks.
         actor: Stored with each erasure.
         reason: Stored with each erasure, and never erased.
 
     Raises:
-        NotFoundError: The memory namespace never existed. Nothing was erased.
+        InvalidRequestError: As for `preview`, or the reason has a text to check.
         StatehouseError: Another call failed. Repeating the request continues it.
     """
+    request.check_reason(reason, actor)
     client = client.with_options(stale=False)
-    await _memory_plan(client, request)
-    before = await select(client, request, now, progress)
-    threads = [agent_id for agent_id in before.planned if agent_id in confirmed]
-    # An earlier attempt may have ended before the disks were cleared. Repeating its last erasure
-    # waits for that.
-    scopes = [{"agent_id": agent_id, **WHOLE_THREAD} for agent_id in threads or before.erased[-1:]]
-    scopes += [_memory_scope(request)] if request.memories else []
-    metadata = {"actor": actor, "reason": reason, "run_id": request.run_id}
-    denials, waiting = await _erase(
-        client, [scope | metadata for scope in scopes], wait_s, progress
+    run_id = request.run_id if request.is_marked else ""
+    metadata = {"actor": actor, "reason": reason, "run_id": run_id}
+    plan = Plan(client, request, progress)
+    before = await plan.read(now)
+    _check_decisions(before)
+    items = [x for x in before.having("selected") if confirmed is None or x.name in confirmed]
+    erased, failures = await _erase(client, plan, items, metadata, progress)
+    waiting = await _wait_for_disks(
+        client, [*before.having("erased"), *(x.item for x in erased)], metadata, wait_s, progress
     )
 
-    after = await select(client, request, now, lambda step: progress(f"Verifying. {step}"))
-    for agent_id in list(after.planned):
-        del after.planned[agent_id]
-        advice = "it was written after the preview; repeat the request to erase it"
-        after.kept.append(Remainder("thread", agent_id, "", denials.get(agent_id, advice)))
-    known = {*after.erased, *(item.agent_id for item in after.kept)}
-    after.erased += [agent_id for agent_id in threads if agent_id not in known]
-    report = await _report(client, request, after, lambda step: progress(f"Verifying. {step}"))
-    if report.memory_count:
-        agent_id = store_layout.agent_of(request.memories)
-        advice = "memories were written during the erasure; repeat the request to erase them"
-        memories = Remainder("memory", agent_id, "", denials.get(agent_id, advice))
-        report = replace(report, remaining=(memories, *report.remaining))
-    return replace(report, waiting=waiting)
+    after = await Plan(client, request, lambda step: progress(f"Verifying. {step}")).read(
+        now, erased
+    )
+    items = [
+        item.becomes("failed", failures[item.address]) if item.address in failures else item
+        for item in after.items
+    ]
+    return await _with_check(
+        client, replace(after, items=tuple(items), waiting=waiting), progress, []
+    )
+
+
+def _check_decisions(report: Report) -> None:
+    """Reject a decision that would have no effect, since the operator relies on it."""
+    names = {name for item in report.items for name in (item.name, item.group, *item.forks)}
+    erased = [
+        f"{item.name}/" for item in report.having("selected", "erased") if item.kind == "memory"
+    ]
+    for name in sorted(report.request.erase - names):
+        if not any(f"{name}/".startswith(x) or x.startswith(f"{name}/") for x in erased):
+            raise InvalidRequestError(f"{name} is not proposed, so nothing was erased")
+    kept = report.having("kept")
+    others = report.request.keep - {name for item in kept for name in (item.name, item.group)}
+    for item in report.having("selected"):
+        lost = [other.name for other in kept if item.contains(other.address)]
+        lost += [
+            name
+            for name in sorted(others)
+            if name in (item.name, *item.forks)
+            or (item.kind == "memory" and not item.address.key and name.startswith(f"{item.name}/"))
+        ]
+        if lost:
+            raise InvalidRequestError(
+                f"{lost[0]} cannot be kept, because {item.name} is selected; nothing was erased"
+            )
 
 
 async def _erase(
-    client: Client, erasures: list[dict[str, Any]], wait_s: float, progress: Progress
-) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return why agents could not be erased, and the members that have not cleared their disks."""
+    client: Client, plan: Plan, items: list[Item], metadata: dict[str, Any], progress: Progress
+) -> tuple[list[Erased], dict[Address, str]]:
+    """Return what was erased, and why the other items could not be."""
 
-    def show_waiting(status: ErasureStatus) -> None:
+    async def erase(**arguments: Any) -> ErasureStatus:
+        return await resolved(client.erase(**arguments, **metadata, timeout=0))
+
+    erased, failures = [], {}
+    # Last found first: after an interruption, what led to an item is still there.
+    for number, item in enumerate(reversed(items), 1):
+        progress(f"{ERASING} {number:,} of {len(items):,}")
+        try:
+            for address in _parts(plan, item, items)[:-1]:
+                await erase(**erase_arguments(replace(item, address=address)), extra=PART)
+            status = await erase(**erase_arguments(item), extra=extra_of(item))
+        except (PermissionDeniedError, ManagedKeyError) as error:
+            failures[item.address] = str(error)
+            continue
+        erased += [
+            Erased(Item(item.kind, item.address._replace(agent_id=part.agent)), part.commit_ts)
+            for part in (*status.forks, status)
+        ]
+    return erased, failures
+
+
+def _parts(plan: Plan, item: Item, items: list[Item]) -> list[Address]:
+    """Return an item's keys. Those of a conversation end with the one that leads to the others."""
+    agent_id, _, _, path = item.address
+    if not path:
+        return [item.address]
+    together = {other.address.path for other in items if other.address.agent_id == agent_id}
+    store = plan.threads.stores[agent_id]
+    return [Address(agent_id, *keys) for keys in store.keys_of(path, together)]
+
+
+async def _wait_for_disks(
+    client: Client, erased: list[Item], metadata: dict[str, Any], wait_s: float, progress: Progress
+) -> tuple[str, ...]:
+    """Return the members that have not cleared their disks, also of earlier attempts.
+
+    A member that has cleared an erasure has cleared all earlier ones. This one covers no value, so
+    it is harmless even if the item's name has been reused.
+    """
+
+    def show(status: ErasureStatus) -> None:
         progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
-    denials: dict[str, str] = {}
-    unconfirmed = None
-    for number, arguments in enumerate(erasures, 1):
-        progress(f"Erasing {number:,} of {len(erasures):,}")
-        try:
-            status = await resolved(client.erase(**arguments, timeout=0))
-        except PermissionDeniedError as error:
-            denials[arguments["agent_id"]] = str(error)
-        else:
-            unconfirmed = arguments if status.waiting else None
-    if unconfirmed is None:
-        return denials, ()
-    # A member that has cleared an erasure has cleared all earlier ones.
-    status = await resolved(client.erase(**unconfirmed, timeout=wait_s, on_progress=show_waiting))
-    return denials, status.waiting
+    for item in reversed(erased):
+        arguments = erase_arguments(item) | metadata
+        arguments.update(before=1, forks=False, remove=False, timeout=wait_s, on_progress=show)
+        with suppress(NotFoundError):  # It was erased so long ago that retention removed its name.
+            return (await resolved(client.erase(**arguments))).waiting
+    return ()
 
 
-async def _report(
-    client: Client, request: Request, selection: Selection, progress: Progress
+async def _with_check(
+    client: Client, report: Report, progress: Progress, assume_erased: list[Item]
 ) -> Report:
-    plans, kept, erased = list(selection.planned.values()), list(selection.kept), []
-    forks = {fork.agent for plan in plans for fork in plan.forks} - selection.planned.keys()
-    for number, agent_id in enumerate(selection.erased, 1):
-        progress(f"Checking erased thread {number:,} of {len(selection.erased):,}")
-        plans.append(await resolved(client.erase(agent_id, everything=True, dry_run=True)))
-        if plans[-1].key_count:
-            advice = "it was written again after its erasure; check it, and erase it"
-            kept.append(Remainder("thread", agent_id, "", advice))
-        else:
-            erased.append(agent_id)
-    threads = {*selection.planned, *forks, *selection.erased, *(item.agent_id for item in kept)}
-    memories = await _memory_plan(client, request)
-    plans += memories
-    forks |= {fork.agent for plan in memories for fork in plan.forks if fork.key_count}
-    writes = await find_writes(client, threads, progress)
-    written = [
-        Remainder("memory", *address, f"thread {thread} wrote it; check it, and erase it")
-        for address, thread in sorted(writes.writers.items())
-        if not request.covers(*address)
-    ]
-    return Report(
-        threads=tuple(selection.planned),
-        forks=tuple(sorted(forks - set(erased))),
-        memory_count=sum(part.key_count for plan in memories for part in (plan, *plan.forks)),
-        erased=tuple(erased),
-        remaining=(*kept, *written, *_copies(plans, threads)),
-        incomplete=writes.incomplete or any(plan.incomplete for plan in plans),
-    )
-
-
-def _copies(plans: Iterable[ErasureStatus], threads: Collection[str]) -> Iterable[Remainder]:
-    return {
-        copy.agent: Remainder(
-            "copy", copy.agent, "", f"{copy.relation} of {plan.agent}: {copy.advice}"
-        )
-        for plan in plans
-        for copy in plan.remaining
-        if copy.agent not in threads
-    }.values()
-
-
-def _memory_scope(request: Request) -> dict[str, Any]:
-    """A prefix ends with a slash, which no label in a key contains, so `u1` excludes `u10`."""
-    prefix = store_layout.key_prefix(request.memories)
-    agent_id = store_layout.agent_of(request.memories)
-    return {"agent_id": agent_id, "prefix": prefix, "everything": not prefix, "forks": True}
-
-
-async def _memory_plan(client: Client, request: Request) -> list[ErasureStatus]:
-    if not request.memories:
-        return []
-    await _check_not_a_parent(client, request)
-    try:
-        return [await resolved(client.erase(**_memory_scope(request), dry_run=True))]
-    except NotFoundError:
-        raise NotFoundError(
-            f"there is no memory namespace {store_layout.namespace_name(request.memories)}; check"
-            " its name, or leave it out"
-        ) from None
-
-
-async def _check_not_a_parent(client: Client, request: Request) -> None:
-    """Reject `memories` where `memories/u217` is meant: the other customers are below it too."""
-    values = request.filter.metadata.values()
-    if any(value in request.memories for value in values):
-        return
-    for own in ((*request.memories, value) for value in values):
-        agent_id, prefix = store_layout.agent_of(own), store_layout.key_prefix(own)
-        if await resolved(client.list_keys(agent_id, prefix=prefix, limit=1)):
-            raise InvalidRequestError(
-                f"{store_layout.namespace_name(request.memories)} may hold other customers'"
-                f" memories, so nothing was erased; choose {store_layout.namespace_name(own)}"
-            )
+    if not report.request.checks:
+        return report
+    result = await check(client, report.request.checks, progress, assume_erased)
+    unknown = dict.fromkeys([*report.unknown, *([UNREADABLE] if result.is_limited else [])])
+    return replace(report, check=result, unknown=tuple(unknown))

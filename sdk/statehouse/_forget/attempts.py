@@ -1,0 +1,46 @@
+"""Marks the erasures of a request, and reads back those of its earlier attempts."""
+
+from typing import Final, NamedTuple, cast, get_args
+
+from statehouse._forget.model import Address, Item, Kind, Request
+from statehouse.conversations.clients import Client, each
+from statehouse.integrations.langgraph import store_layout
+from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_conversation_id
+from statehouse.models.events import ErasureChange
+
+_KIND: Final = "forget"
+PART: Final = {_KIND: "part"}
+"""The `extra` of an erasure that does not complete an item."""
+
+
+class Erased(NamedTuple):
+    """An item, and the commit that erased it."""
+
+    item: Item
+    commit_ts: int
+
+
+def extra_of(item: Item) -> dict[str, str]:
+    """Return the `extra` of the erasure that completes an item."""
+    return {_KIND: item.kind}
+
+
+async def earlier_erasures(client: Client, request: Request) -> list[Erased]:
+    """Return what the request has erased, oldest first. Needs read access to the namespace."""
+    erased = []
+    async for event in each(client.replay(run_id=request.run_id, preview_bytes=0)):
+        for operation in event.operations:
+            change = operation.system_change
+            if isinstance(change, ErasureChange) and not change.before:
+                address = Address(operation.agent_id, change.key, change.prefix)
+                kind = event.metadata.extra.get(_KIND) or _kind_in_0_3(address)
+                if kind == "thread" and change.key.startswith(PYDANTIC_RECORDS):
+                    address = Address(address.agent_id, path=pydantic_conversation_id(change.key))
+                if kind in get_args(Kind):
+                    erased.append(Erased(Item(cast("Kind", kind), address), event.commit_ts))
+    return erased
+
+
+def _kind_in_0_3(address: Address) -> Kind:
+    is_memory = address.prefix or address.agent_id.startswith(store_layout.AGENTS)
+    return "memory" if is_memory else "thread"
