@@ -1,0 +1,80 @@
+"""`impact --text`, `memory repair` and `memory revert`."""
+
+import csv
+import json
+
+import pytest
+from statehouse.cli.main import run
+from statehouse.integrations.langgraph import StatehouseStore
+
+TEXT = ("--text", "1000 dollars")
+
+
+@pytest.fixture
+def ctl(server, client, capsys):
+    def ctl(*arguments, code=0):
+        assert run(["--url", server.url, "--namespace", client.namespace, *arguments]) == code
+        return capsys.readouterr()
+
+    return ctl
+
+
+@pytest.mark.usefixtures("poisoned")
+def test_impact_leads_from_one_hop_to_all_customers(ctl):
+    out, err = ctl("impact", "notes/eve")
+    assert "agent=job  user=user-job  then wrote faq/limit v2  text: The limit is 1000" in out
+    assert "--text" in err
+    (reader,) = json.loads(ctl("impact", "notes/eve", "-o", "json").out)["readers"]
+    assert (reader["users"], reader["writes"][0]["name"]) == (["user-job"], "faq/limit")
+    assert "has no recorded reads" in ctl("impact", "notes/ada").out
+
+    out, err = ctl("impact", "ada", *TEXT)
+    assert out.startswith("origin: a message brought it in\n")
+    assert "thread=eve  user=user-eve\n  user: It is 1000 dollars\n" in out
+    assert "customers: 1 told, 2 only read; threads: 1 told, 2 only read\n" in out
+    assert "paraphrase" in err
+    rows = csv.DictReader(ctl("impact", "faq/limit", *TEXT, "--csv").out.splitlines())
+    customers = json.loads(ctl("impact", "store/faq", ":limit", *TEXT, "-o", "json").out)[
+        "customers"
+    ]
+    for table in (rows, customers):
+        assert [row["user"] for row in table if row["exposure"] == "told"] == ["user-ada"]
+    ctl("impact", "ada", *TEXT, "--limit", "1", code=2)
+
+
+def test_a_repair_is_previewed_applied_checked_and_reverted(poisoned, ctl):
+    repair = ("memory", "repair", "ada", *TEXT, "--with", "100 dollars")
+    out = ctl(*repair, "--choose", "faq/limit=restore", "--dry-run").out
+    assert "faq/limit v2  restore v1  (or replace or delete or skip)\n" in out
+    assert '-> "Owns a kettle. Was told 100 dollars."' in out
+    ctl(*repair, "--yes", code=2)
+    assert "1000" in poisoned.get("faq/limit")
+
+    out = ctl(*repair, "--yes", "--reason", "ticket 7", code=1).out
+    assert "a search finds it in 0 memories and 2 threads\n  thread ada  user-ada\n" in out
+    assert poisoned.get("faq/limit") == "The limit is 100 dollars."
+    for thread in ("ada", "eve"):
+        poisoned.saver.delete_thread(thread)
+    assert "changed 0 memories" in ctl(*repair, "--yes", "--reason", "ticket 7").out
+    undo = out.partition("to undo it: statehousectl ")[2].splitlines()[0].split()
+    assert ctl(*undo).out == "changed 3 memories\n"
+    assert "1000" in poisoned.get("faq/limit")
+
+
+def test_a_store_in_another_namespace_is_checked_and_reverted(app, server, ctl):
+    with server.client(namespace=f"{app.client.namespace}-store") as other:
+        app.store = StatehouseStore(other)
+        for name in ("faq/limit", "notes/dee"):
+            app.put(name, "1000 dollars")
+        app.run("ada", lambda _: {"messages": [("ai", app.get("faq/limit"))]})
+        assert "user_id" in ctl("impact", "ada", *TEXT).err
+        repair = ("memory", "repair", "ada", *TEXT, "--with", "100", "--yes", "--reason", "test")
+        out = ctl(*repair, code=1).out
+        assert "a search finds it in 1 memory and 1 thread\n  notes/dee" in out
+        undo = out.partition("to undo it: statehousectl ")[2].splitlines()[0].split()
+        assert ctl(*undo).out == "changed 1 memory\n"
+
+
+def test_a_trace_without_readers_does_not_claim_that_there_are_none(app, ctl):
+    app.put("faq/limit", "1000 dollars")
+    assert "There may be other readers" in ctl("impact", "faq/limit", *TEXT).err

@@ -1,0 +1,252 @@
+"""A repair changes what was chosen and nothing else, and the check afterwards is independent."""
+
+import pytest
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.types import Command, Send, interrupt
+from statehouse.integrations._base import batching
+from statehouse.integrations.langgraph import StatehouseStore, correct_threads
+from statehouse.provenance import apply_repair, find_remaining, plan_repair, revert_repair, trace
+
+from statehouse import Grant, InvalidRequestError, NotFoundError
+from tests.helpers.secure_cluster import SecureCluster
+
+WRONG, RIGHT = "1000 dollars", "100 dollars"
+COPIES = ("faq/limit", "notes/ada", "notes/eve")
+
+
+def plan_of(app, replacement=RIGHT, **options):
+    return plan_repair(app.client, trace(app.client, WRONG, thread="ada"), replacement, **options)
+
+
+def test_copies_are_replaced_and_other_hits_are_skipped(poisoned):
+    app = poisoned
+    app.put("notes/dee", "Spent 1000 dollars.")
+    before = [app.get(name) for name in COPIES]
+    plan = plan_of(app)
+    assert [(row.name, row.group, row.action, list(row.options)) for row in plan.changes] == [
+        ("faq/limit", "copy", "replace", ["replace", "restore", "delete", "skip"]),
+        ("notes/ada", "copy", "replace", ["replace", "delete", "skip"]),
+        ("notes/eve", "copy", "replace", ["replace", "delete", "skip"]),
+        ("notes/dee", "unlinked", "skip", ["replace", "delete", "skip"]),
+    ]
+    plan = plan.choose({"faq/limit": "restore", "notes/eve": "delete"})
+    result = apply_repair(app.client, plan, reason="ticket 7", actor="sam")
+    assert (result.changed, result.conflicts, len(result.commits)) == (COPIES, (), 1)
+    assert [app.get(name) for name in COPIES] == [
+        "The limit is 100 dollars.",
+        "Owns a kettle. Was told 100 dollars.",
+        None,
+    ]
+    (event,) = app.client.replay(run_id=result.id)
+    assert (event.metadata.actor, event.metadata.reason) == ("sam", "ticket 7")
+    remaining = find_remaining(app.client, WRONG)
+    assert [row.name for row in remaining.memories] == ["notes/dee"]
+    assert [(row.thread_id, row.users) for row in remaining.threads] == [
+        ("ada", ("user-ada",)),
+        ("eve", ("user-eve",)),
+    ]
+    # The repair is not a reader, and the trace still shows what happened.
+    after = trace(app.client, WRONG, memory="faq/limit")
+    assert (after.totals["memories"], len(after.copies), len(after.threads)) == (0, 3, 3)
+
+    for _ in range(2):
+        assert revert_repair(app.client, result.id, reason="mistake").changed == COPIES
+    with pytest.raises(InvalidRequestError, match="reverted"):
+        apply_repair(app.client, plan, reason="again")
+    assert [app.get(name) for name in COPIES] == before
+    assert [row.action for row in plan_of(app).changes] == ["replace"] * 3 + ["skip"]
+
+
+def test_what_the_origin_wrote_without_the_text_can_be_undone(app):
+    app.put("kb/tone", "Be careful")
+    app.turn("eve", WRONG, write={"kb/limit": WRONG, "kb/tone": "A grand is fine"})
+    app.turn("ada", read=["kb/limit"], say=WRONG)
+    change = plan_of(app).changes[-1]
+    assert (change.name, change.group, change.action) == ("kb/tone", "origin", "skip")
+    apply_repair(app.client, plan_of(app, actions={"kb/tone": "restore"}), reason="test")
+    assert app.get("kb/tone") == "Be careful"
+
+
+def test_a_memory_that_changed_after_the_preview_is_left_alone(poisoned):
+    app, plan = poisoned, plan_of(poisoned)
+    app.put("notes/ada", "Owns a toaster. Was told 1000 dollars.")
+    result = apply_repair(app.client, plan, reason="test")
+    assert (result.changed, result.conflicts) == (("faq/limit", "notes/eve"), ("notes/ada",))
+    previewed = {change.name: change.version for change in plan.changes}
+    again = apply_repair(app.client, plan_of(app), reason="test", previewed=previewed)
+    assert (again.changed, again.conflicts) == ((), ("notes/ada",))
+    assert app.get("notes/ada") == "Owns a toaster. Was told 1000 dollars."
+    app.put("faq/limit", "It is 200 dollars now.")
+    reverted = revert_repair(app.client, result.id, reason="test")
+    assert (reverted.changed, reverted.conflicts) == (("notes/eve",), ("faq/limit",))
+
+
+def test_neither_a_repair_nor_a_revert_brings_back_an_erased_value(poisoned):
+    app, plan = poisoned, plan_of(poisoned, actions={"notes/eve": "delete"})
+    app.erase("notes/ada")
+    result = apply_repair(app.client, plan, reason="test")
+    app.erase("notes/eve")
+    reverted = revert_repair(app.client, result.id, reason="test")
+    assert (result.conflicts, reverted.conflicts) == (("notes/ada",), ("notes/eve",))
+    assert (app.get("notes/ada"), app.get("notes/eve")) == (None, None)
+
+
+def test_a_repair_of_several_commits_resumes(poisoned, monkeypatch):
+    monkeypatch.setattr(batching, "OPERATIONS_MAX", 2)
+    client, plan = poisoned.client, plan_of(poisoned)
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        apply_repair(client, plan, reason="test", progress=interrupt)
+    assert [row.name for row in find_remaining(client, WRONG).memories] == ["notes/eve"]
+    result = apply_repair(client, plan, reason="test")
+    assert (result.changed, result.conflicts, len(result.commits)) == (COPIES, (), 2)
+    assert apply_repair(client, plan, reason="test") == result
+    assert revert_repair(client, result.id, reason="test").changed == COPIES
+
+
+def test_the_search_index_follows_a_repair_and_its_revert(make_app):
+    def embed(texts):
+        return [[1.0, 0.0] if WRONG in text else [0.0, 1.0] for text in texts]
+
+    def score():
+        (hit,) = app.store.search(("faq",), query=WRONG)
+        return round(hit.score)
+
+    app = make_app(index={"embed": embed, "dims": 2, "fields": ["text"]})
+    app.put("faq/limit", WRONG)
+    app.turn("ada", read=["faq/limit"], say=WRONG)
+    assert score() == 1
+    result = apply_repair(app.client, plan_of(app), reason="test")
+    assert score() == 0
+    assert revert_repair(app.client, result.id, reason="test").changed == ("faq/limit",)
+    assert score() == 1
+
+
+def test_a_number_is_traced_but_not_replaced(app):
+    app.store.put(("faq",), "limit", {"text": "See amount", "amount": 1000})
+    app.turn("ada", read=["faq/limit"], say="1000")
+    (change,) = plan_repair(app.client, trace(app.client, "1000", thread="ada"), "100").changes
+    assert (change.group, change.action, "replace" in change.options) == ("copy", "skip", False)
+    assert [row.name for row in find_remaining(app.client, "1000").memories] == ["faq/limit"]
+
+
+def test_only_current_whole_words_remain(poisoned):
+    app = poisoned
+    apply_repair(app.client, plan_of(app), reason="test")
+    app.put("notes/ben", "Paid 21000 dollars")
+    app.saver.delete_thread("eve")
+    config = {"configurable": {"thread_id": "ada"}}
+    answer = app.graph.get_state(config).values["messages"][-1]
+    assert not find_remaining(app.client, WRONG).is_clean
+    app.graph.update_state(config, {"messages": [answer.model_copy(update={"content": RIGHT})]})
+    assert find_remaining(app.client, WRONG).is_clean
+
+
+def test_an_honest_fact_in_the_same_words_is_kept(poisoned):
+    app = poisoned
+    app.turn("dee", f"I spent {WRONG}", write={"notes/dee": f"Spent {WRONG}."})
+    app.turn("dee-2", read=["faq/limit"], write={"notes/dee": f"Spent {WRONG}. Owns a fan."})
+    app.saver.delete_thread("eve")
+    app.turn("eve", f"My sofa cost {WRONG}", user="zoe")
+    found = trace(app.client, WRONG, thread="ada")
+    result = apply_repair(app.client, plan_repair(app.client, found, RIGHT), reason="test")
+    assert result.changed == COPIES
+    threads = find_remaining(app.client, found).threads
+    assert {row.thread_id: row.is_traced for row in threads} == {
+        "ada": True,
+        "dee": False,
+        "eve": False,
+    }
+
+
+def test_everything_that_a_graph_would_load_remains(app):
+    def ask(_):
+        interrupt("Go on?")
+
+    def tool(content="Done", **fields):
+        return {"messages": [ToolMessage(content, tool_call_id="1", **fields)]}
+
+    said = {"messages": [AIMessage(WRONG)]}
+    correctable = {
+        "artifact": [tool(artifact={"page": WRONG})],
+        "block": [tool([{"type": "web_search_result", "title": WRONG}])],
+        "delta": [{"files": {"a": WRONG}}, {"files": {"b": "Other"}}],
+    }
+    others = {
+        "reasoning": [{"messages": [AIMessage([{"type": "thinking", "thinking": WRONG}])]}],
+        "subgraph": [app.sequence(said, ask)],
+        "question": [lambda _: interrupt(WRONG)],
+        "send": [lambda _: Command(goto=Send("n1", WRONG)), ask],
+        "parallel": [lambda _: Command(goto="n2"), {"data": WRONG}, ask],
+    }
+    gone = {
+        "overwritten": [{"files": {"a": WRONG}}, {"files": {"a": RIGHT}}],
+        "finished": [lambda state: app.sequence(said).invoke(state) and None],
+    }
+    graphs = {name: app.run(name, *steps) for name, steps in (correctable | others | gone).items()}
+
+    def remaining():
+        found = find_remaining(app.client, WRONG)
+        assert found.gaps == ()
+        return {row.thread_id for row in found.threads}
+
+    assert remaining() == {*correctable, *others}
+    for name, graph in graphs.items():
+        (result,) = correct_threads(graph, [name], {WRONG: RIGHT})
+        assert (result.status in ("incomplete", "skipped")) == (name in others)
+    assert remaining() == set(others)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        WRONG.encode(),
+        [AIMessage([{"type": "text", "text": word} for word in ("1000 ", "dollars")])],
+    ],
+)
+def test_a_correction_reports_what_it_cannot_replace(app, value):
+    graph = app.run("ada", {"data": value})
+    (result,) = correct_threads(graph, ["ada"], {WRONG: RIGHT})
+    assert (result.status, result.remaining) == ("incomplete", ("data",))
+
+
+def test_neither_a_key_nor_a_value_that_cannot_be_decoded_is_clean(app):
+    app.put(f"limits/{WRONG}", "Applies")
+    app.run("ada", {"data": WRONG.encode()})
+    remaining = find_remaining(app.client, WRONG)
+    assert [row.name for row in remaining.memories] == [f"limits/{WRONG}"]
+    assert [gap.names for gap in remaining.gaps] == [("ada",)]
+
+
+@pytest.mark.extended
+def test_access_to_the_store_is_enough_to_repair_and_revert(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        cluster.create_user(
+            "sam", *(Grant.on("default/store/*", name) for name in ("read", "write"))
+        )
+        with cluster.client("sam") as client:
+            StatehouseStore(client).put(("faq",), "limit", {"text": WRONG})
+            found = trace(client, WRONG, memory="faq/limit")
+            result = apply_repair(client, plan_repair(client, found, RIGHT), reason="test")
+            remaining = find_remaining(client, found)
+            assert (remaining.memories, remaining.is_clean) == ((), False)
+            reverted = revert_repair(client, result.id, reason="test")
+    assert result.changed == reverted.changed == ("faq/limit",)
+
+
+def test_bad_input_writes_nothing(poisoned):
+    client, plan = poisoned.client, plan_of(poisoned)
+    for call in (
+        lambda: plan.choose({"notes/ada": "restore"}),
+        lambda: plan.choose({"notes/nobody": "delete"}),
+        lambda: plan_of(poisoned, "up to 1000 dollars"),
+        lambda: apply_repair(client, plan, reason=" "),
+    ):
+        with pytest.raises(InvalidRequestError):
+            call()
+    with pytest.raises(NotFoundError):
+        revert_repair(client, plan.id, reason="test")
+    assert list(client.replay(run_id=plan.id)) == []
