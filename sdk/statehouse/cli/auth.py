@@ -198,13 +198,31 @@ def create_token(settings: Settings, user: str, expires: int | None, file: Path 
             raise click.UsageError("--expires is too long; omit it for no expiry") from None
     auth = settings.client.auth
     auth.export_credentials("")  # If this cannot work, fail before creating a token.
+    url = _url_for_others(settings)
     with _private_file(file) as stream:
         secret = auth.create_token(user, expires_at, **settings.metadata)
-        stream.write(f"# Credentials of {user}. Keep secret.\n{auth.export_credentials(secret)}")
+        stream.write(f"# Credentials of {user}. Keep secret.\n")
+        stream.write(auth.export_credentials(secret, url))
     settings.show(
         {"file": str(file), "token_id": secret.split("_")[1]},
         f"give {file} to {user}; keep it secret",
     )
+
+
+def _url_for_others(settings: Settings) -> list[str]:
+    """Return the configured endpoints. If they work only here, the members' addresses come first.
+
+    They are kept, because the members' addresses may work only inside a container network.
+    """
+    endpoints = list(settings.endpoints)
+    if not all(map(_is_loopback, endpoints)):
+        return endpoints
+    advertised = [member.client_address for member in settings.client.cluster.status().members]
+    return [*filter(None, advertised), *endpoints]
+
+
+def _is_loopback(endpoint: str) -> bool:
+    return endpoint.startswith(("localhost:", "127.", "[::1]:"))
 
 
 @contextmanager

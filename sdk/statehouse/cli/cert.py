@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 _RELOAD_TIMEOUT_S = 3.0
 """How long to wait for nodes to reload their certificates; they check once a second."""
+_LIST_TIMEOUT_S = 10.0
 _VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 directory_option = click.option(
@@ -163,6 +164,7 @@ def rotate_ca(finish: bool, directory: Path, days: int) -> None:
 
     The first step creates a new CA and new certificates, while the old CA stays trusted. Distribute
     them to all nodes and users, in any order. Then run with --finish and distribute them again.
+    Tokens stay valid, but their users need the new ca.crt.
     """
     with _open_ca(directory, days) as ca:
         if not finish:
@@ -176,6 +178,7 @@ def rotate_ca(finish: bool, directory: Path, days: int) -> None:
                 "distribute the files of the finished one"
             )
     _print_destinations(directory, [*ca.nodes(), *ca.users()])
+    _print_other_users(ca)
     if not finish:
         output.line("after distributing these files, run: statehousectl cert rotate-ca --finish")
 
@@ -301,6 +304,28 @@ def _issuer(client: Statehouse, member: Member) -> str:
             f"cannot check the certificate of {member.name}: {error}; start the node, or remove it "
             "from the cluster"
         ) from None
+
+
+def _print_other_users(ca: CertificateAuthority) -> None:
+    """Name those who need the new CA, but whose files are not in its directory."""
+    from statehouse._sync.client import Statehouse
+
+    ca_file = ca.directory / "ca.crt"
+    output.line(f"copy {ca_file} over every STATEHOUSE_CA, such as the gateway's and the console's")
+    output.line(f"give {ca_file} to Prometheus, and to anything else that checks the nodes' TLS")
+    advice = f"put {ca_file} in `ca` of each file from `token create`, or create a new file"
+    try:
+        with Statehouse(credentials=ca.directory / "admin.toml", timeout=_LIST_TIMEOUT_S) as client:
+            users = client.auth.describe().users
+    except StatehouseError as error:
+        output.note(f"cannot list the cluster's users: {error}")
+        output.line(f"for every user with a token (see `statehousectl user list`): {advice}")
+        return
+    for user in users:
+        if any(token.digest != ca.token_digest(user.name) for token in user.tokens):
+            output.line(f"{user.name} has a token: {advice}")
+        elif user.name not in ca.users():
+            output.line(f"{user.name} has no file here: statehousectl cert user {user.name}")
 
 
 def _print_destinations(directory: Path, names: Iterable[str]) -> None:

@@ -35,7 +35,8 @@ def proxy(settings: Settings, path: Path) -> None:
     output.line(f"listening on unix:{path.absolute()}")
 
     async def serve() -> None:
-        await Proxy(settings.client._config).serve(str(path))
+        config = settings.client._config  # noqa: SLF001  # has the credentials to add
+        await Proxy(config).serve(str(path))
 
     asyncio.run(serve())
 

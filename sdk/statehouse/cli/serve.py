@@ -5,7 +5,6 @@ import json
 import os
 import webbrowser
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,7 +17,11 @@ if TYPE_CHECKING:
     from statehouse.gateway.server import Ready
 
 
-def _parse_address(_: click.Context, __: click.Parameter, text: str) -> tuple[str, int]:
+def _parse_address(
+    _: click.Context, __: click.Parameter, text: str | None
+) -> tuple[str, int] | None:
+    if text is None:
+        return None
     host, colon, port = text.rpartition(":")
     if not (colon and host and port.isascii() and port.isdigit() and int(port) < 65536):
         raise click.BadParameter(f"{text!r} is not host:port")
@@ -41,9 +44,21 @@ def _server_options(function: Function) -> Function:
             help="URL template of your trace viewer, with {trace_id}, {agent_id} or {run_id}.",
         ),
         click.option(
-            "--actor", help="Actor to record for the console's writes. Defaults to your login name."
+            "--actor",
+            help="Actor for the writes of a console without logins. Defaults to your login name.",
+        ),
+        click.option("--access-log", is_flag=True, help="Log each request to standard error."),
+        click.option(
+            "--metrics-listen",
+            metavar="HOST:PORT",
+            callback=_parse_address,
+            help="Serve Prometheus metrics here, without TLS or authentication.",
         ),
         click.option("--read-only", is_flag=True, help="Disable all writes."),
+        click.option("--tls-key", type=existing_file, help="The private key of --tls-cert (PEM)."),
+        click.option(
+            "--tls-cert", type=existing_file, help="Serve HTTPS with this certificate (PEM)."
+        ),
         click.option("--public-url", default="", help="External URL, if behind a reverse proxy."),
         click.option(
             "--listen",
@@ -66,6 +81,8 @@ def _run(
     actor: str | None,
     **options: Any,
 ) -> None:
+    if (options["tls_cert"] is None) != (options["tls_key"] is None):
+        raise click.UsageError("--tls-cert and --tls-key must be given together")
     with requires_extra("serve" if options["api"] else "console"):
         from statehouse.gateway import server
 
@@ -88,15 +105,11 @@ def _run(
 
 @command()
 @_server_options
-@click.option("--console", is_flag=True, help="Also serve the web console, which acts as you.")
+@click.option("--console", is_flag=True, help="Also serve the web console.")
 @click.option("--mcp", is_flag=True, help="Also serve MCP's memory tools at /mcp.")
-@click.option("--tls-cert", type=existing_file, help="Serve HTTPS with this certificate (PEM).")
-@click.option("--tls-key", type=existing_file, help="The private key of --tls-cert (PEM).")
 @click.option("--exit-with-parent", is_flag=True, help="Exit when standard input ends.")
 @click.option("--openapi", is_flag=True, help="Print the OpenAPI document and exit.")
-def serve(
-    settings: Settings, openapi: bool, tls_cert: Path | None, tls_key: Path | None, **options: Any
-) -> None:
+def serve(settings: Settings, openapi: bool, **options: Any) -> None:
     """Serve the HTTP API.
 
     Each request acts as the user of its bearer token. If the database has no users, the token is
@@ -107,15 +120,13 @@ def serve(
 
         click.echo(document_text(), nl=False)
         return
-    if (tls_cert is None) != (tls_key is None):
-        raise click.UsageError("--tls-cert and --tls-key must be given together")
 
     def ready(server: "Ready") -> None:
         fields = {name: value for name, value in server._asdict().items() if value}
         lines = [f"{name.replace('_', ' ')}: {value}" for name, value in fields.items()]
         click.echo(json.dumps(fields) if settings.json else "\n".join(lines))
 
-    _run(settings, ready, api=True, tls_cert=tls_cert, tls_key=tls_key, **options)
+    _run(settings, ready, api=True, **options)
 
 
 @command()
@@ -124,7 +135,9 @@ def serve(
 def console(settings: Settings, open_browser: bool, **options: Any) -> None:
     """Serve the web console.
 
-    Prints a URL that contains an access token, and runs until interrupted.
+    Prints a URL that contains an access token, and runs until interrupted. On a cluster with TLS,
+    people instead log in with their own tokens if the console has --public-url or --tls-cert, or
+    has no credentials.
     """
 
     def ready(server: "Ready") -> None:

@@ -33,6 +33,8 @@ class Faults:
     """Presents the node as the members n1 (the leader), n2 and n3, and injects faults."""
 
     unreachable: set[str] = field(default_factory=set)
+    corrupt: set[str] = field(default_factory=set)
+    """The members whose first table has a flipped bit."""
     lag: dict[str, int] = field(default_factory=dict)
     """How many commits each member is behind."""
     lag_in_status: bool = True
@@ -67,6 +69,8 @@ def faults(client, server, monkeypatch):
     def stream_backup(self, name, known):
         faults.requests.append((name, len(known)))
         header, *chunks = real_stream(self, server.url, known)
+        if name in faults.corrupt:
+            chunks[0] = bytes([chunks[0][0] ^ 1]) + chunks[0][1:]
         commit_ts = header.commit_ts - faults.lag.get(name, 0)
         yield replace(header, node_name=name, node_uuid=name, commit_ts=commit_ts, **faults.header)
         if not faults.interruptions:
@@ -299,3 +303,34 @@ def test_small_remainder_of_the_base_is_copied(ctl, client, tmp_path):
     assert json.loads(result.out)["needs"] == []
     monday.unlink()
     assert base & {file.fingerprint for file in verified_manifest(tuesday).files}
+
+
+def test_corrupt_node_is_named_and_another_is_copied(ctl, faults, tmp_path):
+    faults.corrupt = {"n2", "n3"}
+    result = ctl("backup", tmp_path / "a")
+    assert (result.code, result.err.count("Replace that member")) == (0, 2)
+    assert verified_manifest(tmp_path / "a").node_name == "n1"
+    assert ctl("backup", "verify", "-", stdin=(tmp_path / "a").read_bytes()).code == 0
+
+
+def test_backup_fails_without_a_healthy_node_and_resumes_without_the_table(ctl, faults, tmp_path):
+    faults.corrupt = {"n2"}
+    result = ctl("backup", tmp_path / "a", "--node", "n2")
+    assert (result.code, result.out, (tmp_path / "a").exists()) == (1, "", False)
+    assert "corrupt data on n2" in result.err
+    assert ctl("backup", tmp_path / "a", "--node", "n3").code == 0
+    assert verified_manifest(tmp_path / "a").node_name == "n3"
+
+
+def test_verify_finds_corruption_that_an_earlier_release_copied(ctl, faults, tmp_path, monkeypatch):
+    file, faults.corrupt = tmp_path / "a", {"n2"}
+    with monkeypatch.context() as patched:
+        patched.setattr(backup.ContentCheck, "problem", lambda self, entry: "")
+        assert ctl("backup", file).code == 0
+    for result in (
+        ctl("backup", "verify", file),
+        ctl("backup", "verify", "-", stdin=file.read_bytes()),
+        ctl("backup", "--since", file, tmp_path / "b"),
+    ):
+        assert (result.code, result.out) == (1, "")
+        assert "was already damaged when it was backed up" in result.err

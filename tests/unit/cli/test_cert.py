@@ -14,9 +14,10 @@ import pytest
 from click.testing import CliRunner
 from statehouse._shared.ca import CertificateAuthority
 from statehouse._shared.x509 import not_after
+from statehouse._sync.auth import Auth
 from statehouse._sync.cluster import Cluster
 from statehouse.cli.main import cli
-from statehouse.errors import InvalidRequestError
+from statehouse.errors import InvalidRequestError, UnavailableError
 from statehouse_cluster.network.certificates import NodeCertificates, handshake_in_memory
 
 from statehouse import config
@@ -25,6 +26,11 @@ from statehouse import config
 @pytest.fixture
 def cert(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+    def describe(_):
+        raise UnavailableError("these nodes do not exist")
+
+    monkeypatch.setattr(Auth, "describe", describe)
 
     def run(*arguments, fails=""):
         result = CliRunner().invoke(cli, ["cert", *arguments])
@@ -120,7 +126,7 @@ def test_ca_rotation_works_with_files_distributed_in_any_order(cert, tmp_path):
     cert("init", "n1=10.0.0.1", "n2=10.0.0.2")
     cert("rotate-ca", "--finish", fails="no CA rotation is in progress")
     stages = [_nodes(directory, tmp_path / "old")]
-    cert("rotate-ca")
+    assert "for every user with a token" in cert("rotate-ca")
     stages.append(_nodes(directory, tmp_path / "both"))
     cert("rotate-ca")  # as after an interruption
     stages.append(_nodes(directory, tmp_path / "again"))

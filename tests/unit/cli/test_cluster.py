@@ -107,6 +107,7 @@ def test_cluster_without_a_leader_fails_the_status(status):
             {"members": (*MEMBERS[:2], member(3, problem="it needs 900 MiB of disk"))},
             "n3 cannot install a snapshot: it needs 900 MiB of disk",
         ),
+        ("n2", {"corruption": "7.sst is missing"}, "on n2, 7.sst is missing. Replace that member"),
         ("n2", {"problem": "it is blocked"}, "n2 is not ready: it is blocked"),
         ("n1", {"members": (*MEMBERS[:2], member(3, lagging=True))}, "n3 is lagging behind"),
         ("n3", {"lifecycle": "draining"}, "n3 is draining and not serving"),

@@ -1,8 +1,13 @@
 """`replay`, `tail`, `diff` and `explain` on the agents of framework integrations."""
 
 import json
+from copy import deepcopy
 
 import pytest
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
+from statehouse.integrations.chat import Chat
+from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import conversations
 from tests.helpers.conversations import load_recording
@@ -12,6 +17,7 @@ LINES = [
     "[input]  user: parcel is lost",
     '[model]  assistant: calls refund({"amount": 80})',
     '[tools]  interrupted: {"approve": {"amount": 80}}',
+    "[tools]  answered: true",
     "[tools]  failed: RuntimeError('bank is closed')",
     "[tools]  tool refund: paid",
     '[tools]  order = {"total": "80.50", "day": "2031-05-01"}',
@@ -34,9 +40,41 @@ def content(result):
 
 def test_replay_and_tail_show_each_step_once(ctl, steps):
     assert content(ctl("replay", THREAD)) == LINES
-    assert content(ctl("replay", THREAD, "--limit", 2)) == LINES[:2]
+    assert content(ctl("replay", THREAD, "--limit", 7)) == LINES[-7:]
+    assert content(ctl("replay", THREAD, "--start-ts", 1, "--limit", 2)) == LINES[:2]
     assert content(ctl("tail", THREAD, "-n", 7)) == LINES[-7:]
     assert "  [input]  user: parcel is lost" in ctl("replay", THREAD, "--step", stdin="n\n").lines
+
+
+def test_the_last_lines_do_not_repeat_steps_whose_checkpoints_came_late(ctl, client):
+    # LangGraph commits in the background, so tasks can get ahead of the checkpoints.
+    class LateSaver(StatehouseSaver):
+        def put(self, config, checkpoint, *arguments):
+            late.append((config, deepcopy(checkpoint), *arguments))
+            return {"configurable": config["configurable"] | {"checkpoint_id": checkpoint["id"]}}
+
+        def put_writes(self, *arguments, **options):
+            writes.append((arguments[0]["configurable"]["checkpoint_id"], arguments, options))
+
+    late, writes = [], []
+    builder = StateGraph(MessagesState).add_sequence(
+        [
+            ("model", lambda state: {"messages": [("ai", "one moment")]}),
+            ("ask", lambda state: interrupt("Refund?")),
+        ]
+    )
+    graph = builder.add_edge(START, "model").compile(checkpointer=LateSaver(client))
+    graph.invoke({"messages": ["hello"]}, {"configurable": {"thread_id": "t"}}, durability="sync")
+    # LangGraph's threads deliver these in any order.
+    for _, arguments, options in sorted(writes, key=lambda write: write[0]):
+        StatehouseSaver(client).put_writes(*arguments, **options)
+    for arguments in late:
+        StatehouseSaver(client).put(*arguments)
+    lines = ctl("replay", "t").lines
+    assert "interrupted" in lines[-1]
+    for count in (1, 2):
+        assert ctl("replay", "t", "--limit", count).lines == lines[-count:]
+        assert ctl("tail", "t", "-n", count).lines == lines[-count:]
 
 
 def test_raw_and_json_show_the_stored_events(ctl, client, steps):
@@ -132,3 +170,39 @@ def test_diff_names_the_conversations_of_a_store(ctl, client, ts):
         "+ user: another one",
         "+ assistant: calls ask_manager({})",
     ]
+
+
+@pytest.mark.parametrize(
+    ("agent", "key"),
+    [
+        ("crm", "record/42"),
+        ("crm", "line/a/000000000000"),
+        ("crm", "langgraph/settings"),
+        ("chat/42", "item/1"),
+        ("openai-agents/42", "item/1"),
+        ("claude/notes", "summary"),
+        ("google-adk/shop/ada/1", "session"),
+    ],
+)
+def test_an_applications_key_is_not_claimed_for_its_name(ctl, client, agent, key):
+    for number in range(30):
+        with client.begin_transaction() as tx:
+            tx.get_state(agent, key)
+            tx.write(agent, key, {"limit": number})
+    with client.begin_transaction() as tx:
+        tx.get_state(agent, key)
+        tx.write("bot", "decision", "refund")
+    assert conversations.list_paths(client, agent) == []
+    assert conversations.decode_commits(client, agent, client.replay(agent)) == {}
+    assert ctl("replay", agent).lines == ctl("replay", agent, "--raw").lines
+    summary = ctl("explain", "bot", "decision").lines
+    assert summary[-1].startswith("Add --full")
+    assert f"read {agent}/{key} v30  changed  | limit: 29" in summary
+
+
+def test_a_commit_belongs_to_its_chat_and_not_to_a_key_with_a_frameworks_name(client):
+    with Chat("ben", client).step() as step:
+        step.put("a-crm", "record/42", {"limit": 1})
+        step.put("policy", "limit", 1)
+        step.append({"role": "assistant", "content": "Noted."})
+    assert conversations.written_by(client, "policy", "limit", 1).agent_id == "chat/ben"

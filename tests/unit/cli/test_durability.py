@@ -34,7 +34,7 @@ def test_file_is_synced_before_its_directory(
 ):
     monkeypatch.chdir(tmp_path)
     # The shared node has no TLS and no users.
-    monkeypatch.setattr(type(client.auth), "export_credentials", lambda _, token: token)
+    monkeypatch.setattr(type(client.auth), "export_credentials", lambda _, token, *__: token)
     monkeypatch.setattr(type(client.auth), "create_token", lambda *_, **__: "sh_id_secret")
     ctl("put", "a", "k", "1")
     ctl("cert", "init", "n1=10.0.0.1")

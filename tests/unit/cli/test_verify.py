@@ -37,7 +37,7 @@ def test_progress_advances_while_values_are_scanned(client, monkeypatch, capsys)
     steps = [Verification("n1", 6, 6, b"hash", records=records) for records in (0, 1000, 2000)]
     monkeypatch.setattr(Integrity, "verify", lambda *_, **__: steps)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    check_node(client, "", "n1", "host:1")
+    check_node(client, "", "n1", client.cluster.status().address)
     assert [line.strip() for line in capsys.readouterr().err.split("\r")[1:]] == [
         "n1: 6 events checked, up to commit_ts 6",
         "n1: 6 events checked; checking values, 1,000 so far",
@@ -58,7 +58,8 @@ def test_nodes_that_agree_pass(render):
 def test_reports_the_first_corrupt_event_and_its_node(render, client, monkeypatch):
     corrupt = Verification("n2", 6, 6, b"hash", 7, "hash mismatch", finished=True)
     monkeypatch.setattr(Integrity, "verify", lambda *_, **__: [corrupt])
-    node_results = [NODES[0], check_node(client, "", "n2", "host:2"), NODES[2]]
+    checked = check_node(client, "", "n2", client.cluster.status().address)
+    node_results = [NODES[0], checked._replace(address="host:2"), NODES[2]]
     result = render(report, Settings(), node_results, chain_hashes())
     assert (result.code, result.err) == (1, "n2 at host:2: commit_ts 7: hash mismatch\n")
     document = json.loads(render(report, Settings(output="json"), node_results, chain_hashes()).out)
