@@ -15,14 +15,15 @@ BODY_BYTES_MAX: Final = 2 * UPLOAD_BYTES_MAX + MESSAGE_BYTES_MAX
 """Fits the largest transaction, even in base64 or as JSON text inside a string."""
 TOTAL_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """The requests and responses in progress, including `ITEM_BYTES` for each item of a request."""
-TOKEN_SHARE_BYTES: Final = 4 * 1024 * 1024
-"""A token may hold this much even beyond the total, so that one user cannot shut out the others."""
+USER_SHARE_BYTES: Final = 4 * 1024 * 1024
+"""A user may hold this much even beyond the total, so that one user cannot shut out the others."""
 ITEM_BYTES: Final = 64
 """About what a JSON item takes once it is parsed. `[],` is 3 bytes of text."""
 ITEMS_MAX: Final = 4_000_000
+VALUE_ITEMS_MAX: Final = 1_000_000
+"""Without the numbers of vectors. Python checks these one by one, while all other requests wait."""
 SMALL_BYTES_MAX: Final = 64 * 1024
 """Bodies up to this size are always accepted, so that large ones cannot shut them out."""
-REQUESTS_MAX: Final = 4096
 READ_TIMEOUT_S: Final = 120.0
 
 _UP_TO_NEXT_ITEM: Final = rb'(?:[^",\[{]++|"(?:[^"\\]++|\\.)*+")*+[,\[{]'
@@ -33,7 +34,6 @@ class Budget:
     """What the requests in progress hold. Bytes count as they arrive, not as they are announced."""
 
     def __init__(self) -> None:
-        self.requests = 0
         self.size_bytes = 0
         self.bytes_by_owner: Counter[object] = Counter()
 
@@ -46,13 +46,9 @@ class Reservation:
         self._size_bytes = 0
 
     def __enter__(self) -> "Reservation":
-        if self._budget.requests >= REQUESTS_MAX:
-            raise OverloadedError(f"the gateway has {REQUESTS_MAX} requests open; retry later")
-        self._budget.requests += 1
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._budget.requests -= 1
         self._count(-self._size_bytes)
 
     async def read(self, receive: Receive, content_length: str) -> bytes:
@@ -68,7 +64,9 @@ class Reservation:
                     self.add(len(parts[-1]))
                     if not message.get("more_body"):
                         body = b"".join(parts)
-                        self.add(ITEM_BYTES * _item_count(body))
+                        if content_length.isdecimal() and len(body) != int(content_length):
+                            break
+                        self.add(ITEM_BYTES * min(_item_count(body), ITEMS_MAX))
                         return body
         except TimeoutError:
             pass
@@ -83,7 +81,7 @@ class Reservation:
             and self._size_bytes > SMALL_BYTES_MAX
             # No request needs more than half the total to be free, or it might never run.
             and others_bytes + min(self._size_bytes, BODY_BYTES_MAX) > TOTAL_BYTES_MAX
-            and self._budget.bytes_by_owner[self._owner] > TOKEN_SHARE_BYTES
+            and self._budget.bytes_by_owner[self._owner] > USER_SHARE_BYTES
         ):
             raise OverloadedError("the gateway is handling too many large bodies; retry later")
 
@@ -96,16 +94,21 @@ class Reservation:
             del by_owner[self._owner]
 
 
-def _item_count(body: bytes) -> int:
-    """Return an upper bound on the items of a JSON text, without parsing it."""
-    count = sum(map(body.count, b",[{"))
+def check_items(body: bytes, items_max: int) -> None:
+    """Raise TooLargeError if a JSON text has more items, without parsing it."""
+    if len(body) <= items_max or _item_count(body) <= items_max:
+        return
     # Some may be inside strings, which takes longer to find out.
-    if count > ITEMS_MAX and re.match(b"(?:%b){%d}+" % (_UP_TO_NEXT_ITEM, ITEMS_MAX + 1), body):
+    if re.match(b"(?:%b){%d}+" % (_UP_TO_NEXT_ITEM, items_max + 1), body):
         raise TooLargeError(
-            f"a request body has at most {ITEMS_MAX} JSON items; split the request, or send the"
-            " value as a string or as value_base64"
+            f"a request body has at most {VALUE_ITEMS_MAX} JSON items, or {ITEMS_MAX} with its"
+            " vectors; split the request, or send the value as a string or as value_base64"
         )
-    return min(count, ITEMS_MAX)
+
+
+def _item_count(body: bytes) -> int:
+    """Return an upper bound on the items of a JSON text."""
+    return sum(map(body.count, b",[{"))
 
 
 def _check_size(size_bytes: int) -> None:

@@ -25,6 +25,10 @@ class Body(msgspec.Struct, forbid_unknown_fields=True):
     A string in a request may hold half a surrogate pair; see `encoding`. Use no `msgspec.Raw`.
     """
 
+    def vector_items(self) -> int:
+        """Return how many of the request's JSON items are the numbers of vectors."""
+        return 0
+
 
 @dataclass(slots=True)
 class Caller:
@@ -63,16 +67,14 @@ class Call:
         name: The rest of the path, such as "state/get".
         handler: `async def handler(caller: Caller, request: Request) -> Response`. Its types and
             docstring are the OpenAPI entry. It raises the SDK's errors, or a `GatewayError`.
-        writes: Whether it can write. Unless it is `idempotent`, the handler must then commit at
-            most once for each `caller.idempotency_key`. Forks, merges, removals and erasures do
-            so on their own; a transaction must be given the key.
-        idempotent: Whether repeating it writes nothing twice, even without a key.
+        writes: Whether it can write. The handler must then commit at most once for each
+            `caller.idempotency_key`. Forks, merges, removals and erasures do so on their own; a
+            transaction must be given the key.
     """
 
     name: str
     handler: Callable[[Caller, Any], Awaitable[Any]]
     writes: bool = False
-    idempotent: bool = False
 
     @cached_property
     def request_type(self) -> Any:

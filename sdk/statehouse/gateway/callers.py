@@ -33,8 +33,8 @@ RECHECK_S: Final = 10.0
 class Login:
     """A token's client, and the objects cached for it. It is closed after its last request."""
 
-    def __init__(self, client: AsyncStatehouse) -> None:
-        self.client = client
+    def __init__(self, client: AsyncStatehouse, user: str = "") -> None:
+        self.client, self.user = client, user
         self.checked_s = time.monotonic()
         self.references = 1
         """One for the cache, and one for each request."""
@@ -56,8 +56,18 @@ class Login:
 class Callers:
     """The logins of the most recently used tokens."""
 
-    def __init__(self, connect: Callable[[str], AsyncStatehouse], own_token: str | None) -> None:
-        """`connect` creates a token's client. `own_token` is set if the database has no users."""
+    def __init__(
+        self,
+        connect: Callable[[str], AsyncStatehouse],
+        own_token: str | None,
+        *,
+        stale: bool = False,
+    ) -> None:
+        """`connect` creates a token's client. `own_token` is set if the database has no users.
+
+        With `stale`, a node without a leader may check the tokens.
+        """
+        self._stale = stale
         self._connect = connect
         self._own_token = own_token
         self._logins: OrderedDict[str, Login] = OrderedDict()
@@ -74,7 +84,7 @@ class Callers:
         login.references += 1
         if self._own_token is None and time.monotonic() > login.checked_s + RECHECK_S:
             try:
-                await login.client.auth.check_access("read")
+                await self._user_of(login.client)
             except BaseException as error:
                 self.release(login, error)
                 raise
@@ -118,16 +128,20 @@ class Callers:
 
     async def _log_in(self, token: str) -> None:
         async with self._login_slots:
-            client = self._connect(token)
+            client, user = self._connect(token), ""
             try:
                 if self._own_token is None:
-                    await client.auth.check_access("read")  # Any user may ask.
+                    user = await self._user_of(client)
             except BaseException:
                 await client.close()
                 raise
-        self._logins[token] = Login(client)
+        self._logins[token] = Login(client, user)
         if len(self._logins) > TOKENS_MAX:
             self._dereference(self._logins.popitem(last=False)[1])
+
+    async def _user_of(self, client: AsyncStatehouse) -> str:
+        # Any user may ask.
+        return (await client.with_options(stale=self._stale).auth.check_access("read")).user
 
     def _dereference(self, login: Login) -> None:
         login.references -= 1

@@ -3,9 +3,10 @@
 import asyncio
 from collections import OrderedDict
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 if TYPE_CHECKING or find_spec("httptools"):
+    import httptools
     from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol as _Protocol
 
     _LIMITS_HEADERS = False
@@ -21,10 +22,10 @@ PIPELINED_MAX: Final = 16
 
 def limited_protocol(connections_max: int) -> type[asyncio.Protocol]:
     """Return the protocol class for one server."""
-    # Those that have waited longest since a response come first.
+    # Those that have waited longest since a response, or a part of a body, come first.
     connections: OrderedDict[Any, None] = OrderedDict()
 
-    class Connection(_HeaderLimit):
+    class Connection(_HeaderLimit, _IgnoreUpgrade):
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
             connections[self] = None
@@ -33,6 +34,11 @@ def limited_protocol(connections_max: int) -> type[asyncio.Protocol]:
                 idle = next(each for each in connections if not each.is_busy())
                 del connections[idle]
                 idle.transport.abort()
+
+        def data_received(self, data: bytes) -> None:
+            if self in connections and self.is_responding():
+                connections.move_to_end(self)
+            super().data_received(data)
 
         def on_response_complete(self) -> None:
             if self in connections:
@@ -44,8 +50,11 @@ def limited_protocol(connections_max: int) -> type[asyncio.Protocol]:
             super().connection_lost(exc)
 
         def is_busy(self) -> bool:
-            """Whether it has a request in progress, and reads what it is sent."""
-            return bool(self.cycle) and not (self.cycle.response_complete or self.flow.write_paused)
+            """Whether it has sent a whole request, and reads what it is sent."""
+            return self.is_responding() and not (self.cycle.more_body or self.flow.write_paused)
+
+        def is_responding(self) -> bool:
+            return bool(self.cycle) and not self.cycle.response_complete
 
     return Connection
 
@@ -71,3 +80,57 @@ class _HeaderLimit(_Protocol):
     def on_message_complete(self) -> None:
         self._header_bytes = 0
         super().on_message_complete()
+
+
+class _IgnoreUpgrade(_Protocol):
+    """Serves a request that offers another protocol, such as h2c, as if it did not.
+
+    httptools ends such a request at its headers, and parses the body as the next request. So the
+    request is parsed again without the offer. h11 needs no help.
+    """
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        if not _LIMITS_HEADERS:
+            self.parser = cast("Any", _Parser(self))
+
+    def on_headers_complete(self) -> None:
+        if not self.parser.should_upgrade():
+            super().on_headers_complete()
+
+    def on_message_complete(self) -> None:
+        if not self.parser.should_upgrade():
+            super().on_message_complete()
+
+
+class _Parser:
+    """httptools' parser, except that it starts over after an offer to upgrade."""
+
+    def __init__(self, protocol: _Protocol) -> None:
+        self._protocol = protocol
+        self._start()
+
+    def _start(self) -> None:
+        self._parser = parser = httptools.HttpRequestParser(self._protocol)
+        if hasattr(parser, "set_dangerous_leniencies"):
+            parser.set_dangerous_leniencies(lenient_data_after_close=True)  # As uvicorn does.
+        self.get_http_version, self.get_method = parser.get_http_version, parser.get_method
+        self.should_keep_alive = parser.should_keep_alive
+        self.should_upgrade = parser.should_upgrade
+
+    def feed_data(self, data: bytes) -> None:
+        while len(self._protocol.pipeline) <= PIPELINED_MAX:
+            try:
+                self._parser.feed_data(data)
+                return
+            except httptools.HttpParserUpgrade as offer:
+                data = self._head_without_offer() + data[offer.args[0] :]
+                self._start()
+
+    def _head_without_offer(self) -> bytes:
+        headers = [pair for pair in self._protocol.headers if pair[0] != b"upgrade"]
+        if len(headers) == len(self._protocol.headers):
+            raise httptools.HttpParserError("CONNECT is not supported")
+        version = self.get_http_version().encode()
+        request_line = b"%b %b HTTP/%b" % (self.get_method(), self._protocol.url, version)
+        return b"\r\n".join([request_line, *map(b": ".join, headers), b"", b""])

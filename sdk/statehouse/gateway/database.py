@@ -1,15 +1,24 @@
-"""How the server connects to the database: as each caller, or for the console as its starter."""
+"""How the server connects to the database: as each caller, or as the user who started it."""
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import AsyncStatehouse, InvalidRequestError, StatehouseError, config
+from statehouse import (
+    AsyncStatehouse,
+    HistoryReplacedError,
+    InvalidRequestError,
+    StatehouseError,
+    config,
+)
 from statehouse._transport import probes
 from statehouse.gateway.callers import Callers, is_token
+
+if TYPE_CHECKING:
+    from statehouse.console.logins import LendClient
 
 USER_SEARCH_CACHE_BYTES: Final = 64 * 1024 * 1024
 """For each token. A database without users has only one client, with the SDK's default."""
@@ -17,11 +26,10 @@ USER_SEARCH_CACHE_BYTES: Final = 64 * 1024 * 1024
 _OWN_TOKEN_LENGTH_MIN: Final = 16
 _CONSOLE_TIMEOUT_S_MAX: Final = 10.0
 _PROBE_TIMEOUT_S: Final = 5.0
-_SWITCH_TO_TOKENS: Final = (
-    "To switch the cluster to tokens: (1) run `statehousectl user set admin --role admin`; (2) for"
-    " each other client and each caller, run `statehousectl user set USER --role ROLE` and"
-    ' `statehousectl token create USER`; (3) set client_auth = "tokens" on every node, and restart'
-    " them one at a time. Certificates then stop working, but admin.toml also has a token"
+_ACCEPT_TOKENS: Final = (
+    'Set client_auth = "both" on every node, and restart them one at a time; certificates keep'
+    " working. Enable access control with `statehousectl user set admin --role admin`, give each"
+    " client a role with `user set`, and each caller a token with `token create`"
 )
 
 
@@ -30,6 +38,7 @@ class Database:
 
     Attributes:
         has_users: Whether connections use TLS, without which a node authenticates nobody.
+        has_credentials: Whether the command was given a user's credentials.
         new_token: The token that was made for a database without users, if none was given.
     """
 
@@ -43,7 +52,8 @@ class Database:
         self._url, self._credentials, self._timeout_s = url, credentials, timeout_s
         settings = config.resolve(url, None, timeout_s, environment, credentials)
         self.is_embedded = settings.directory is not None
-        has_ca = settings.credentials is not None or bool(environment.get("STATEHOUSE_CA"))
+        self.has_credentials = settings.credentials is not None
+        has_ca = self.has_credentials or bool(environment.get("STATEHOUSE_CA"))
         self.has_users = has_ca and not self.is_embedded
         self._environment = environment
         self._health_client: AsyncStatehouse | None = None
@@ -51,12 +61,35 @@ class Database:
         needs_token = not (self.has_users or self._given_token)
         self.new_token = secrets.token_urlsafe(24) if needs_token else ""
 
-    def own_client(self, namespace: str) -> AsyncStatehouse:
-        """Create a client with the credentials of the user who started the command."""
+    def console_client(self, namespace: str, token: str | None = None) -> AsyncStatehouse:
+        """Create a client with only this token, or else as the user who started the command."""
         timeout_s = min(self._timeout_s, _CONSOLE_TIMEOUT_S_MAX)
         return AsyncStatehouse(
-            self._url, namespace, timeout_s, credentials=self._credentials, tracing=False
+            self._url,
+            namespace,
+            timeout_s,
+            credentials=self._credentials,
+            token=token,
+            tracing=False,
+            search_cache_bytes=_cache_bytes(token),
         )
+
+    def console_token(self) -> str:
+        """Return the token of a console without logins."""
+        is_given = self._given_token and not self.has_users
+        return (self._own_token() if is_given else None) or secrets.token_urlsafe(24)
+
+    @asynccontextmanager
+    async def console_logins(
+        self, namespace: str, warn: Callable[[str], None]
+    ) -> AsyncIterator["LendClient"]:
+        """Open the cache of the clients of the console's users."""
+        callers = Callers(partial(self.console_client, namespace), None, stale=True)
+        try:
+            await self._probe(warn)
+            yield partial(_lend_client, callers, namespace)
+        finally:
+            await callers.close()
 
     @asynccontextmanager
     async def callers(self, warn: Callable[[str], None]) -> AsyncIterator[Callers]:
@@ -72,14 +105,20 @@ class Database:
                 await self._health_client.close()
 
     async def is_ready(self) -> bool:
-        """Return whether a node is serving and has a leader."""
+        """Return whether a node is serving, has a leader, and can be reached by the callers."""
         if self.has_users:
-            addresses, ca = await asyncio.to_thread(self._cluster)
-            checks = (probes.is_ready(address, ca, _PROBE_TIMEOUT_S) for address in addresses)
-            return any(await asyncio.gather(*checks))
-        self._health_client = self._health_client or self._connect("")
+            try:
+                addresses, ca = await asyncio.to_thread(self._cluster)
+            except InvalidRequestError:  # Without the CA's file, no new caller can connect.
+                return False
+            return await _any(probes.is_ready(each, ca, _PROBE_TIMEOUT_S) for each in addresses)
+        client = self._health_client = self._health_client or self._connect("")
         try:
-            await self._health_client.health()
+            await client.health()
+        except HistoryReplacedError:  # After a restore, the callers get new clients too.
+            self._health_client = None
+            await client.close()
+            return False
         except StatehouseError:
             return False
         return True
@@ -106,16 +145,15 @@ class Database:
         return token or self.new_token or None
 
     def _connect(self, token: str) -> AsyncStatehouse:
-        has_users = self.has_users
-        cache_bytes = USER_SEARCH_CACHE_BYTES if has_users else config.DEFAULT_SEARCH_CACHE_BYTES
+        user_token = token if self.has_users else None
         return AsyncStatehouse(
             self._url,
             config.DEFAULT_NAMESPACE,
             self._timeout_s,
             credentials=self._credentials,
-            token=token if has_users else None,
+            token=user_token,
             tracing="links",
-            search_cache_bytes=cache_bytes,
+            search_cache_bytes=_cache_bytes(user_token),
         )
 
     async def _probe(self, warn: Callable[[str], None]) -> None:
@@ -127,10 +165,54 @@ class Database:
             return
         if True in answers:
             raise InvalidRequestError(
-                f"{addresses[answers.index(True)]} accepts only client certificates, but the"
-                f" gateway acts with each caller's token. {_SWITCH_TO_TOKENS}"
+                f"{addresses[answers.index(True)]} accepts only client certificates, but each"
+                f" request to this server acts with its user's token. {_ACCEPT_TOKENS}"
             )
         warn(
-            f"No node at {', '.join(addresses)} responds with a certificate from this CA. The"
-            ' gateway answers 503 until one does, and has client_auth = "tokens".'
+            f"No node at {', '.join(addresses)} responds with a certificate from this CA."
+            " Requests get 503 until one does, and accepts tokens."
         )
+
+
+async def is_healthy(client: AsyncStatehouse) -> bool:
+    """Return whether the client reaches a node that is serving and has a leader."""
+    try:
+        await client.health()
+    except StatehouseError:
+        return False
+    return True
+
+
+async def _any(checks: Iterable[Coroutine[Any, Any, bool]]) -> bool:
+    """Return at the first success: waiting for a silent node would time out a balancer's probe."""
+    tasks = [asyncio.create_task(check) for check in checks]
+    try:
+        for finished in asyncio.as_completed(tasks):
+            if await finished:
+                return True
+        return False
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+def _new_cache(_: AsyncStatehouse) -> dict[Any, Any]:
+    return {}
+
+
+def _cache_bytes(token: str | None) -> int:
+    return config.DEFAULT_SEARCH_CACHE_BYTES if token is None else USER_SEARCH_CACHE_BYTES
+
+
+@asynccontextmanager
+async def _lend_client(
+    callers: Callers, namespace: str, token: str
+) -> AsyncIterator[tuple[AsyncStatehouse, dict[Any, Any]]]:
+    login, failure = await callers.acquire(f"Bearer {token}"), None
+    try:
+        yield login.client, login.caller(namespace).cached(_new_cache)
+    except StatehouseError as error:
+        failure = error
+        raise
+    finally:
+        callers.release(login, failure)

@@ -80,9 +80,6 @@ def _operation(call: Call, request: Schema, response: Schema) -> Schema:
     parameters = [_NAMESPACE]
     if call.writes:
         parameters.append(_parameter("traceparent", "header", "The span to store with commits."))
-    if call.writes and call.idempotent:
-        description += "\n\nRepeating this call is safe, so it needs no `Idempotency-Key`."
-    elif call.writes:
         text = (
             "Commit at most once with this key. Send the same one when you retry. A retry key,"
             " `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph"

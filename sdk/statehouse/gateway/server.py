@@ -6,14 +6,15 @@ import errno
 import logging
 import os
 import socket
-import ssl
+import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -21,10 +22,14 @@ from statehouse_platform.process import sockets_max
 
 from statehouse import InvalidRequestError, config
 from statehouse._shared.extras import requires_extra
-from statehouse.console.auth import LOOPBACK, serves_host
+from statehouse.console.auth import LOOPBACK, Address
 from statehouse.gateway.connections import CONNECTIONS_MAX, limited_protocol
-from statehouse.gateway.database import Database
+from statehouse.gateway.console_shares import ConsoleShares
+from statehouse.gateway.database import Database, is_healthy
+from statehouse.gateway.fairness import Shares
 from statehouse.gateway.health import HealthCheck
+from statehouse.gateway.monitoring import open_monitor
+from statehouse.gateway.tls import ServingCertificate
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +44,8 @@ class Settings:
     public_url: str = ""
     tls_cert: Path | None = None
     tls_key: Path | None = None
+    metrics_listen: tuple[str, int] | None = None
+    access_log: bool = False
     exit_with_parent: bool = False
     read_only: bool = False
     trace_url: str = ""
@@ -100,6 +107,8 @@ def _check_exposure(settings: Settings, database: Database) -> None:
         raise InvalidRequestError(
             f"invalid --public-url {settings.public_url!r}; use https://HOST without a path"
         )
+    if public_url.hostname in LOOPBACK:
+        return  # A container's port, published on its host's loopback. Only that name is served.
     is_loopback = settings.host in LOOPBACK
     if settings.api and (settings.public_url or not is_loopback):
         if not database.has_users:
@@ -112,10 +121,16 @@ def _check_exposure(settings: Settings, database: Database) -> None:
                 "serving beyond loopback requires TLS: pass --tls-cert and --tls-key, or put a TLS"
                 " proxy in front and pass its https:// address with --public-url"
             )
-    if settings.console and not is_loopback and not settings.public_url:
+    is_plain = public_url.scheme != "https" if settings.public_url else not settings.tls_cert
+    if settings.console and database.has_users and settings.public_url and is_plain:
+        raise InvalidRequestError(
+            "users' tokens need TLS; pass an https:// address as --public-url"
+        )
+    if settings.console and not is_loopback and not settings.public_url and is_plain:
         raise InvalidRequestError(
             f"listening on {settings.host} would expose the token and all values to the network; "
-            "put a TLS proxy in front of the console, and pass its address with --public-url"
+            "pass --tls-cert and --tls-key, or put a TLS proxy in front of the console and pass "
+            "its address with --public-url"
         )
 
 
@@ -141,7 +156,9 @@ class _Site:
     def __init__(self) -> None:
         self.api: ASGIApp | None = None
         self.console: ASGIApp | None = None
+        self.certificate: ServingCertificate | None = None
         self.end_streams: list[Callable[[], None]] = []
+        self.shares = Shares(_connections_max())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         is_api = scope["type"] == "http" and scope["path"].startswith(("/v1/", "/mcp"))
@@ -162,6 +179,8 @@ async def _serve(
     scheme = "https" if settings.tls_cert else "http"
     address = Ready(settings.public_url.rstrip("/") or f"{scheme}://{host}:{port}")
     site = _Site()
+    if settings.tls_cert and settings.tls_key:
+        site.certificate = ServingCertificate(settings.tls_cert, settings.tls_key, warn)
     server = _server(settings, site)
     if settings.exit_with_parent:
         threading.Thread(target=_stop_at_end_of_input, args=(server,), daemon=True).start()
@@ -170,8 +189,11 @@ async def _serve(
             await _add_api(site, settings, database, stack, warn)
             address = address._replace(token=database.new_token)
         if settings.console:
-            token = await _add_console(site, settings, database, address.url, port, stack, warn)
-            address = address._replace(console_url=f"{address.url}/?token={token}")
+            token = await _add_console(site, settings, database, port, stack, warn)
+            query = f"?{urlencode({'token': token})}" if token else ""
+            address = address._replace(console_url=f"{address.url}/{query}")
+        if settings.metrics_listen or settings.access_log:
+            _add_monitor(site, settings, stack)
         ready(address)
         end_streams_task = asyncio.create_task(_end_streams(server, site))
         stack.callback(end_streams_task.cancel)
@@ -186,19 +208,15 @@ def _server(settings: Settings, site: _Site) -> uvicorn.Server:
         lifespan="on" if settings.console else "off",
         ws="none",
         log_level="warning",
-        access_log=False,
+        access_log=False,  # It would log queries, which hold search texts, users' ids and tokens.
         proxy_headers=settings.console,
         server_header=False,
         # Longer than clients and load balancers keep an idle connection, so that they close it.
         timeout_keep_alive=75,
         timeout_graceful_shutdown=5 if settings.api else 1,
-        ssl_certfile=settings.tls_cert,
-        ssl_keyfile=settings.tls_key,
     )
-    try:
-        options.load()
-    except ssl.SSLError as error:
-        raise InvalidRequestError(f"cannot use --tls-cert and --tls-key: {error}") from None
+    options.load()
+    options.ssl = site.certificate.context if site.certificate else None
     return uvicorn.Server(options)
 
 
@@ -217,10 +235,7 @@ async def _add_api(
     with requires_extra("serve"):
         from statehouse.gateway.api import Api
 
-    def is_our_host(host: str) -> bool:
-        # Under TLS, a browser that was led here by another name rejects the certificate.
-        return settings.tls_cert is not None or serves_host(host, settings.public_url)
-
+    is_our_host = Address(settings.port, settings.public_url, bool(settings.tls_cert)).serves
     callers = await stack.enter_async_context(database.callers(warn))
     mcp = None
     if settings.mcp:
@@ -229,8 +244,10 @@ async def _add_api(
 
         handler = mcp_handler(settings.namespace, read_only=settings.read_only)
         mcp = await stack.enter_async_context(handler)
-    health = HealthCheck(database.is_ready)
-    site.api = api = Api(callers, health, is_our_host, read_only=settings.read_only, mcp=mcp)
+    health = HealthCheck(database.is_ready, site.certificate)
+    site.api = api = Api(
+        callers, health, is_our_host, site.shares, read_only=settings.read_only, mcp=mcp
+    )
     site.end_streams.append(api.watches.end)
 
 
@@ -238,29 +255,48 @@ async def _add_console(
     site: _Site,
     settings: Settings,
     database: Database,
-    url: str,
     port: int,
     stack: contextlib.AsyncExitStack,
     warn: Callable[[str], None],
 ) -> str:
-    """Return the console's token."""
+    """Return the console's token, or "" if people log in with their own."""
     with requires_extra("console"):
-        from statehouse.console.startup import open_console
+        from statehouse.console.startup import open_console, open_with_logins
 
-    console = await open_console(
-        await stack.enter_async_context(database.own_client(settings.namespace)),
-        warn,
-        url=settings.url,
-        is_embedded=database.is_embedded,
-        port=port,
-        public_url=url if settings.tls_cert else settings.public_url,
-        actor=settings.actor,
-        read_only=settings.read_only,
-        trace_url=settings.trace_url,
-    )
-    site.console = console.app
+    address = Address(port, settings.public_url, bool(settings.tls_cert))
+    is_shared = address.public_url or address.has_tls
+    probe: Callable[[], Awaitable[bool]]
+    if database.has_users and (is_shared or not database.has_credentials):
+        token, probe = "", database.is_ready
+        logins = await stack.enter_async_context(database.console_logins(settings.namespace, warn))
+        limited = partial(ConsoleShares, site.shares)
+        console = open_with_logins(
+            logins, address, limited, read_only=settings.read_only, trace_url=settings.trace_url
+        )
+    else:
+        client = await stack.enter_async_context(database.console_client(settings.namespace))
+        token, probe = database.console_token(), partial(is_healthy, client)
+        console = await open_console(
+            client,
+            warn,
+            url=settings.url,
+            is_embedded=database.is_embedded,
+            token=token,
+            address=address,
+            actor=settings.actor,
+            read_only=settings.read_only,
+            trace_url=settings.trace_url,
+        )
+    site.console = HealthCheck(probe, site.certificate).in_front_of(console.app)
     site.end_streams.append(console.end_streams)
-    return console.token
+    return token
+
+
+def _add_monitor(site: _Site, settings: Settings, stack: contextlib.AsyncExitStack) -> None:
+    log = sys.stderr.fileno() if settings.access_log else None
+    monitor = stack.enter_context(open_monitor(settings.metrics_listen, log))
+    site.api = site.api and monitor.observed("gateway", site.api)
+    site.console = site.console and monitor.observed("console", site.console)
 
 
 def _stop_at_end_of_input(server: uvicorn.Server) -> None:

@@ -14,12 +14,11 @@ from urllib.parse import parse_qsl
 import msgspec
 from starlette.types import Receive, Send
 
-from statehouse import AsyncStatehouse, InvalidRequestError, OverloadedError, Progress, ReplayEvent
+from statehouse import AsyncStatehouse, InvalidRequestError, Progress, ReplayEvent
 from statehouse.gateway import encoding
 from statehouse.gateway.errors import describe
 from statehouse.gateway.openapi import WatchQuery
 
-STREAMS_MAX: Final = 1024
 KEEP_ALIVE_S: Final = 15.0
 
 _HEADERS: Final = (
@@ -35,7 +34,6 @@ class Watches:
     """The open streams."""
 
     def __init__(self) -> None:
-        self._count = 0
         self._senders: set[asyncio.Task[None]] = set()
 
     def end(self) -> None:
@@ -53,19 +51,13 @@ class Watches:
     ) -> Exception | None:
         """Serve one stream. Raise an error before it begins, and return one that ended it."""
         request = _parse(query, last_id)
-        if self._count >= STREAMS_MAX:
-            raise OverloadedError(f"the gateway has {STREAMS_MAX} watches open; use another")
         items = client.watch(
             request.agent_id, prefix=request.prefix, after=request.after, progress=True
         )
-        self._count += 1
-        try:
-            async with aclosing(cast("AsyncGenerator[_Item, None]", items)):
-                stream = _Stream(send, await anext(items))
-                await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
-                error = await self._run(stream, items, receive)
-        finally:
-            self._count -= 1
+        async with aclosing(cast("AsyncGenerator[_Item, None]", items)):
+            stream = _Stream(send, await anext(items))
+            await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
+            error = await self._run(stream, items, receive)
         last = b"" if error is None else _error_message(error)
         await send({"type": "http.response.body", "body": last})
         return error

@@ -16,19 +16,18 @@ def small_limits(monkeypatch):
         ("SMALL_BYTES", 2),
         ("BODY_BYTES", 8),
         ("TOTAL_BYTES", 10),
-        ("REQUESTS", 2),
         ("ITEMS", 2),
     ):
         monkeypatch.setattr(bodies, f"{name}_MAX", limit)
-    monkeypatch.setattr(bodies, "TOKEN_SHARE_BYTES", 4)
+    monkeypatch.setattr(bodies, "USER_SHARE_BYTES", 4)
 
 
-def read(reservation, *parts):
+def read(reservation, *parts, length=""):
     async def main():
         messages = asyncio.Queue()
         for part in parts:
             messages.put_nowait({"type": "http.request", "body": part, "more_body": bool(part)})
-        return await reservation.read(messages.get, "")
+        return await reservation.read(messages.get, length)
 
     return asyncio.run(main())
 
@@ -46,12 +45,10 @@ def test_large_bodies_share_a_budget_that_does_not_shut_out_small_ones():
             read(second, b"123", b"")
         with Reservation(budget) as second:
             assert read(second, b"12", b"") == b"12"
-            with pytest.raises(OverloadedError, match="requests open"), Reservation(budget):
-                pass
-    assert (budget.requests, budget.size_bytes) == (0, 0)
+    assert budget.size_bytes == 0
 
 
-def test_one_token_cannot_use_up_the_share_of_another():
+def test_one_user_cannot_use_up_the_share_of_another():
     budget = Budget()
     with Reservation(budget, "mallory") as first:
         first.add(100)
@@ -67,11 +64,15 @@ def test_json_items_count_as_memory_unless_they_are_in_a_string():
     with Reservation(budget) as reservation:
         read(reservation, b"[[]]", b"")
         assert budget.size_bytes == 4 + 2 * bodies.ITEM_BYTES
-    with Reservation(budget) as reservation:
-        assert read(reservation, b'"\\",,,"', b"")
+    bodies.check_items(b'"\\",,,"', 2)
     for body in (b"[[[]]]", b'"\\\\",,,'):
-        with Reservation(budget) as reservation, pytest.raises(TooLargeError, match="items"):
-            read(reservation, body, b"")
+        with pytest.raises(TooLargeError, match="items"):
+            bodies.check_items(body, 2)
+
+
+def test_a_body_that_is_shorter_than_announced_is_rejected():
+    with Reservation(Budget()) as reservation, pytest.raises(GatewayError, match="did not arrive"):
+        read(reservation, b"", length="2")
 
 
 def test_a_body_that_stalls_times_out(monkeypatch):

@@ -2,12 +2,14 @@
 
 import asyncio
 
+import pytest
 import uvicorn
 from statehouse.gateway.connections import limited_protocol
 from uvicorn.server import ServerState
 
 
-def test_a_new_connection_replaces_the_longest_idle_one():
+@pytest.mark.parametrize("sent", [b"", b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\n"])
+def test_a_new_connection_replaces_the_longest_idle_one(sent):
     async def main():
         started, finish = asyncio.Event(), asyncio.Event()
 
@@ -25,7 +27,12 @@ def test_a_new_connection_replaces_the_longest_idle_one():
         busy = await asyncio.open_connection(*address)
         busy[1].write(request)
         await started.wait()
-        silent, new = [await asyncio.open_connection(*address) for _ in range(2)]
+        silent = await asyncio.open_connection(*address)
+        if sent:
+            started.clear()
+            silent[1].write(sent)
+            await started.wait()
+        new = await asyncio.open_connection(*address)
         assert await silent[0].read() == b""
         new[1].write(request)
         finish.set()

@@ -50,6 +50,16 @@ def test_api_refuses_unsafe_settings(settings, environment, message):
         run(Settings(**api), environment, pytest.fail, pytest.fail)
 
 
+def test_a_public_url_on_loopback_allows_a_containers_address(monkeypatch):
+    def listen(host, port):
+        raise InterruptedError(host)
+
+    monkeypatch.setattr("statehouse.gateway.server._listen", listen)
+    settings = SETTINGS | {"api": True, "host": "0.0.0.0", "public_url": "http://localhost:8600"}
+    with pytest.raises(InterruptedError):
+        run(Settings(**settings), {}, pytest.fail, pytest.fail)
+
+
 def warnings_at_start(**settings):
     warnings = []
 

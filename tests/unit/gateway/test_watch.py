@@ -1,16 +1,14 @@
-"""Watches are bounded, stay alive while idle, and free their slot when the client leaves."""
+"""Watches stay alive while idle, and end when the client leaves."""
 
 import asyncio
 
-import pytest
 from statehouse.gateway import watch
 from statehouse.gateway.watch import Watches
 
-from statehouse import AsyncStatehouse, OverloadedError
+from statehouse import AsyncStatehouse
 
 
 def test_an_idle_stream_reports_progress_until_its_client_leaves(cluster, agent_id, monkeypatch):
-    monkeypatch.setattr(watch, "STREAMS_MAX", 1)
     monkeypatch.setattr(watch, "KEEP_ALIVE_S", 0.01)
 
     async def main():
@@ -23,8 +21,6 @@ def test_an_idle_stream_reports_progress_until_its_client_leaves(cluster, agent_
 
             stream = asyncio.create_task(serve())
             assert (await outgoing.get())["status"] == 200
-            with pytest.raises(OverloadedError, match="1 watches open"):
-                await serve()
             commit_ts = await client.put("busy", "key", 1)
             while int((await outgoing.get())["body"].removeprefix(b"id: ")) < commit_ts:
                 pass

@@ -14,7 +14,7 @@ from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.calls.langgraph_inputs import SaverLocation, StepInputs
 from statehouse.gateway.fields import Limit
 from statehouse.integrations._base.bridge import location_of
-from statehouse.integrations.langgraph.layout import RECORD_FIELDS, Serialized
+from statehouse.integrations.langgraph.layout import JAVASCRIPT_KINDS, RECORD_FIELDS, Serialized
 from statehouse.integrations.langgraph.raw_values import (
     Appended,
     Changes,
@@ -25,14 +25,14 @@ from statehouse.integrations.langgraph.raw_values import (
 )
 
 if TYPE_CHECKING:
+    from langchain_core.runnables import RunnableConfig
+
     from statehouse.integrations.langgraph.raw_saver import RawSaver
 
 JsonText = Annotated[str, msgspec.Meta(description="A JSON object, as text.")]
 
 _NULL: Final = Serialized("null", b"")
 """Stored as in Python, which needs no chunk. Every edge writes this value."""
-_CUSTOM: Final = "js:"
-"""Precedes a custom serializer's kinds, so that none is taken for one of Python's."""
 
 
 class SerializedValue(Body):
@@ -54,7 +54,7 @@ class SerializedValue(Body):
             case UnsetType(), list(items), UnsetType(), UnsetType():
                 return _raw_items(items)
             case UnsetType(), UnsetType(), bytes(data), str(kind):
-                return Serialized(kind if kind == "bytes" else _CUSTOM + kind, data)
+                return Serialized(kind if kind == "bytes" else JAVASCRIPT_KINDS + kind, data)
         raise InvalidRequestError("a value needs either `text`, or `items`, or `data` and `kind`")
 
     @classmethod
@@ -63,7 +63,7 @@ class SerializedValue(Body):
             return cls(items=[item.data.decode() for item in value])
         if value.kind in ("json", _NULL.kind):
             return cls(text=value.data.decode() or "null")
-        return cls(data=value.data, kind=value.kind.removeprefix(_CUSTOM))
+        return cls(data=value.data, kind=value.kind.removeprefix(JAVASCRIPT_KINDS))
 
 
 class ListChange(Body):
@@ -80,7 +80,7 @@ class CheckpointAddress(Body, kw_only=True):
     checkpoint_ns: str = ""
     checkpoint_id: str | None = None
 
-    def config(self) -> dict[str, Any]:
+    def config(self) -> "RunnableConfig":
         names = {"thread_id": self.thread_id, "checkpoint_ns": self.checkpoint_ns}
         return {"configurable": names | {"checkpoint_id": self.checkpoint_id or None}}
 
@@ -160,7 +160,7 @@ async def list_checkpoints(caller: Caller, request: CheckpointListRequest) -> Ch
     an erased or trimmed value are left out.
     """
     names = ("thread_id", "checkpoint_ns", "checkpoint_id")
-    config = {"configurable": {name: getattr(request, name) for name in names}}
+    config: RunnableConfig = {"configurable": {name: getattr(request, name) for name in names}}
     cursor = None if request.cursor is None else _parse(request.cursor, Cursor, "cursor")
     filter = _parse(request.filter, dict[str, Any], "filter")
     saved, cursor = await _saver(caller).page(config, filter, request.before, request.limit, cursor)
@@ -228,6 +228,7 @@ class _Fields(msgspec.Struct):
     """The fields of a checkpoint that the saver reads. Others are stored as they are."""
 
     id: Name
+    channel_versions: dict[str, str | int | float] = msgspec.field(default_factory=dict)
     versions_seen: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
@@ -242,7 +243,8 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
     """Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
 
     If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
-    all channels in `values`.
+    all channels in `values`. After any other error, send `tasks` to `put_writes`. Only an
+    `Idempotency-Key` keeps a late repeat from restoring a thread that was deleted meanwhile.
     """
     metadata = _parse(request.metadata, dict[str, Any], "metadata")
     _convert(metadata, _Metadata, "metadata")
@@ -253,14 +255,15 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
         raise InvalidRequestError("metadata whose only field is 'serialized' is reserved")
     if not request.checkpoint_id and (request.tasks or request.parent_etag):
         raise InvalidRequestError("`tasks` and `parent_etag` need the parent's `checkpoint_id`")
-    config = request.config() | {"metadata": request.run_metadata, "tags": request.run_tags}
+    config = request.config()
+    config["metadata"], config["tags"] = request.run_metadata, request.run_tags
     saver, tasks = _saver(caller), [task.raw() for task in request.tasks]
     inputs = await request.inputs.in_thread(caller.client, request.thread_id)
     values = await saver.resolve(config, request.changes(), request.parent_etag)
-    # The tasks' writes are stored even if the checkpoint is rejected.
-    caller.may_have_written = bool(tasks)
     return CheckpointPutResponse(
-        *await saver.store(config, request.fields, metadata, values, tasks, inputs)
+        *await saver.store(
+            config, request.fields, metadata, values, tasks, inputs, caller.idempotency_key
+        )
     )
 
 
@@ -376,7 +379,7 @@ def _convert(value: Any, kind: Any, name: str) -> Any:
 CALLS: Final = [
     Call("langgraph/checkpoints/get", get),
     Call("langgraph/checkpoints/list", list_checkpoints),
-    Call("langgraph/checkpoints/put", put, writes=True, idempotent=True),
+    Call("langgraph/checkpoints/put", put, writes=True),
     Call("langgraph/checkpoints/put_writes", put_writes, writes=True),
     Call("langgraph/checkpoints/delta_history", delta_history),
     Call("langgraph/threads/delete", delete_thread, writes=True),

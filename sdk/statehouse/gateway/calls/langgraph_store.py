@@ -130,6 +130,9 @@ class StoreBatchRequest(Body):
     vectors: StoreVectors = msgspec.field(default_factory=StoreVectors)
     erase_on_delete: bool = False
 
+    def vector_items(self) -> int:
+        return sum(len(vector) for _, vector in (*self.vectors.documents, *self.vectors.queries))
+
 
 class StoreItem(msgspec.Struct):
     """An item. It has a `score` if a query ranked it."""
@@ -214,14 +217,16 @@ def _stores(client: AsyncStatehouse) -> "Callable[[str, bool], RemoteStore]":
 def _op(operation: StoreOperation) -> Any:
     from langgraph.store.base import GetOp, ListNamespacesOp, MatchCondition, PutOp, SearchOp
 
+    from statehouse.integrations.langgraph.store_filters import of_javascript
+
     match operation:
         case StoreGet(namespace, key, refresh_ttl):
             return GetOp(tuple(namespace), key, refresh_ttl)
         case StorePut(namespace, key, value, index, ttl_minutes):
-            fields = None if index is None else index or False
+            fields: list[str] | Literal[False] | None = None if index is None else index or False
             return PutOp(tuple(namespace), key, _object(value, "value"), fields, ttl_minutes)
         case StoreSearch(prefix, filter, query, limit, offset, refresh_ttl):
-            conditions = _object(filter, "filter")
+            conditions = of_javascript(_object(filter, "filter") or {}) or None
             return SearchOp(tuple(prefix), conditions, limit, offset, query, refresh_ttl)
         case StoreListNamespaces(patterns, max_depth, limit, offset):
             matches = tuple(MatchCondition(each.match_type, tuple(each.path)) for each in patterns)
