@@ -1,4 +1,4 @@
-"""Browser fixtures. A test fails if a page logs an error or makes a cross-origin request."""
+"""Browser fixtures. A script error, a logged error or a cross-origin request fails a test."""
 
 import os
 import shutil
@@ -55,13 +55,14 @@ def open_console(chromium, console):
         if context is None:
             context = chromium.new_context(base_url=base, viewport=WINDOW, **options)
             context.set_default_timeout(TIMEOUT_MS)
+            # On the context, to include the pages that a test opens by itself.
+            context.on("console", record_error)
+            context.on("weberror", lambda report: errors.append(str(report.error)))
             contexts.append(context)
             login_page = context.new_page()
             login_page.goto(address)
             login_page.close()
         page = context.new_page()
-        page.on("console", record_error)
-        page.on("pageerror", lambda error: errors.append(str(error)))
         page.on(
             "request", lambda request: request.url.startswith(base) or errors.append(request.url)
         )

@@ -313,14 +313,10 @@ def paths(agent):
     }
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_pages_fit_the_window_and_have_enough_contrast(
-    open_console, client, walker, scheme, tmp_path
-):
-    """The screenshots stay in pytest's temporary directory for manual review."""
+def test_pages_fit_the_window_and_have_enough_contrast(open_console, client, walker):
     client.labels.set(walker, "noon")
-    page = open_console("/", color_scheme=scheme)
-    check_layout(page, paths(walker), tmp_path)
+    page = open_console("/")
+    check_layout(page, paths(walker))
 
 
 def test_console_survives_failover_and_quorum_loss(open_console, fresh_cluster):

@@ -1,5 +1,9 @@
 """Checks that pages fit the window and are legible."""
 
+import os
+
+SCREENSHOTS = os.environ.get("SCREENSHOTS")
+"""A directory in which to save each checked page, for review."""
 DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 420, "height": 900}
 FIND_LOW_CONTRAST_JS = """() => {
   const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
@@ -27,12 +31,22 @@ FIND_LOW_CONTRAST_JS = """() => {
 }"""
 
 
-def check_layout(page, paths, directory):
-    """Check each named page in a wide and a narrow window, and save screenshots for review."""
+def check_layout(page, paths):
+    """Open and check each named page."""
     for name, path in paths.items():
         assert page.goto(path).ok, name
-        for width, size in (("wide", DESKTOP), ("narrow", PHONE)):
-            page.set_viewport_size(size)
-            page.screenshot(path=directory / f"{name}-{width}.png")
-            assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
-        assert page.evaluate(FIND_LOW_CONTRAST_JS) == [], name
+        check_page(page, name)
+
+
+def check_page(page, name):
+    """Check the open page in a narrow and a wide window, light and dark."""
+    for width, size in (("narrow", PHONE), ("wide", DESKTOP)):
+        page.set_viewport_size(size)
+        assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], name
+        for scheme in ("dark", "light"):
+            page.emulate_media(color_scheme=scheme)
+            assert page.evaluate(FIND_LOW_CONTRAST_JS) == [], (name, width, scheme)
+            if SCREENSHOTS:
+                module = os.environ["PYTEST_CURRENT_TEST"].partition("_tests.py")[0]
+                prefix = f"{SCREENSHOTS}/{module.rpartition('/')[2]}"
+                page.screenshot(path=f"{prefix}-{name}-{width}-{scheme}.png", full_page=True)

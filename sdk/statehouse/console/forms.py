@@ -14,17 +14,22 @@ FIELDS_MAX: Final = 4096
 VISIBILITY_TIMEOUT_S: Final = 1.0
 
 
-async def read_form(context: RequestContext) -> dict[str, str]:
-    """Parse the form. Raises InvalidRequestError if it is invalid or the console is read-only."""
+async def read_form(context: RequestContext, fields_max: int = FIELDS_MAX) -> dict[str, str]:
+    """Like `read_fields`, for a form that writes, which a read-only console rejects."""
     if context.console.read_only:
         raise InvalidRequestError("this console was started with --read-only")
+    return await read_fields(context, fields_max)
+
+
+async def read_fields(context: RequestContext, fields_max: int = FIELDS_MAX) -> dict[str, str]:
+    """Parse the form. Raises InvalidRequestError if it is invalid."""
     body = bytearray()
     async for chunk in context.request.stream():
         body += chunk
         if len(body) > FORM_BYTES_MAX:
             raise InvalidRequestError("the form is too large; use statehousectl for such values")
     try:
-        fields = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=FIELDS_MAX)
+        fields = parse_qsl(body.decode(), keep_blank_values=True, max_num_fields=fields_max)
     except ValueError as error:
         raise InvalidRequestError(f"the form cannot be read: {error}") from None
     return dict(fields)
@@ -48,7 +53,7 @@ def metadata(context: RequestContext, form: dict[str, str]) -> dict[str, Any]:
         )
     if not form.get("reason", "").strip():
         raise InvalidRequestError("a reason is required; it is recorded with the commit")
-    actor = form.get("actor", "").strip() or context.console.actor
+    actor = context.console.user or form.get("actor", "").strip() or context.console.actor
     return {"actor": actor, "reason": form["reason"].strip()}
 
 

@@ -1,25 +1,44 @@
-"""Starts the console on a client. `statehouse.gateway.server` serves it."""
+"""Starts the console, on one client or with logins. `statehouse.gateway.server` serves it."""
 
-import secrets
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import NamedTuple
 
 from starlette.types import ASGIApp
 
 from statehouse import AsyncStatehouse
-from statehouse.console.app import application
+from statehouse.console.app import application, pages, protected
+from statehouse.console.auth import Address
+from statehouse.console.logins import LendClient, LoginMiddleware
 from statehouse.console.nodes import Nodes
 from statehouse.console.request_context import Console
 
 
 class OpenConsole(NamedTuple):
-    """The application, the token for its URL, and a function that ends its event streams."""
+    """The application, and a function that ends its event streams."""
 
     app: ASGIApp
-    token: str
     end_streams: Callable[[], None]
+
+
+def open_with_logins(
+    lend_client: LendClient,
+    address: Address,
+    limited: Callable[[ASGIApp], ASGIApp],
+    *,
+    read_only: bool,
+    trace_url: str,
+) -> OpenConsole:
+    """Build a console that has no credentials of its own. `limited` adds each user's limits."""
+    logins = LoginMiddleware(
+        limited(pages(lambda request: request.state.console)),
+        lend_client,
+        partial(_console, read_only=read_only, trace_url=trace_url),
+        is_https=address.is_https,
+    )
+    return OpenConsole(protected(logins, address), logins.end_streams)
 
 
 async def open_console(
@@ -28,21 +47,15 @@ async def open_console(
     *,
     url: str | None,
     is_embedded: bool,
-    port: int,
-    public_url: str,
+    token: str,
+    address: Address,
     actor: str,
     read_only: bool,
     trace_url: str,
 ) -> OpenConsole:
-    """Build the console, and call `warn` if no node is reachable."""
-    console = Console(
-        client=client,
-        nodes=Nodes(client, is_embedded=is_embedded),
-        feeds={},
-        now=lambda: datetime.fromtimestamp(time.time_ns() / 1e9, UTC),
-        actor=actor,
-        read_only=read_only,
-        trace_url=trace_url,
+    """Build a console that acts as the client's user, and call `warn` if no node is reachable."""
+    console = _console(
+        client, is_embedded=is_embedded, actor=actor, read_only=read_only, trace_url=trace_url
     )
     await console.nodes.poll()
     await console.nodes.poll()  # The first call only discovered the members.
@@ -55,10 +68,23 @@ async def open_console(
             " that statehoused is running and that STATEHOUSE_URL is correct. The console keeps"
             " running, and its pages load once a node responds."
         )
+    return OpenConsole(application(console, token, address), console.end_streams)
 
-    def end_streams() -> None:
-        for feed in console.feeds.values():
-            feed.end()
 
-    token = secrets.token_urlsafe(24)
-    return OpenConsole(application(console, token, port, public_url), token, end_streams)
+def _console(
+    client: AsyncStatehouse,
+    *,
+    is_embedded: bool = False,
+    actor: str = "",
+    read_only: bool,
+    trace_url: str,
+) -> Console:
+    return Console(
+        client=client,
+        nodes=Nodes(client, is_embedded=is_embedded),
+        feeds={},
+        now=lambda: datetime.fromtimestamp(time.time_ns() / 1e9, UTC),
+        actor=actor,
+        read_only=read_only,
+        trace_url=trace_url,
+    )

@@ -12,6 +12,7 @@ class Cluster:
     def __init__(self, *dead, leader="n1"):
         self.dead, self._leader = set(dead), leader
         self.partitioned = set()
+        self.corruption = {}
         self.cluster = self  # This object also stands in for `client.cluster`.
 
     async def status(self, address):
@@ -22,6 +23,7 @@ class Cluster:
         role = "leader" if address == self._leader else "follower"
         leader_name = "" if address in self.partitioned else self._leader
         state = {"role": role, "lifecycle": "serving", "leader_name": leader_name}
+        state["corruption"] = self.corruption.get(address, "")
         return SimpleNamespace(name=address, address=address, members=members, **state)
 
 
@@ -50,6 +52,14 @@ def test_dead_nodes_are_counted_and_stay_on_the_list():
         "no connection to n2",
         "",
     ]
+
+
+def test_a_corrupt_node_is_not_healthy():
+    cluster = Cluster()
+    cluster.corruption["n2"] = "7.sst is missing"
+    nodes = polled(cluster)
+    assert not nodes.is_healthy
+    assert nodes.health == "3 of 3 nodes, corrupt data on n2, leader n1"
 
 
 def test_no_reachable_node():

@@ -28,6 +28,7 @@ from statehouse.console.forms import metadata, parsed_value, read_form, wait_unt
 from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations.attribution import CORRECTION
+from statehouse.conversations.redaction import for_display
 from statehouse.models.diff import same
 
 ERASE_WAIT_S: Final = 3.0
@@ -288,17 +289,17 @@ async def _current_value(context: RequestContext) -> tuple[str, StateResult | No
     current = await context.client.get_state(
         context.text("id"), key, preview_bytes=formatting.TEXT_LENGTH_MAX, stale=True
     )
-    value = current.value
+    record = current
     if version := context.number("from"):
-        older = await context.client.get_state(
+        record = await context.client.get_state(
             context.text("id"),
             key,
             version=version,
             preview_bytes=formatting.TEXT_LENGTH_MAX,
             stale=True,
         )
-        value = older.value
-    if isinstance(value, bytes | Preview):
+    value = record.value
+    if isinstance(value, bytes | Preview) or for_display(record).value != value:
         size = formatting.size_text(formatting.size_bytes(value))
         effect = (
             "It is written again as it is." if version else "What you write replaces all of it."

@@ -7,6 +7,7 @@ from typing import Final
 from starlette.responses import RedirectResponse, Response
 
 from statehouse import InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse.config import user_metadata
 from statehouse.console.formatting import number_in
 from statehouse.console.pages.threads import has_threads
 from statehouse.console.queries import NamespaceView
@@ -55,7 +56,7 @@ async def _commit_address(context: RequestContext, view: NamespaceView, at: int)
 async def _condition(view: NamespaceView, query: str) -> str:
     """Return the filter of the threads that have the query as their user, or as NAME=VALUE."""
     name, _, value = query.partition("=")
-    for metadata in ({"user_id": query}, {name: value}):
+    for metadata in (*({user: query} for user in user_metadata()), {name: value}):
         # A filter on a pair that is not indexed would scan all threads.
         if Labels.of([metadata]).indexed_pairs():
             with suppress(PermissionDeniedError):

@@ -5,7 +5,8 @@ from typing import Final
 
 from starlette.responses import Response
 
-from statehouse import Read
+from statehouse import Read, provenance
+from statehouse.console import totals
 from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations import AgentCommit, overview
@@ -27,13 +28,19 @@ async def show(context: RequestContext) -> Response:
     labels = await asyncio.gather(
         *(overview.labels_of(view.of(ns).client, name, "", view.head) for ns, name in threads)
     )
+    described = await provenance.describe_readers(view.client, impact.readers)
+    whole = impact
+    if after or impact.next:
+        whole = await view.impact(agent_id, key, impact.version, 0, totals.limit_of(context) + 1)
     return context.page(
         "impact.html",
         agent_id=agent_id,
         impact=impact,
-        is_complete=not after and impact.next is None,
         key=key,
         labels=dict(zip(threads, labels, strict=True)),
         memory=memory,
+        reads=totals.Total.of(context, len(whole.readers)),
+        thread_count=len({(reader.namespace, reader.agent_id) for reader in whole.readers}),
         threads=threads,
+        writes={reader.commit.commit_ts: reader.writes for reader in described},
     )

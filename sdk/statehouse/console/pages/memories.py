@@ -7,7 +7,7 @@ from starlette.responses import RedirectResponse, Response
 
 from statehouse import ConflictError, InvalidRequestError, StatehouseError
 from statehouse import _memories as memories
-from statehouse.console import formatting
+from statehouse.console import formatting, totals
 from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
 from statehouse.console.queries import PREVIEW_BYTES
 from statehouse.console.request_context import RequestContext
@@ -29,7 +29,18 @@ async def show(context: RequestContext) -> Response:
         after=context.text("after"),
         preview_bytes=PREVIEW_BYTES,
     )
-    return context.page("memories.html", labels=labels, listing=listing, prefix=prefix)
+    await context.permissions.load(view.client, [listing.agent_id])
+
+    async def length_up_to(limit: int) -> int:
+        whole = await memories.browse(
+            view.client, labels, limit=limit, prefix=prefix, preview_bytes=0
+        )
+        return len(whole.namespaces) + len(whole.items)
+
+    total = totals.Total(len(listing.namespaces) + len(listing.items))
+    if listing.next or context.text("after"):
+        total = await totals.count(context, length_up_to)
+    return context.page("memories.html", labels=labels, listing=listing, prefix=prefix, total=total)
 
 
 async def repair(context: RequestContext) -> Response:
@@ -53,6 +64,7 @@ async def repair(context: RequestContext) -> Response:
             error = str(rejection)
     is_previewed = action != "edit" or (plan is not None and "value" in form)
     plan = plan or await _plan(context, {})
+    await context.permissions.load(context.client, [plan.agent_id])
     value = form.get("value") or formatting.text(plan.current.value)
     return context.page(
         "repair.html",

@@ -19,6 +19,7 @@ async def show(context: RequestContext) -> Response:
         removed=True,
         stale=True,
     )
+    await context.permissions.load(context.client, names)
     return context.page(
         "removed.html", names=names[:ROWS_PER_PAGE], more=len(names) > ROWS_PER_PAGE, prefix=prefix
     )

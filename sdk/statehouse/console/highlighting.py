@@ -1,0 +1,79 @@
+"""Formats a value's text with a wording, or a change, marked. All text is escaped. No I/O."""
+
+import re
+from difflib import SequenceMatcher
+from typing import Any, Final
+
+from markupsafe import Markup, escape
+
+from statehouse import ABSENT
+from statehouse.conversations import Placeholder
+from statehouse.conversations.causes import text_of
+from statehouse.conversations.wording import Wording
+
+_TOKEN: Final = re.compile(r"\w+|\W")
+_TOKENS_COMPARED_MAX: Final = 2000
+"""Comparing takes quadratic time, so a longer change is shown as one replacement."""
+
+_Piece = tuple[str, str]
+"""An HTML tag or "", and its text."""
+
+
+def highlighted(value: Any, wording: Wording, width: int) -> Markup:
+    """Return about `width` characters around the first occurrence, with all of them marked."""
+    if isinstance(value, Placeholder):
+        return Markup("<em>{}</em>").format(value)
+    text, position = _text(value), 0
+    pieces: list[_Piece] = []
+    for start, end in wording.spans(text):
+        pieces += [("", text[position:start]), ("mark", text[start:end])]
+        position = end
+    return _html([*pieces, ("", text[position:])], width)
+
+
+def word_diff(before: Any, after: Any, width: int) -> Markup:
+    """Return about `width` characters around the first change between two values, word by word."""
+    old, new = _TOKEN.findall(_text(before)), _TOKEN.findall(_text(after))
+    start = _common_length(old, new)
+    end = _common_length(old[start:][::-1], new[start:][::-1])
+    changes = _changes(old[start : len(old) - end], new[start : len(new) - end])
+    return _html(
+        [("", "".join(old[:start])), *changes, ("", "".join(old[len(old) - end :]))], width
+    )
+
+
+def _common_length(old: list[str], new: list[str]) -> int:
+    differences = (at for at, (a, b) in enumerate(zip(old, new, strict=False)) if a != b)
+    return next(differences, min(len(old), len(new)))
+
+
+def _changes(old: list[str], new: list[str]) -> list[_Piece]:
+    if max(len(old), len(new)) > _TOKENS_COMPARED_MAX:
+        return [("del", "".join(old)), ("ins", "".join(new))]
+    pieces: list[_Piece] = []
+    matcher = SequenceMatcher(str.isspace, old, new, autojunk=False)
+    for kind, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        removed, added = "".join(old[old_start:old_end]), "".join(new[new_start:new_end])
+        pieces += [("", added)] if kind == "equal" else [("del", removed), ("ins", added)]
+    return pieces
+
+
+def _text(value: Any) -> str:
+    return "" if value is ABSENT else text_of(value)
+
+
+def _html(pieces: list[_Piece], width: int) -> Markup:
+    """Join the pieces, cutting the start so that the first marked one is in view."""
+    pieces = [piece for piece in pieces if piece[1]]
+    excess = sum(len(text) for _, text in pieces) - width
+    if excess > 0 and len(pieces) > 1 and not pieces[0][0]:
+        lead = pieces[0][1]
+        if (cut := min(excess, len(lead) - width // 2)) > 0:
+            pieces[0] = ("", "…" + lead[lead.find(" ", cut, cut + 20) + 1 or cut :])
+    html, room = Markup(), width + 1
+    for tag, text in pieces:
+        shown = escape(text if len(text) <= room else text[:room] + "…")
+        html += Markup("<{0}>{1}</{0}>").format(tag, shown) if tag else shown
+        if (room := room - len(text)) < 0:
+            break
+    return html
