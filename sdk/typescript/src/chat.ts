@@ -10,7 +10,7 @@ import { ChatTurn, type TurnOptions } from "./turn.js";
 export interface ChatOptions extends ClientOptions {
   /** Attributes by which the console finds the chat, such as `{ user_id: "ben" }`. */
   metadata?: Record<string, string | number | boolean> | undefined;
-  /** Tags by which the console finds the chat. */
+  /** Tags by which the console finds the chat. They replace its earlier tags, and nothing else. */
   tags?: string[] | undefined;
   /** Whether `delete` also erases the messages from history, and removes the chat's forks. */
   eraseOnDelete?: boolean | undefined;
@@ -33,6 +33,8 @@ export interface ChatPage<Message> {
   lastKey: string;
   /** The `before` that reads the previous page, if there is one. */
   earlier: string | undefined;
+  /** The values, as text, of each name of the chat's metadata, in the same snapshot. */
+  metadata: Record<string, string[]>;
 }
 
 /**
@@ -53,6 +55,10 @@ export class Chat<Message extends object = Record<string, unknown>> {
     if (typeof id !== "string" || !id) {
       throw invalidRequest(`a chat's id must be a non-empty string, not ${JSON.stringify(id)}`);
     }
+    for (const [name, value] of Object.entries(options.metadata ?? {})) {
+      // Left out, it would hide the chat from a request to forget its user.
+      if (value === undefined) throw invalidRequest(`the chat's metadata ${name} is undefined`);
+    }
     this.id = id;
     this.client = clientOf(target, options);
     this.#options = options;
@@ -71,16 +77,17 @@ export class Chat<Message extends object = Record<string, unknown>> {
     const keys: string[] = [];
     let { before } = options;
     let at: number | undefined;
+    let metadata: Record<string, string[]> = {};
     while (keys.length < count) {
       const limit = Math.min(count - keys.length, PAGE_SIZE);
       const request = { chat_id: this.id, limit, before, at };
       const page = await this.client.transport.call("chats/read", request, options);
       messages.unshift(...(page.messages as Message[]));
       keys.unshift(...page.keys);
-      [before, at] = [page.earlier ?? undefined, page.served_at];
+      [before, at, metadata] = [page.earlier ?? undefined, page.served_at, page.metadata];
       if (before === undefined) break;
     }
-    return { messages, keys, lastKey: keys.at(-1) ?? "", earlier: before };
+    return { messages, keys, lastKey: keys.at(-1) ?? "", earlier: before, metadata };
   }
 
   /**

@@ -1,6 +1,7 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 /**
- * The TypeScript client of Statehouse. LangGraph.js is in `@statehouse/client/langgraph`.
+ * The TypeScript client of Statehouse. LangGraph.js is in `@statehouse/client/langgraph`, and the
+ * route for `useChat` in `@statehouse/client/ai-sdk`.
  *
  * @packageDocumentation
  */
@@ -46,6 +47,7 @@ export type {
   ReplayEvent,
 } from "./results.js";
 export type { ChatCommit, ChatStep, StepCondition, StepOptions, StepState } from "./step.js";
+export type { ToolEvent } from "./tool-runs.js";
 export type { Transaction, TransactOptions } from "./transaction.js";
 export type {
   CallName,
@@ -57,4 +59,4 @@ export type {
   Transport,
   WriteCallOptions,
 } from "./transport.js";
-export type { ChatTurn, FinishedStep, TurnHooks, TurnOptions } from "./turn.js";
+export type { ChatTurn, FinishedStep, StartingStep, TurnHooks, TurnOptions } from "./turn.js";

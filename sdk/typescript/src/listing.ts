@@ -1,6 +1,7 @@
 /** Results that arrive in pages. */
 import { invalidRequest } from "./errors.js";
 import { type KeyRange, pointOf, type ReadOptions } from "./records.js";
+import { selector } from "./selection.js";
 import type { ResponseOf, Transport } from "./transport.js";
 
 /** Use `for await` to fetch one page at a time, or `toArray` for everything. */
@@ -37,7 +38,8 @@ export async function* rangePages<Name extends "state/scan" | "state/keys">(
   agentId: string,
   options: KeyRange & ReadOptions,
 ): AsyncGenerator<ResponseOf<Name>> {
-  const { prefix, reverse } = options;
+  const { reverse } = options;
+  const prefix = selector(options, "prefix");
   let { after } = options;
   let at = pointOf(options.at);
   for (let remaining = checkedLimit(options.limit); remaining > 0; ) {

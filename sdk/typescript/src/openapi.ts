@@ -183,6 +183,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/{namespace}/history/trace": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Follow a text from an answer or a memory to its origin, its copies and its readers. */
+        post: operations["history_trace"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/{namespace}/history/conversation": {
         parameters: {
             query?: never;
@@ -342,9 +359,8 @@ export interface paths {
         /**
          * Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
          * @description If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
-         *     all channels in `values`.
-         *
-         *     Repeating this call is safe, so it needs no `Idempotency-Key`.
+         *     all channels in `values`. After any other error, send `tasks` to `put_writes`. Only an
+         *     `Idempotency-Key` keeps a late repeat from restoring a thread that was deleted meanwhile.
          */
         post: operations["langgraph_checkpoints_put"];
         delete?: never;
@@ -954,6 +970,8 @@ export interface components {
         /**
          * SetAttributes
          * @description Replace the attributes by which `agents/find` finds the agent.
+         *
+         *     A thread keeps its framework, user and status, unless their names are given.
          */
         SetAttributes: {
             /** @enum {unknown} */
@@ -1313,7 +1331,7 @@ export interface components {
          *         status: `completed`, `failed`, `interrupted`, or `pending` if it has no result yet.
          *         started_at: The earliest time at which it can have started.
          *         ended_at: The earliest time by which it is known to have ended, if any.
-         *         messages: The messages that it added or edited.
+         *         messages: The messages that it added or edited, but not those that a subgraph inherits.
          *         removed: The messages that it removed, and the old form of those that it edited.
          *         updates: What it wrote to other state, by name.
          *         error: The error, if it failed.
@@ -1323,6 +1341,7 @@ export interface components {
          *         starts_run: Whether it is the first step of a call to the framework, such as `invoke`.
          *         run_id: The framework's id for that call, if it stores one.
          *         resume: Where to fork in order to continue after it.
+         *         answers: What a human answered to the interrupts of its previous attempt.
          */
         Step: {
             id: string;
@@ -1358,6 +1377,8 @@ export interface components {
             run_id?: string;
             /** @default null */
             resume?: components["schemas"]["ResumePoint"] | null;
+            /** @default [] */
+            answers?: unknown[];
         };
         /**
          * Interrupt
@@ -1440,6 +1461,145 @@ export interface components {
             escapes_name?: boolean;
             /** @default false */
             requires_uuid?: boolean;
+        };
+        /**
+         * TraceRequest
+         * @description `texts` are the spellings of one text. Pass either `thread` or `memory`.
+         *
+         *     `thread` is an agent's id, and `at` ignores its messages after that commit_ts. `memory` is the
+         *     name of an item of the LangGraph store, such as `faq/returns`. With `key`, it is any agent's id.
+         */
+        TraceRequest: {
+            texts: string[];
+            /** @default null */
+            thread?: string | null;
+            /** @default null */
+            at?: number | null;
+            /** @default null */
+            memory?: string | null;
+            /** @default null */
+            key?: string | null;
+            /** @default null */
+            version?: number | null;
+        };
+        /**
+         * Trace
+         * @description Where a text came from and went. `unlinked` are copies that only a search found.
+         */
+        Trace: {
+            commit_ts: number;
+            copies: components["schemas"]["Copy"][];
+            customers: components["schemas"]["Customer"][];
+            gaps: components["schemas"]["Gap"][];
+            origins: components["schemas"]["Origin"][];
+            scope: string;
+            texts: string[];
+            threads: components["schemas"]["AffectedThread"][];
+            totals: {
+                [key: string]: number;
+            };
+            unlinked: components["schemas"]["Copy"][];
+        };
+        /**
+         * Copy
+         * @description A version with the text. `hops` is null if no recorded read leads to it from the origin.
+         */
+        Copy: {
+            agent_id: string;
+            commit_ts: number;
+            committed_at: string | null;
+            hops: number | null;
+            is_current: boolean;
+            key: string;
+            name: string;
+            namespace: string;
+            preview?: string | null;
+            preview_base64?: string;
+            size_bytes?: number;
+            sources: number[];
+            thread: string;
+            value?: unknown;
+            value_base64?: string;
+            version: number;
+        };
+        /**
+         * Customer
+         * @description A user and their threads, or one thread without a user.
+         */
+        Customer: {
+            /** @enum {unknown} */
+            exposure: "read" | "told" | "unknown";
+            threads: string[];
+            user: string;
+        };
+        /**
+         * Gap
+         * @description A reason why the trace may be incomplete.
+         */
+        Gap: {
+            message: string;
+            names: string[];
+            /** @enum {unknown} */
+            reason: "encryption" | "erasure" | "permissions" | "retention" | "unrecorded";
+        };
+        /**
+         * Origin
+         * @description Where the text first appears, with what that turn read, and wrote without the text.
+         */
+        Origin: {
+            actor: string;
+            commit_ts: number;
+            committed_at: string | null;
+            /** @enum {unknown} */
+            kind: "message" | "model" | "tool" | "unknown" | "write";
+            message: components["schemas"]["Message"] | null;
+            namespace: string;
+            other_writes: components["schemas"]["MemoryVersion"][];
+            question: string;
+            reads: components["schemas"]["MemoryVersion"][];
+            thread: string;
+            users: string[];
+        };
+        /**
+         * MemoryVersion
+         * @description One version of a memory, or of another key.
+         */
+        MemoryVersion: {
+            agent_id: string;
+            commit_ts: number;
+            key: string;
+            name: string;
+            namespace: string;
+            preview?: string | null;
+            preview_base64?: string;
+            size_bytes?: number;
+            value?: unknown;
+            value_base64?: string;
+            version: number;
+        };
+        /**
+         * AffectedThread
+         * @description A thread that the text reached. `read` has the commit_ts of each copy that it read.
+         */
+        AffectedThread: {
+            agent_id: string;
+            answers: components["schemas"]["Answer"][];
+            /** @enum {unknown} */
+            exposure: "read" | "told" | "unknown";
+            is_origin: boolean;
+            namespace: string;
+            read: number[];
+            thread_id: string;
+            users: string[];
+        };
+        /**
+         * Answer
+         * @description An assistant's message with the text.
+         */
+        Answer: {
+            commit_ts: number;
+            committed_at: string | null;
+            text: string;
         };
         /**
          * ConversationRequest
@@ -2226,13 +2386,18 @@ export interface components {
          * ChatAppendRequest
          * @description `after` is the key that the last message must have; "" means that there must be none.
          *
-         *     If `metadata` or `tags` is given, both replace those by which the chat is found. `language` is
+         *     `replaces` has the keys of messages that the same commit removes. They stay in history. Only
+         *     then may `messages` be empty.
+         *
+         *     `metadata` replaces the values of its names, and `tags` replaces the chat's tags. `language` is
          *     that of the code which the console shows to resume a fork.
          */
         ChatAppendRequest: {
             /** @description Its agent is `chat/<chat_id>`. */
             chat_id: string;
             messages: Record<string, unknown>[];
+            /** @default [] */
+            replaces?: string[];
             /** @default [] */
             reads?: components["schemas"]["Receipt"][];
             /** @default [] */
@@ -2299,11 +2464,16 @@ export interface components {
         /**
          * ChatReadResponse
          * @description Messages and their keys, oldest first. `earlier` is null if there are none before them.
+         *
+         *     `metadata` has the values, as text, of each name by which the chat is found at `served_at`.
          */
         ChatReadResponse: {
             messages: Record<string, unknown>[];
             keys: string[];
             earlier: string | null;
+            metadata: {
+                [key: string]: string[];
+            };
             served_at: number;
         };
         /**
@@ -2625,6 +2795,34 @@ export interface operations {
             default: components["responses"]["Error"];
         };
     };
+    history_trace: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TraceRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Trace"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
     history_conversation: {
         parameters: {
             query?: never;
@@ -2870,6 +3068,8 @@ export interface operations {
             header?: {
                 /** @description The span to store with commits. */
                 traceparent?: string;
+                /** @description Commit at most once with this key. Send the same one when you retry. A retry key, `statehouse-retry:COMMIT_TS:UUID`, lasts an hour. Commits, messages and LangGraph writes with one do not count towards the limit on keys. COMMIT_TS is a recent `Statehouse-Commit-Ts` response header, or 0. */
+                "Idempotency-Key"?: string;
             };
             path: {
                 /** @description Such as "default". */

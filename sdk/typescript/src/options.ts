@@ -23,11 +23,11 @@ export interface ReplayOptions extends CallOptions {
   /** The maximum number of commits. Defaults to all. */
   limit?: number | undefined;
   /** Only operations on keys with this prefix. */
-  prefix?: string | undefined;
+  prefix?: string;
   /** Only the commits of this run. */
-  runId?: string | undefined;
+  runId?: string;
   /** Only the commits that name this one in `causedBy`. */
-  causedBy?: number | undefined;
+  causedBy?: number;
   /** Include what each commit read. */
   withReads?: boolean | undefined;
   /** Include the record that each operation replaced. */
@@ -37,7 +37,7 @@ export interface ReplayOptions extends CallOptions {
 /** The options of `watch`. `timeoutMs` bounds each wait for a connection. */
 export interface WatchOptions extends CallOptions {
   /** Only operations on keys with this prefix. */
-  prefix?: string | undefined;
+  prefix?: string;
   /** Start after this commit; 0 is the beginning. Defaults to when the first connection opens. */
   after?: number | undefined;
 }
@@ -47,8 +47,8 @@ export interface DiffOptions extends CallOptions {
   a?: At | undefined;
   b?: At | undefined;
   /** Take the second state from this agent. */
-  other?: string | undefined;
-  prefix?: string | undefined;
+  other?: string;
+  prefix?: string;
 }
 
 /** The options of `explain`. */
@@ -92,7 +92,7 @@ export type MergeStrategy = "source" | "target" | "union" | "error";
 export interface MergeOptions extends WriteOptions {
   /** One for all keys, or one for each key prefix. */
   strategy?: MergeStrategy | Record<string, MergeStrategy> | undefined;
-  prefix?: string | undefined;
+  prefix?: string;
   /** The point of the source to merge. Defaults to now. */
   sourceAt?: At | undefined;
   /** Only report what would be written, and the conflicts. */
@@ -101,11 +101,11 @@ export interface MergeOptions extends WriteOptions {
 
 /** The options of `erase`. Set exactly one of `key`, `prefix` and `everything`. */
 export interface EraseOptions extends WriteOptions {
-  key?: string | undefined;
-  prefix?: string | undefined;
+  key?: string;
+  prefix?: string;
   everything?: boolean | undefined;
   /** Only values that were written before this commit. */
-  before?: number | undefined;
+  before?: number;
   /** Erase the same keys in all descendants too. */
   forks?: boolean | undefined;
   /** With `everything`, also remove the agent. */

@@ -47,7 +47,7 @@ export interface ReadOptions extends CallOptions {
 
 /** A range of keys, in bytewise order. */
 export interface KeyRange {
-  prefix?: string | undefined;
+  prefix?: string;
   /** Start after this key, such as the last one of the previous page. */
   after?: string | undefined;
   reverse?: boolean | undefined;
@@ -57,7 +57,7 @@ export interface KeyRange {
 
 /** What a keyword search covers. */
 export interface SearchRange {
-  prefix?: string | undefined;
+  prefix?: string;
   /** From 1 to 1,000. Defaults to 10. */
   limit?: number | undefined;
   /** The number of better hits to skip. */

@@ -5,6 +5,7 @@ import type { Schemas } from "./transport.js";
 
 /** The fields that hold an application's data, whose names must not change. */
 export const VERBATIM = [
+  "answers",
   "arguments",
   "extra",
   "fields",

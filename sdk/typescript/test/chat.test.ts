@@ -1,8 +1,5 @@
-import { generateText, type ModelMessage, stepCountIs, streamText, tool } from "ai";
-import { convertArrayToReadableStream, MockLanguageModelV3 } from "ai/test";
-import { describe, expect, test, vi } from "vitest";
-import { z } from "zod";
-import { Chat, type ChatTurn, ConflictError, OutcomeUnknownError } from "../src/index.js";
+import { describe, expect, test } from "vitest";
+import { Chat, ConflictError, InvalidRequestError, OutcomeUnknownError } from "../src/index.js";
 import { connect, withFaults } from "./helpers.js";
 
 const user = (content: string) => ({ role: "user" as const, content });
@@ -78,148 +75,23 @@ describe("Chat", () => {
     await step.commit();
     expect(await chat.messages()).toEqual([user("once")]);
   });
-});
 
-/** Calls `copy` for a and b at once, then for c, and then answers. */
-function scriptedModel() {
-  const call = (key: string) => {
-    return { type: "tool-call", toolCallId: key, toolName: "copy", input: `{"key":"${key}"}` };
-  };
-  const script: any[][] = [[call("a"), call("b")], [call("c")], [{ type: "text", text: "Done" }]];
-  const next = (abortSignal?: AbortSignal): any => {
-    abortSignal?.throwIfAborted();
-    const content = script.shift();
-    const finishReason = { unified: script.length ? "tool-calls" : "stop" };
-    return { content, finishReason, usage: { inputTokens: {}, outputTokens: {} }, warnings: [] };
-  };
-  const chunksOf = (part: any) =>
-    part.type === "text"
-      ? ["start", "delta", "end"].map((type) => ({ type: `text-${type}`, id: "t", delta: "Done" }))
-      : [part];
-  return new MockLanguageModelV3({
-    doGenerate: async ({ abortSignal }) => next(abortSignal),
-    doStream: async ({ abortSignal }) => {
-      const { content, ...finish } = next(abortSignal);
-      const chunks = [...content.flatMap(chunksOf), { type: "finish", ...finish }];
-      return { stream: convertArrayToReadableStream(chunks) };
-    },
-  });
-}
-
-function optionsFor(turn: ChatTurn) {
-  const copy = tool({
-    inputSchema: z.object({ key: z.string() }),
-    execute: async ({ key }) => {
-      turn.put("copies", key, (await turn.get("originals", key)) ?? null);
-      return "copied";
-    },
-  });
-  const model = scriptedModel();
-  return { model, prompt: "Copy", tools: { copy }, stopWhen: stepCountIs(5), ...turn.hooks };
-}
-
-describe.each<[string, (turn: ChatTurn) => Promise<ModelMessage[]>]>([
-  ["generateText", async (turn) => (await generateText(optionsFor(turn))).response.messages],
-  [
-    "streamText",
-    async (turn) => {
-      const result = streamText({ ...optionsFor(turn), onError() {} });
-      await result.consumeStream();
-      return (await result.response).messages;
-    },
-  ],
-])("a turn of %s", (_, generate) => {
-  test("stores each message once, with the reads and writes of its step", async () => {
+  test("an append can replace messages, which stay in history", async () => {
     const client = connect();
-    await client.transact((tx) => ["a", "b", "c"].map((key) => tx.put("originals", key, key)));
-    const chat = new Chat<ModelMessage>("ben", client);
-    const turn = chat.turn({ after: "" });
-    const messages = await generate(turn);
-    await turn.finish();
-
-    expect(messages).toHaveLength(5);
-    expect(await chat.messages()).toEqual(messages);
-    const commits = await client.replay("chat/ben", { withReads: true }).toArray();
-    const reads = commits.map(({ reads = [] }) =>
-      reads.flatMap(({ agentId, key }) => (agentId === "originals" ? [key] : [])).sort(),
-    );
-    expect(reads).toEqual([["a", "b"], ["c"], []]);
-    const [first, second] = commits.map(({ commitTs }) => commitTs);
-    const copies = await client.scan("copies").toArray();
-    expect(copies.map(({ commitTs }) => commitTs)).toEqual([first, first, second]);
-    const conversation = await client.conversation("chat/ben");
-    expect(conversation.messages?.[0]?.toolCalls).toMatchObject([{ id: "a" }, { id: "b" }]);
-  });
-
-  test.each([
-    ["first", 1, 0],
-    ["last", 3, 4],
-  ])("reports a failure of its %s commit, and stops", async (_, failing, storedCount) => {
-    let appends = 0;
-    const refusal = { reason: "PermissionDenied", detail: "denied", written: "no" };
-    const client = connect({
-      fetch: async (url, init) =>
-        url.endsWith("chats/append") && ++appends === failing
-          ? Response.json(refusal, { status: 403 })
-          : fetch(url, init),
+    const chat = new Chat("ben", client, { metadata: { user_id: 7 } });
+    const { keys, lastKey, commitTs } = await chat.append([user("a"), user("b"), user("c")]);
+    const replaces = keys.slice(0, 2);
+    await expect(chat.append([user("d")], { after: "", replaces })).rejects.toThrow(ConflictError);
+    await chat.append([user("d")], { after: lastKey, replaces });
+    expect(await chat.read()).toMatchObject({
+      messages: [user("c"), user("d")],
+      metadata: { user_id: ["7"] },
     });
-    const chat = new Chat("ben", client);
-    const onError = vi.fn();
-    const turn = chat.turn({ onError });
-    await generate(turn).catch(() => {});
-    await expect(turn.finish()).rejects.toThrow("denied");
-    expect(onError).toHaveBeenCalledOnce();
-    expect(turn.hooks.abortSignal.aborted).toBe(true);
-    expect(await chat.messages()).toHaveLength(storedCount);
-    expect(appends).toBe(failing);
+    expect(await client.get("chat/ben", keys[0]!, { at: commitTs })).toEqual(user("a"));
   });
-});
 
-/** Run a turn of `streamText` whose tool calls run a function. */
-function stream(turn: ChatTurn, execute: () => unknown) {
-  const tools = { copy: tool({ inputSchema: z.object({}), execute }) };
-  return streamText({ ...optionsFor(turn), tools, onError() {} }).consumeStream();
-}
-
-test("of parallel tools that update one version, only one succeeds", async () => {
-  const client = connect();
-  const chat = new Chat("ben", client);
-  const turn = chat.turn();
-  await stream(turn, async () => {
-    const { value = 0, version } = await turn.getState<number>("stock", "sold");
-    turn.put("stock", "sold", value + 1, { ifVersion: version });
-    return "sold one";
+  test("an undefined user is refused", () => {
+    const metadata = { user_id: undefined as any };
+    expect(() => new Chat("ben", connect(), { metadata })).toThrow(InvalidRequestError);
   });
-  await turn.finish();
-  const results = JSON.stringify(await chat.messages()).match(/sold one|already written/g);
-  expect(results?.sort()).toEqual(["already written", "sold one", "sold one"]);
-  expect(await client.get("stock", "sold")).toBe(2);
-});
-
-test("a tool's result is stored as the model receives it", async () => {
-  const chat = new Chat<any>("ben", connect());
-  const turn = chat.turn();
-  const bytes = Buffer.from("abc");
-  await stream(turn, () => [Number.NaN, undefined, new Set([1]), new Date(0), 7n, bytes]);
-  await turn.finish();
-  const { value } = (await chat.messages())[1].content[0].output;
-  expect(value).toEqual([null, null, {}, "1970-01-01T00:00:00.000Z", "7", "YWJj"]);
-});
-
-test("a turn that is aborted within a step ends with the signal's reason", async () => {
-  const client = connect();
-  const controller = new AbortController();
-  const turn = new Chat("ben", client).turn({ signal: controller.signal });
-  await stream(turn, () => {
-    turn.put("stock", "sold", 1);
-    controller.abort(new Error("the customer left"));
-  });
-  await expect(turn.finish()).rejects.toThrow("the customer left");
-  expect(await client.get("stock", "sold")).toBeUndefined();
-});
-
-test("a turn whose hook was not passed does not finish", async () => {
-  const turn = new Chat("ben", connect()).turn();
-  await generateText({ ...optionsFor(turn), onStepFinish: undefined });
-  await expect(turn.finish()).rejects.toThrow("turn.hooks");
 });

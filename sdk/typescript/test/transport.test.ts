@@ -1,7 +1,7 @@
 import { once } from "node:events";
-import { createServer } from "node:http";
-import type { AddressInfo } from "node:net";
-import { expect, onTestFinished, test } from "vitest";
+import { createServer, globalAgent } from "node:http";
+import { type AddressInfo, Socket } from "node:net";
+import { expect, onTestFinished, test, vi } from "vitest";
 import {
   Chat,
   ConflictError,
@@ -207,6 +207,63 @@ test("aborting a write that was sent leaves its outcome unknown", async () => {
   await expect(client.put("a", "k", 1, { signal: stop.signal })).rejects.toBe("enough");
 });
 
+test.each([
+  [undefined, 0],
+  ["Node.js/22", 0],
+  ["Bun/1.3.0", 2],
+  ["Deno/2.5.0", 2],
+  ["Cloudflare-Workers", 2],
+])("in the runtime %s, %i of two calls use the global fetch", async (userAgent, count) => {
+  const spy = vi.fn(fetch);
+  vi.stubGlobal("fetch", spy).stubGlobal("navigator", userAgent && { userAgent });
+  onTestFinished(() => void vi.unstubAllGlobals());
+  const client = connect();
+  // Several packets, whose boundaries fall inside characters.
+  const text = "€".repeat(100_000);
+  await client.put("a", "k", text);
+  expect(await client.get("a", "k")).toBe(text);
+  expect(spy).toHaveBeenCalledTimes(count);
+});
+
+test("node:http repeats a write whose response was cut, and keeps its connection", async () => {
+  const { server, url } = await silentServer();
+  const keys: unknown[] = [];
+  let connections = 0;
+  server.on("connection", () => connections++);
+  server.on("request", (request, response) => {
+    if (keys.push(request.headers["idempotency-key"]) > 1) response.end('{"commit_ts":7}');
+    else response.write('{"commit', () => response.destroy());
+  });
+  const { transport } = new Statehouse(url);
+  for (let calls = 0; calls < 2; calls++) {
+    expect(await transport.call("commit", { operations: [] })).toEqual({ commit_ts: 7 });
+  }
+  expect([keys.length, new Set(keys).size, connections]).toEqual([3, 2, 2]);
+});
+
+test("node:http gives up on a host that does not answer, having written nothing", async () => {
+  const { server, url } = await silentServer();
+  server.on("request", (_, response) => response.writeHead(307, { location: DEAD_URL }).end());
+  vi.useFakeTimers({ toFake: ["setTimeout", "clearTimeout"] });
+  onTestFinished(() => void vi.useRealTimers());
+  const connecting = new Socket().connect({ host: "down", port: 80, lookup: () => {} });
+  const agent = globalAgent as unknown as { createConnection(): Socket };
+  vi.spyOn(agent, "createConnection").mockReturnValueOnce(connecting);
+  const write = new Statehouse(["http://down", url]).put("a", "k", 1).catch((error) => error);
+  await vi.waitUntil(() => connecting.listenerCount("error") > 0);
+  await vi.advanceTimersByTimeAsync(10_000);
+  // Each check advances the fake timers, which ends the pause before the next attempt.
+  let error: unknown;
+  void write.then((result) => (error = result));
+  await vi.waitUntil(() => error, { timeout: 60_000 });
+  expect(error).toMatchObject({ reason: "Protocol", written: "no" });
+});
+
+test("node:https fails at once on a port without TLS", async () => {
+  const client = new Statehouse(gateway.url.replace("http:", "https:"));
+  await expect(client.put("a", "k", 1)).rejects.toThrow("check the URL and the certificate");
+});
+
 test("close waits for the calls under way, and rejects new ones", async () => {
   const client = connect();
   const write = client.put("a", "k", 1);
@@ -220,3 +277,13 @@ test.each([["localhost:50051"], ["agent-data"], ["http://ada:secret@host"], [[]]
   "the target %j is rejected",
   (target) => expect(() => new Statehouse(target)).toThrow(InvalidRequestError),
 );
+
+test.each([
+  ["Bun 1.3", Object.assign(new Error("Unable to connect."), { code: "ConnectionRefused" }), false],
+  ["Deno", new Error("error sending request: client error (Connect): tcp connect error"), false],
+  ["Deno", new Error("error sending request: client error (SendRequest): connection closed"), true],
+])("%s says whether a request was sent: %s", async (_, cause, wasSent) => {
+  const fetch = () => Promise.reject(new TypeError("fetch failed", { cause }));
+  const write = connect({ fetch, timeoutMs: 20 }).put("a", "k", 1);
+  await expect(write).rejects.toThrow(wasSent ? OutcomeUnknownError : UnavailableError);
+});

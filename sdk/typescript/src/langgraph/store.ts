@@ -12,6 +12,7 @@ import {
 import { clientOf, type Statehouse } from "../client.js";
 import { invalidRequest, OutcomeUnknownError } from "../errors.js";
 import { parse, stringify } from "../json.js";
+import { filterOf, idOf, selector } from "../selection.js";
 import type { ClientOptions, Schemas, Target } from "../transport.js";
 import { WriteKey } from "../write-key.js";
 import { type CallingStep, callingSteps, hookCommonJsQueue, isQueued } from "./calling-step.js";
@@ -78,6 +79,12 @@ export class StatehouseStore extends BaseStore {
   ): Promise<void> {
     validateNamespace(namespace);
     await this.batch<[ExpiringPut]>([{ namespace, key, value, index, options }]);
+  }
+
+  /** List the namespaces that have items. A `prefix` or `suffix` must not be `undefined`. */
+  override async listNamespaces(options: Parameters<BaseStore["listNamespaces"]>[0] = {}) {
+    for (const name of ["prefix", "suffix"] as const) selector(options, name);
+    return super.listNamespaces(options);
   }
 
   /** Run operations. Their reads do not see the writes of the same batch. */
@@ -152,8 +159,9 @@ export class StatehouseStore extends BaseStore {
   #encode(operation: Operation): WireOperation {
     const refresh_ttl = this.#ttl.refreshOnRead ?? true;
     if ("namespacePrefix" in operation) {
-      const { namespacePrefix: namespace_prefix, limit = 10, offset = 0 } = operation;
-      const filter = operation.filter ? stringify(operation.filter) : null;
+      const { limit = 10, offset = 0 } = operation;
+      const namespace_prefix = labelsOf(operation.namespacePrefix);
+      const filter = operation.filter == null ? null : filterOf(operation.filter);
       const query = operation.query?.toWellFormed() ?? null;
       const page = { limit: Math.min(limit, LIMIT_MAX), offset };
       return { op: "search", namespace_prefix, filter, query, ...page, refresh_ttl };
@@ -162,12 +170,12 @@ export class StatehouseStore extends BaseStore {
       const { matchConditions = [], maxDepth = null, limit = 100, offset = 0 } = operation;
       const match_conditions = matchConditions.map(({ matchType, path }) => ({
         match_type: matchType,
-        path,
+        path: labelsOf(path),
       }));
       const page = { limit: Math.min(limit, LIMIT_MAX), offset };
       return { op: "list_namespaces", match_conditions, max_depth: maxDepth, ...page };
     }
-    const { namespace, key } = operation;
+    const [namespace, key] = [labelsOf(operation.namespace), idOf(operation.key, "a key")];
     if (!("value" in operation)) return { op: "get", namespace, key, refresh_ttl };
     const { value, index = null, options } = operation as ExpiringPut;
     if (value === undefined) throw invalidRequest("the value is undefined; nothing was written");
@@ -185,6 +193,11 @@ export class StatehouseStore extends BaseStore {
 
 /** Stands for `Infinity`. */
 const LIMIT_MAX = 2 ** 31 - 1;
+
+function labelsOf(namespace: unknown): string[] {
+  if (!Array.isArray(namespace)) throw invalidRequest("a namespace must be a list of labels");
+  return Array.from(namespace, (label) => idOf(label, "a namespace's label"));
+}
 
 function decode({ op }: WireOperation, result: Schemas["StoreResult"] | undefined): unknown {
   if (result === undefined) return undefined;

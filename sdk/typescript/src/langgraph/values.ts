@@ -42,7 +42,9 @@ export class Codec {
           "bigint, which you can convert to a string, or a `toJSON` or a getter that throws",
       );
     }
-    return text === undefined ? { kind, data: toBase64(bytes) } : { text };
+    // Another serializer may call its ciphertext JSON. As `data`, it does not count as searchable.
+    const isJson = text !== undefined && (this.#isDefault || parsesAsJson(text));
+    return isJson ? { text } : { kind, data: toBase64(bytes) };
   }
 
   /** Serialize channels. A list is split into its items, so that it is stored incrementally. */
@@ -59,6 +61,15 @@ export class Codec {
     const json = items ? `[${items.join(",")}]` : text;
     if (json === undefined) return this.#serde.loadsTyped(kind, fromBase64(data));
     return this.#serde.loadsTyped(kind, this.#isDefault ? json : new TextEncoder().encode(json));
+  }
+}
+
+function parsesAsJson(text: string): boolean {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
   }
 }
 

@@ -412,7 +412,10 @@ describe("a thread", () => {
     ]);
     expect(attributes).toMatchObject({ framework: ["langgraph"], user_id: ["u217"] });
     expect(attributes).not.toHaveProperty("status");
-    expect(code).toBe('await graph.invoke(newInput, { configurable: { thread_id: "copy" } });');
+    expect(code).toBe(
+      'await graph.invoke(newInput, { configurable: { thread_id: "copy", "user_id": "u217" },' +
+        ' metadata: {"user_id": "u217"} });',
+    );
     expect(types).toEqual(["HumanMessage", "AIMessage", "AIMessage", "AIMessage"]);
     expect(found).toContain("**Stock** checked");
   });
@@ -486,4 +489,24 @@ test("the first example in the docs stores its thread in a directory", async () 
   const { stdout } = await run(PYTHON, [...command, "threads", "user_id=u217"]);
   expect(stdout).toContain("scout");
   rmSync(directory, { recursive: true });
+});
+
+test("a graph keeps the state that it does not declare", async () => {
+  const fetch = repeating(alternating());
+  const checkpointer = newSaver({ fetch });
+  const WithCart = Annotation.Root({ ...MessagesAnnotation.spec, cart: Annotation<string[]>() });
+  const shop = new StateGraph(WithCart)
+    .addNode("add", () => ({ cart: ["shoes"] }))
+    .addEdge(START, "add")
+    .compile({ checkpointer });
+  await shop.invoke({ messages: ["Add the shoes"] }, THREAD);
+  for (const text of ["Hello?", "Anyone?"]) {
+    await chat(checkpointer).invoke({ messages: [text] }, THREAD);
+  }
+  const { values } = await shop.getState(THREAD);
+  expect([values.cart, values.messages.length]).toEqual([["shoes"], 5]);
+  const records = await checkpointer.client
+    .scan("t", { prefix: "langgraph/checkpoint/" })
+    .toArray();
+  expect(new Set(records.map(({ version }) => version))).toEqual(new Set([1]));
 });

@@ -91,8 +91,8 @@ describe("gives the results of InMemoryStore", () => {
       const [prefix, filter] = [choose([[], ...NAMESPACES]), choose(FILTERS)];
       await compare(async (store) => unordered(await store.search(prefix, { filter, limit: 99 })));
       const listing = {
-        prefix: choose([undefined, ["a"], ["*", "b"]]),
-        suffix: choose([undefined, ["c"], ["b", "*"]]),
+        ...choose([{}, { prefix: ["a"] }, { prefix: ["*", "b"] }]),
+        ...choose([{}, { suffix: ["c"] }, { suffix: ["b", "*"] }]),
         maxDepth: choose([undefined, 1, 2]),
         ...choose([{}, { limit: 2 }, { offset: 1 }]),
       };

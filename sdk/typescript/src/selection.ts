@@ -1,0 +1,44 @@
+/**
+ * Checks the values that select data.
+ *
+ * JSON drops `undefined`, and `String` gives all objects the same text. Either would turn a missing
+ * user id into a selection of every user's data.
+ */
+import { invalidRequest } from "./errors.js";
+import { stringify } from "./json.js";
+
+/** Return the text of an id, which may be a string or a number. */
+export function idOf(value: unknown, name: string): string {
+  if (typeof value === "string" || Number.isFinite(value)) return String(value);
+  throw invalidRequest(`${name} must be a string or a number, not ${kindOf(value)}`);
+}
+
+/** Return an option that narrows a selection. It may be left out, but not be `undefined` or null. */
+export function selector<Options extends object, Name extends keyof Options & string>(
+  options: Options,
+  name: Name,
+): Options[Name] {
+  if (!(name in options) || options[name] != null) return options[name];
+  throw invalidRequest(`\`${name}\` is ${options[name]}; give it a value, or leave it out`);
+}
+
+/** Encode a filter, no part of which may be `undefined`. */
+export function filterOf(filter: unknown): string {
+  if (typeof filter !== "object" || filter === null || Array.isArray(filter)) {
+    throw invalidRequest(`a filter must be an object, not ${kindOf(filter)}`);
+  }
+  return stringify(filter, (part, path) => {
+    if (typeof part !== "object" || part === null) return part;
+    const [name] = Object.entries(part).find(([, value]) => value === undefined) ?? [];
+    if (name === undefined) return part;
+    const field = [...path, name].join(".").toWellFormed();
+    throw invalidRequest(
+      `the filter's \`${field}\` is undefined; give it a value, or leave it out`,
+    );
+  });
+}
+
+function kindOf(value: unknown): string {
+  if (value == null || typeof value === "number") return String(value);
+  return Array.isArray(value) ? "a list" : `a value of the type ${typeof value}`;
+}
