@@ -1,4 +1,5 @@
-# Lets the Prometheus Operator scrape the nodes. docs/operations.md#kubernetes creates the secret.
+# Lets the Prometheus Operator scrape the nodes, gateways and consoles.
+# docs/operations.md#kubernetes creates the secret.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata: {name: statehouse}
@@ -12,3 +13,10 @@ spec:
         ca: {secret: {name: statehouse-metrics, key: ca.crt}}
         # Prometheus dials the pod's IP address. Every node's certificate includes this name.
         serverName: localhost
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata: {name: statehouse-web}
+spec:
+  selector: {matchLabels: {tier: statehouse-web}}
+  podMetricsEndpoints: [{port: metrics}]

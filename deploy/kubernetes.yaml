@@ -73,7 +73,7 @@ spec:
           labelSelector: {matchLabels: {app: statehouse}}
       containers:
         - name: statehoused
-          image: statehouse:0.3.0
+          image: statehouse:0.4.0.dev0
           ports:
             - {name: clients, containerPort: 50051}
             - {name: fast-path, containerPort: 52051}
@@ -90,6 +90,7 @@ spec:
                 statehouse-0=statehouse-0.$(DOMAIN):51051,
                 statehouse-1=statehouse-1.$(DOMAIN):51051,
                 statehouse-2=statehouse-2.$(DOMAIN):51051
+            - {name: STATEHOUSE_CLIENT_AUTH, value: both}
             - {name: STATEHOUSE_HTTP_LISTEN, value: "0.0.0.0:9464"}
             - {name: STATEHOUSE_CERTS_DIR, value: "/etc/statehouse/$(STATEHOUSE_NAME)"}
           # No CPU limit: a throttled leader misses heartbeats.
@@ -112,18 +113,21 @@ spec:
                     - {key: ca.crt, path: statehouse-0/ca.crt}
                     - {key: node.crt, path: statehouse-0/node.crt}
                     - {key: node.key, path: statehouse-0/node.key}
+                    - {key: first-admin, path: statehouse-0/first-admin}
               - secret:
                   name: statehouse-1
                   items:
                     - {key: ca.crt, path: statehouse-1/ca.crt}
                     - {key: node.crt, path: statehouse-1/node.crt}
                     - {key: node.key, path: statehouse-1/node.key}
+                    - {key: first-admin, path: statehouse-1/first-admin}
               - secret:
                   name: statehouse-2
                   items:
                     - {key: ca.crt, path: statehouse-2/ca.crt}
                     - {key: node.crt, path: statehouse-2/node.crt}
                     - {key: node.key, path: statehouse-2/node.key}
+                    - {key: first-admin, path: statehouse-2/first-admin}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

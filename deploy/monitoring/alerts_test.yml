@@ -2,6 +2,19 @@
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
+  - name: a node finds a corrupt table, and restarts
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_corrupt_files{job="a",instance="n1"}', values: '0x90'}
+      - {series: 'statehouse_corrupt_files{job="a",instance="n2"}', values: '0x5 1x2 0x82'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: StatehouseDataCorrupt, exp_alerts: []}
+      - eval_time: 30m
+        alertname: StatehouseDataCorrupt
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a, instance: n2}
+            exp_annotations: {summary: "n2 has a corrupt database file: replace this member.", runbook: "docs/runbook.md#statehousedatacorrupt"}
+      - {eval_time: 80m, alertname: StatehouseDataCorrupt, exp_alerts: []}
   - name: one of three nodes is lost
     interval: 15s
     input_series:
@@ -158,3 +171,24 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
             exp_annotations: {summary: "a has had no backup for 26 hours.", runbook: "docs/runbook.md#statehousebackupoverdue"}
+  - name: a gateway stops, and a console starts to fail
+    interval: 1m
+    input_series:
+      - {series: 'up{job="web",instance="g"}', values: '1x5 0x20'}
+      - {series: 'statehouse_http_info{job="web",instance="g"}', values: '1x5 stale'}
+      - {series: 'up{job="other",instance="x"}', values: '0x25'}
+      - {series: 'statehouse_http_requests_total{job="web",instance="c",status="401"}', values: '0+60x25'}
+      - {series: 'statehouse_http_requests_total{job="web",instance="c",status="503"}', values: '0x10 60+60x14'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: StatehouseHttpDown, exp_alerts: []}
+      - eval_time: 20m
+        alertname: StatehouseHttpDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: web, instance: g}
+            exp_annotations: {summary: "The gateway or console at g cannot be scraped: see its logs.", runbook: "docs/runbook.md#statehousehttpdown"}
+      - {eval_time: 10m, alertname: StatehouseHttpErrors, exp_alerts: []}
+      - eval_time: 20m
+        alertname: StatehouseHttpErrors
+        exp_alerts:
+          - exp_labels: {severity: warning, job: web, instance: c}
+            exp_annotations: {summary: "The gateway or console at c is failing more than 5% of requests.", runbook: "docs/runbook.md#statehousehttperrors"}

@@ -25,7 +25,9 @@ def find_all(pattern: str, *globs: str) -> set[str]:
 def test_no_variable_is_misspelled():
     known = {field.metadata["variable"] for field in fields(NodeConfig)}
     used = find_all(r"STATEHOUSE_[A-Z_]+", "Dockerfile", "*.yaml", "systemd/*")
-    assert used - known == {"STATEHOUSE_CREDENTIALS"}
+    assert used - known == {
+        f"STATEHOUSE_{name}" for name in ("CA", "CREDENTIALS", "SERVE_TOKEN", "URL")
+    }
 
 
 def test_all_manifests_use_the_image_of_this_release():
@@ -57,3 +59,15 @@ def test_nodes_restart_after_a_clean_exit():
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     assert {services[name]["restart"] for name in ("n1", "n2", "n3")} == {"unless-stopped"}
     assert find_all(r"(?m)^Restart=(.*)", "systemd/statehoused.service") == {"always"}
+
+
+def test_thread_expiry_ships_disabled():
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    assert services["expire"]["profiles"] == ["expire"]
+    assert yaml.safe_load((DEPLOY / "kubernetes-expire.yaml").read_text())["spec"]["suspend"]
+
+
+def test_compose_publishes_only_on_loopback():
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values()
+    hosts = {port.split(":")[0] for service in services for port in service.get("ports", ())}
+    assert hosts == {"127.0.0.1"}

@@ -3,16 +3,29 @@
 Each test is a shell script made of the guide's own code blocks. stand_ins/sandbox.py runs it.
 """
 
+import re
 import shutil
+import sys
 
 import pytest
 
 from tests.chaos import sandbox
+from tests.chaos.network import address
 from tests.helpers import markdown
 from tests.helpers.machines import PAGE
 from tests.helpers.prerequisites import skip_if
+from tests.unit.deploy.stand_ins import packages
+from tests.unit.deploy.stand_ins.ssh import HOSTS
 
-pytestmark = [pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
+
+PYTHON = f"env PYTHONPATH={sandbox.ROOT} {sys.executable} -P"
+WEB_CERTIFICATE = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=web"
+    " -addext subjectAltName=DNS:web -addext keyUsage=digitalSignature,keyCertSign"
+    " -keyout tls.key -out tls.crt"
+)
+COMPOSE = "docker compose -f deploy/compose.yaml"
 
 
 def guide(lead_in: str) -> str:
@@ -26,6 +39,7 @@ def run(tmp_path):
     """A function that runs shell commands in a directory with a copy of deploy/."""
     skip_if(sandbox.missing())
     shutil.copytree(sandbox.ROOT / "deploy", tmp_path / "deploy")
+    packages.install(tmp_path / "packages")
 
     def run(*steps: str) -> None:
         (tmp_path / "script.sh").write_text("\n".join(steps))
@@ -44,6 +58,11 @@ def test_kubernetes(run):
         "mkdir bucket; echo BACKUP_PREFIX=$PWD/bucket > bucket.env",
         guide("**Back up** every night"),
         "ctl erase scout --key phone --reason request",
+        WEB_CERTIFICATE,
+        guide("**Add the gateway and the console**"),
+        guide("**Expire threads**"),
+        "kubectl create job expire --from=cronjob/statehouse-expire",
+        "kubectl wait --for=condition=complete job/expire",
         guide("**Monitor**"),
         # While statehouse-0 is down, an upgrade stops no other member.
         "kill -9 $(kubectl get pods | awk 'NR == 1 {print $3}')",
@@ -54,7 +73,7 @@ def test_kubernetes(run):
         "kubectl delete pod statehouse-0",
         "wait $upgrade",
         "for pid in $(cat pids); do test ! -e /proc/$pid; done",
-        f"PYTHONPATH={sandbox.ROOT} python -m tests.unit.deploy.stand_ins.prometheus",
+        f"{PYTHON} -m tests.unit.deploy.stand_ins.prometheus",
         guide("**Replace a lost volume**"),
         guide("**Recover from quorum loss**"),
         has_data,
@@ -72,41 +91,72 @@ def test_kubernetes(run):
 
 
 def test_compose(run):
+    are_healthy = (
+        f"for name in n3 gateway console; do until {COMPOSE} ps $name | grep '(healthy)'; do"
+        " sleep 0.2; done; done"
+    )
+    read_as_ada = (
+        "curl -f localhost:8600/v1/default/state/get"
+        """ -H "Authorization: Bearer $(sed -n 's/^token = "\\(.*\\)"/\\1/p' ada.toml)" """
+        """-d '{"agent_id": "scout", "key": "goal"}' | grep '"value":42'"""
+    )
     run(
         guide("**Three nodes on one host**"),
-        "until docker compose -f deploy/compose.yaml ps | grep 'n3 (healthy)'; do sleep 0.2; done",
-        "docker compose -f deploy/compose.yaml exec n2 statehousectl put scout goal 42",
+        are_healthy,
+        f"{COMPOSE} exec n2 statehousectl put scout goal 42",
+        read_as_ada,
+        f"{COMPOSE} restart backup",
+        f"until {COMPOSE} logs backup | grep 'is intact'; do sleep 0.2; done",
         "rm compose.backup; statehousectl backup compose.backup",
         guide("**Restore** that backup"),
-        "statehousectl get scout goal | grep 42",
         "statehousectl cluster members | grep n3",
+        are_healthy,
+        read_as_ada,
     )
 
 
-def test_single_container(run):
-    run(guide("**A single node** generates"))
-
-
-def test_systemd(run, tmp_path):
-    config = guide("Create `/etc/statehouse.toml`")
-    for number in (1, 2, 3):
-        own = config.replace('"n1"', f'"n{number}"').replace("1:50051", f"{number}:50051")
-        (tmp_path / f"n{number}/etc/statehouse").mkdir(parents=True)
-        (tmp_path / f"n{number}/etc/statehouse.toml").write_text(own)
+def test_single_containers(run):
     run(
-        # In place of the installation.
-        "id statehouse || useradd --system statehouse",
-        "mkdir -p /opt/statehouse/bin; touch /etc/statehouse.toml",
-        "ln -sf $(command -v statehoused statehousectl) /opt/statehouse/bin",
-        "cp deploy/systemd/statehoused.service /etc/systemd/system/",
-        "statehousectl cert init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
-        "for n in n1 n2 n3; do",
-        "  cp -a certs/$n $n/etc/statehouse/certs; systemctl --host $n start statehoused",
-        "done",
-        "export STATEHOUSE_CREDENTIALS=certs/admin.toml",
-        "statehousectl cluster init; statehousectl user set admin --role admin",
-        guide("### Nightly backups"),
-        "cp certs/backup.toml .",
-        guide("Copy `certs/backup.toml` to the host"),
-        "ls /var/backups/statehouse/*.backup",
+        guide("**For development without Python**"),
+        "curl -f localhost:8600/v1/default/langgraph/checkpoints/get"
+        """ -H "Authorization: Bearer $STATEHOUSE_SERVE_TOKEN" -d '{"thread_id": "t"}'""",
+        'curl -fL -b "" -o page "localhost:8600/?token=$STATEHOUSE_SERVE_TOKEN"',
+        f"{COMPOSE} down",
+        guide("**A single node** generates"),
+    )
+
+
+def test_production_guide(run):
+    # stand_ins/packages.py has done what these lines do.
+    install = re.sub(r".*(-m venv|/pip install).*\n", "", guide("**Install the packages.**"))
+    run(
+        *(f"echo {address(number)} {host} >> /etc/hosts" for host, number in HOSTS.items()),
+        "! id statehouse || userdel statehouse",
+        WEB_CERTIFICATE,
+        guide("**Start each session**"),
+        install,
+        guide("**Start the nodes.**"),
+        guide("**Add the gateway, the console and the backups.**"),
+        guide("**Create the users**"),
+        "coproc env -u STATEHOUSE_CREDENTIALS STATEHOUSE_CA=certs/ca.crt"
+        f" {PYTHON} -m tests.unit.deploy.stand_ins.team",
+        'team() { echo $1 >&${COPROC[1]}; read -r reply <&${COPROC[0]}; test "$reply" = ok; }',
+        "team works; team edits",
+        guide("**Expire idle threads**"),
+        guide("**Rotate the CA**"),
+        "team works",
+        guide("**Restart the nodes in turn**"),
+        "team works",
+        guide("**Take a backup now.**"),
+        # A backup writes the node's tables, and a second one finds the damage before its scrub.
+        "statehousectl backup --node n2 good.backup; team corrupts_n2",
+        "if statehousectl backup --node n2 bad.backup 2>error; then false; fi",
+        "grep 'on n2 is corrupt' error; test ! -e bad.backup",
+        guide("**Take a backup now.**"),
+        "team works",
+        guide("**Replace a node**"),
+        "team works; team stops; team lost_nothing",
+        guide("**Take a backup now.**"),
+        guide("**Restore the newest backup**"),
+        "team lost_nothing; team is_monitored",
     )

@@ -41,7 +41,7 @@ def test_the_units_are_valid(analyze, tmp_path):
         text = unit.read_text().replace("/opt/statehouse/bin/", f"{tmp_path}/")
         (tmp_path / unit.name).write_text(text)
     units = [*tmp_path.glob("*.service"), *tmp_path.glob("*.timer")]
-    assert len(units) == 4
+    assert len(units) == 8
     result = analyze("verify", "--man=no", *units)
     errors = [line for line in result.stderr.splitlines() if str(tmp_path) in line]
     assert (result.returncode, errors) == (0, []), result.stderr

@@ -1,6 +1,9 @@
 """A stand-in for Docker and Docker Compose. See sandbox.py."""
 
 import argparse
+import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -22,6 +25,7 @@ def create(name: str, host: int, service, volume_prefix: str = "") -> Container:
     ]
     environment = image.environment | service.get("environment", {})
     command = service.get("command", image.command)
+    command = shlex.split(command) if isinstance(command, str) else command
     return Container(name, host, command, environment, mounts, image.directory)
 
 
@@ -59,11 +63,17 @@ class Project:
     """The services of a Compose file."""
 
     def __init__(self, file: Path) -> None:
-        document = yaml.safe_load(file.read_text())
+        document = yaml.safe_load(
+            re.sub(r"\$\{(\w+):-\}", lambda name: f'"{os.getenv(name[1], "")}"', file.read_text())
+        )
         self.name = document.get("name", file.parent.name)
         self.services = document["services"]
         self.hosts = {name: host for host, name in enumerate(self.services, 1)}
-        self.daemons = [name for name, service in self.services.items() if "restart" in service]
+        self.daemons = [
+            name
+            for name, service in self.services.items()
+            if "restart" in service and "profiles" not in service
+        ]
 
     def container(self, name: str) -> Container:
         container = create(name, self.hosts[name], self.services[name], f"{self.name}_")
@@ -71,33 +81,48 @@ class Project:
         return container
 
     def run_dependencies(self, names: list[str]) -> None:
-        for dependency in {other for name in names for other in self.services[name]["depends_on"]}:
+        services = [self.services[name] for name in names]
+        for dependency in {other for each in services for other in each.get("depends_on", ())}:
             assert self.container(dependency).run() == 0, dependency
 
-    def up(self) -> None:
-        self.run_dependencies(self.daemons)
-        containers = [self.container(name) for name in self.daemons]
+    def up(self, names: list[str]) -> None:
+        self.run_dependencies(names)
+        containers = [self.container(name) for name in names]
         for container in containers:
             container.start()
-            publish(container, self.services[container.name]["ports"])
+            publish(container, self.services[container.name].get("ports", ()))
         for container in containers:
-            container.wait_until_started()
+            if container.command == Image.load().command:
+                container.wait_until_started()
+
+    def is_healthy(self, name: str) -> bool:
+        check = self.services[name].get(
+            "healthcheck", {"test": ["CMD", *Image.load().health_check]}
+        )
+        command = Container.all()[name].command_line(check["test"][1:])
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 def compose(project: Project, arguments: list[str]) -> int:
     match arguments:
-        case ["up", *_]:
-            project.up()
+        case ["up", *_, "--wait", name]:
+            project.up([name])
+            wait_until(lambda: project.is_healthy(name), f"{name} to be healthy")
+        case ["up", *_, "--detach"]:
+            project.up(project.daemons)
+        case ["restart", name]:
+            Container.all()[name].remove()
+            project.container(name).start()
+        case ["logs", name]:
+            print(Container.all()[name].log.read_text())
         case ["down"]:
             for container in Container.all().values():
                 container.remove()
         case ["run", "--rm", "-T", name, *command]:
             project.run_dependencies([name])
             return project.container(name).run(command)
-        case ["ps"]:
-            for name in project.daemons:
-                is_healthy = Container.all()[name].run(Image.load().health_check) == 0
-                print(name, "(healthy)" if is_healthy else "(unhealthy)")
+        case ["ps", name]:
+            print(name, "(healthy)" if project.is_healthy(name) else "(unhealthy)")
         case _:
             return main(arguments)
     return 0

@@ -14,10 +14,20 @@ import yaml
 
 from tests.chaos.network import address
 from tests.helpers.relay import Relay
-from tests.unit.deploy.stand_ins.sandbox import STATE, VOLUMES, Container, Image, dns, volume
+from tests.unit.deploy.stand_ins.sandbox import (
+    STATE,
+    VOLUMES,
+    Container,
+    Image,
+    dns,
+    volume,
+    wait_until,
+)
 
 NAMESPACE = "default"
-JOB_HOST, DEPLOYMENT_HOST = 4, 5
+JOB_HOST = 4
+DEPLOYMENT_HOSTS = {"statehouse-erasures": 5, "statehouse-gateway": 6, "statehouse-console": 7}
+"""Each Deployment gets one pod."""
 
 
 def path_of(kind: str, name: str) -> Path:
@@ -57,7 +67,7 @@ def apply(text: str) -> None:
         elif kind == "Job":
             run_job(name, spec)
         elif kind == "Deployment":
-            pod(name, DEPLOYMENT_HOST, spec["template"]["spec"]).start()
+            pod(name, DEPLOYMENT_HOSTS[name], spec["template"]["spec"]).start()
 
 
 def members() -> dict[str, int]:
@@ -104,7 +114,8 @@ def environment_of(container, name: str) -> dict[str, str]:
     for source in container.get("envFrom", ()):
         variables |= load("secret", source["secretRef"]["name"])
     for variable in container.get("env", ()):
-        value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
+        value = fields[field] if field else variable["value"]
         variables[variable["name"]] = expand(value, variables)
     return variables
 
@@ -134,15 +145,22 @@ def source_of(entry) -> str:
     return str(directory)
 
 
-def container_port(name: str) -> int:
-    (container,) = load("statefulset", "statehouse")["template"]["spec"]["containers"]
-    return next(port["containerPort"] for port in container["ports"] if port["name"] == name)
+def container_of(name: str):
+    """Return the container and the address of a member's or a Deployment's pod."""
+    owner = ("deployment", name) if name in DEPLOYMENT_HOSTS else ("statefulset", "statehouse")
+    (container,) = load(*owner)["template"]["spec"]["containers"]
+    return container, address((members() | DEPLOYMENT_HOSTS)[name])
+
+
+def endpoint(name: str, port_name: str) -> tuple[str, int]:
+    container, host = container_of(name)
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    return host, ports[port_name]
 
 
 def is_ready(name: str) -> bool:
-    (container,) = load("statefulset", "statehouse")["template"]["spec"]["containers"]
-    probe = container["readinessProbe"]["httpGet"]
-    host = f"{address(members()[name])}:{container_port(probe['port'])}"
+    probe = container_of(name)[0]["readinessProbe"]["httpGet"]
+    host = ":".join(map(str, endpoint(name, probe["port"])))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
@@ -197,6 +215,8 @@ def main(arguments: list[str]) -> None:
             print(Container.all()[name].log.read_text())
         case ["port-forward", service, port]:
             port_forward(service.removeprefix("service/"), port)
+        case ["rollout", "status", deployment]:
+            wait_until(lambda: is_ready(deployment.removeprefix("deployment/")), deployment)
         case ["wait", "--for=condition=complete", job]:
             sys.exit(load("exit-code", job.removeprefix("job/")))
         case _:

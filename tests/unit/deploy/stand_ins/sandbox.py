@@ -1,4 +1,4 @@
-"""Runs an operator's shell script in a sandbox, with stand-ins for kubectl, docker and systemctl.
+"""Runs an operator's shell script in a sandbox, with stand-ins for the deployment tools.
 
 Every container or host has its own network and mount namespace, so the deployment files keep their
 real ports, host names and paths. The stand-ins pass on exactly the commands, variables and files
@@ -20,14 +20,14 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from tests.chaos import sandbox
-from tests.chaos.network import CLIENTS, Network, namespace, namespace_command
+from tests.chaos.network import Network, namespace_command
 from tests.chaos.sandbox import command
 
 STATE = Path("/var/lib/stand-ins")
 """Shared by the stand-ins. Exists only inside the sandbox."""
 VOLUMES = STATE / "volumes"
-HOSTS = range(1, 6)
-PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
+HOSTS = range(1, 12)
+PATH = "/opt/statehouse/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 WAIT_S = 120.0
 
 
@@ -72,7 +72,11 @@ class Container:
     def start(self) -> None:
         with self.log.open("w") as log:
             self.pid = subprocess.Popen(
-                self.command_line(self.command), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                self.command_line(self.command),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             ).pid
         (STATE / f"{self.name}.container").write_text(json.dumps(asdict(self)))
 
@@ -82,14 +86,14 @@ class Container:
 
     def remove(self) -> None:
         with suppress(ProcessLookupError):
-            os.kill(self.pid, signal.SIGTERM)
+            os.killpg(self.pid, signal.SIGTERM)
         wait_until(lambda: not Path(f"/proc/{self.pid}").exists(), f"{self.name} to exit")
         (STATE / f"{self.name}.container").unlink()
 
 
 @dataclass
 class Image:
-    """What deploy/Dockerfile declares. The programs come from this virtual environment."""
+    """What deploy/Dockerfile declares. The programs come from packages.py."""
 
     command: list[str]
     environment: dict[str, str]
@@ -101,7 +105,9 @@ class Image:
         text = (sandbox.ROOT / "deploy/Dockerfile").read_text().replace("\\\n", "")
         last = dict(re.findall(r"^([A-Z]+) (.*)", text, re.MULTILINE))
         variables = shlex.split(" ".join(re.findall(r"^ENV (.*)", text, re.MULTILINE)))
-        environment = {"PATH": PATH, **dict(variable.split("=", 1) for variable in variables)}
+        # The Dockerfile copies statehouse-backup from there.
+        path = f"{PATH}:{sandbox.ROOT}/deploy/systemd"
+        environment = {"PATH": path, **dict(variable.split("=", 1) for variable in variables)}
         argument, default = last["ARG"].split("=")
         return cls(
             json.loads(last["CMD"]),
@@ -137,9 +143,9 @@ def wait_until(condition: Callable[[], object], description: str) -> None:
 def _prepare(directory: Path) -> None:
     sandbox.prepare()
     # Writes below these directories stay in the sandbox.
-    for target in ("/etc", "/opt", "/var"):
+    for target in ("/etc", "/opt", "/usr/src", "/var"):
         upper, work = Path(f"/run/netns{target}-upper"), Path(f"/run/netns{target}-work")
-        upper.mkdir()
+        upper.mkdir(parents=True)
         work.mkdir()
         options = f"lowerdir={target},upperdir={upper},workdir={work}"
         command("mount", "-t", "overlay", "-o", options, "overlay", target)
@@ -148,13 +154,15 @@ def _prepare(directory: Path) -> None:
     Path("/etc/hosts").write_text("127.0.0.1 localhost\n")
     (directory / "state/volumes").mkdir(parents=True)
     command("mount", "--bind", str(directory / "state"), str(STATE))
+    Path("/var/backups").mkdir(exist_ok=True)
+    Path("/usr/src/statehouse").mkdir()
+    Path("/usr/src/statehouse/deploy").symlink_to(directory / "deploy")
+    Path("/opt/statehouse").mkdir(exist_ok=True)
+    command("mount", "--bind", str(directory / "packages"), "/opt/statehouse")
     network = Network()
-    # The guide's hosts are 10.0.0.1 and so on.
-    command("ip", "address", "add", f"10.0.0.{CLIENTS}/24", "dev", "br0")
     for host in HOSTS:
         network.add(host)
-        command("ip", "-n", namespace(host), "address", "add", f"10.0.0.{host}/24", "dev", "eth0")
-    for name in ("docker", "kubectl", "systemctl"):
+    for name in ("docker", "kubectl", "ssh", "systemctl"):
         (STATE / name).write_text(
             f"#!/bin/sh\nPYTHONPATH={sandbox.ROOT} "
             f'exec {sys.executable} -P -m tests.unit.deploy.stand_ins.{name} "$@"\n'

@@ -1,25 +1,23 @@
-"""A stand-in for systemctl that starts the installed units. See sandbox.py.
+"""A stand-in for systemctl, on a host of ssh.py. A timer never fires. See sandbox.py."""
 
-`--host nK` selects a node's host, which has the files in the operator's directory `nK`.
-"""
-
+import os
 import re
 import shlex
 import sys
 from pathlib import Path
 
-from tests.chaos.network import CLIENTS
-from tests.unit.deploy.stand_ins.sandbox import Container, volume
+from tests.unit.deploy.stand_ins.sandbox import Container
+from tests.unit.deploy.stand_ins.ssh import HOSTS
 
 UNITS = Path("/etc/systemd/system")
+HOST = os.environ["HOSTNAME"]
 
 
-def start(unit: str, host: str = "") -> int:
-    """Start a service. A timer never fires."""
-    name = unit.removesuffix(".service")
+def start(unit: str) -> int:
     if unit.endswith(".timer"):
         return int(not (UNITS / unit).exists())
-    settings = re.findall(r"^(\w+)=(.*)", (UNITS / f"{name}.service").read_text(), re.MULTILINE)
+    text = (UNITS / f"{unit}.service").read_text().replace("\\\n", " ")
+    settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
     variables = ["PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
     variables += [value for key, value in settings if key == "Environment"]
     for file in (value for key, value in settings if key == "EnvironmentFile"):
@@ -27,32 +25,35 @@ def start(unit: str, host: str = "") -> int:
     environment = dict(variable.split("=", 1) for variable in variables)
     service = dict(settings)
     command = [
-        re.sub(r"\$\{(\w+)\}", lambda match: environment[match[1]], word)
-        for word in shlex.split(service["ExecStart"])
+        part for word in shlex.split(service["ExecStart"]) for part in expand(word, environment)
     ]
-    if host:
-        mounts = [
-            (volume(host), f"/var/lib/{service['StateDirectory']}", False),
-            (str(Path(host, "etc/statehouse").resolve()), "/etc/statehouse", True),
-            (str(Path(host, "etc/statehouse.toml").resolve()), "/etc/statehouse.toml", True),
-        ]
-        Container(host, int(host[1:]), command, environment, mounts).start()
-        return 0
-    container = Container(name, CLIENTS, command, environment)
+    container = Container(f"{HOST}-{unit}", HOSTS[HOST], command, environment)
     if service.get("Type") == "oneshot":
         return container.run()
     container.start()
     return 0
 
 
+def expand(word: str, environment: dict[str, str]) -> list[str]:
+    if re.fullmatch(r"\$\w+", word):
+        return environment.get(word[1:], "").split()
+    return [re.sub(r"\$\{(\w+)\}", lambda match: environment[match[1]], word)]
+
+
+def stop(unit: str) -> int:
+    if container := Container.all().get(f"{HOST}-{unit}"):
+        container.remove()
+    return 0
+
+
 def main(arguments: list[str]) -> int:
     match arguments:
-        case ["--host", host, "start", unit]:
-            start(unit, host)
-            Container.all()[host].wait_until_started()
-            return 0
         case ["enable", "--now", *units] | ["start", *units]:
-            return max(start(unit) for unit in units)
+            return max(map(start, units))
+        case ["stop", *units]:
+            return max(map(stop, units))
+        case ["restart", *units]:
+            return max(stop(unit) or start(unit) for unit in units)
     sys.exit(f"not implemented: systemctl {arguments}")
 
 
