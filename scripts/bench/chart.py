@@ -23,18 +23,18 @@ def draw(report: Report, file: Path) -> None:
         warm, cold = chart.subplots(1, 2, sharey=True)
         for saver, axes in (("warm", warm), ("cold", cold)):
             matches = [(ROW_NAME.fullmatch(row.name), row) for row in report.rows]
-            rows = {int(match[1]): row for match, row in matches if match[2] == saver}
+            rows = {int(match[1]): row for match, row in matches if match and match[2] == saver}
             for column in report.rows[0].samples:
                 axes.plot(
                     list(rows),
                     [median(row.samples[column]) for row in rows.values()],
-                    "o--" if "DeltaChannel" in column else "o-",
-                    color="#0d9488" if column.startswith(STATEHOUSE) else "#d97706",
+                    "o-" if column in (STATEHOUSE, *report.rows[0].peers) else "o--",
+                    color="#d97706" if column in report.rows[0].peers else "#0d9488",
                     label=column,
                 )
             axes.set(title=f"{saver.capitalize()} saver", xlabel="Turns", xticks=list(rows))
             axes.spines[["top", "right"]].set_visible(False)
         warm.set(ylabel="Time per turn, ms (lower is better)", ylim=0)
         lines, columns = warm.get_legend_handles_labels()
-        chart.legend(lines, columns, loc="outside lower center", ncols=2, frameon=False)
+        chart.legend(lines, columns, loc="outside lower center", ncols=3, frameon=False)
         chart.savefig(file, transparent=True, metadata={"Date": None})

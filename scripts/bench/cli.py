@@ -23,23 +23,24 @@ from scripts.bench.results import Report
 from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
-    "conversations": "a LangGraph turn in conversations of 10 to 500 turns",
+    "turn": "the turn of a support agent with memories, with and without network latency",
+    "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
     "typescript": "a LangGraph.js turn through the gateway; needs Node.js",
     "agents": "1,000 LangGraph agents that pause between turns",
     "fleet": "commits and gets of 64 independent clients",
     "tls": "commits of 64 independent clients, with and without TLS",
     "embedded": "embedded mode and SQLite",
-    "pause": "the latency of a commit after a pause",
-    "shared": "commits of 64 callers that share one client",
-    "turn": "a LangGraph turn, a put and idle nodes, compared with an older commit",
     "pages": "listing a page of 10 out of 10,000 items, namespaces or threads",
     "records": "values of 64 MiB, and searches that renew TTLs",
-    "burst": "10,000 concurrent reads after a pause",
     "watches": "the CPU time of 5,000 idle watches",
     "history": "current reads, historical reads and replay",
     "chat": "storage size and console load time of a long chat",
     "threads": "the console's thread list, inbox and text search among 10,000 threads",
-    "provenance": "the overhead of recording store reads in a LangGraph step",
+    "scan": "the CPU time of a text search without a hit, compared with an older commit",
+    "expiry": "the disk space that remains after 10,000 threads have expired",
+    "poisoning": "whether a trace and a repair are exact; downloads an embedding model",
+    "trace": "the time of tracing a wrong answer among 10,000 threads",
+    "forget": "the calls that forgetting a customer costs, among deleted threads",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
     "capacity": "one node with a large store: memory, restart, backup and more",
@@ -47,7 +48,7 @@ SECTIONS: Final = {
     "tenants": "tenant isolation: the effect of an abusive user on another user",
     "search": "recall and cost of search; needs the LoCoMo data set",
 }
-OPTIONAL: Final = ("capacity", "interference", "overload", "tenants", "search")
+OPTIONAL: Final = ("capacity", "interference", "overload", "tenants", "search", "poisoning")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -63,7 +64,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     option = parser.add_argument
     option("--quick", action="store_true", help="one short round with little data")
-    option("--rounds", type=int, help="samples of each system (default: 3 or 5)")
+    option("--rounds", type=int, help="samples of each system (default: 3 to 12)")
     option("--seconds", type=float, help="duration of a sample (default: depends on the section)")
     option("--peers", nargs="*", choices=PEERS, default=PEERS, help="systems to compare with")
     option(

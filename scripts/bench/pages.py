@@ -14,9 +14,14 @@ from scripts.bench.results import Report
 
 BLOCK: Final = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
 HEADLINE: Final = (
-    ("Conversation of (10|50|200|500) turns: a turn, warm saver", "PostgreSQL"),
+    ("Support agent, .*: a turn", "PostgreSQL with standbys"),
+    ("Support agent, .*: a turn", "PostgreSQL"),
+    ("Support agent, loopback: server CPU per turn", "PostgreSQL with standbys"),
+    ("Support agent, loopback: server CPU per turn", "PostgreSQL"),
+    (r"Conversation of \d+ turns: a turn, warm saver", "PostgreSQL"),
     ("Conversation of 200 turns: a turn, cold saver", "PostgreSQL"),
-    ("Conversation of 200 turns: a turn, warm saver", "PostgreSQL with DeltaChannel"),
+    ("Conversation of .* with DeltaChannel: a turn, warm saver", "PostgreSQL"),
+    ("Conversation of .*: first load after a restart", "PostgreSQL"),
     ("Chat of .*: storage per node", "PostgreSQL"),
     ("Page of 10 .*: one user's threads, a client's first call", "PostgreSQL"),
     ("64 clients: (commits|gets)", "etcd 3.4"),

@@ -4,7 +4,7 @@ import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
-from typing import Final, Self
+from typing import Any, Final, Self
 
 STATEHOUSE: Final = "Statehouse"
 OTHER_SYSTEMS: Final = ("etcd", "PostgreSQL", "SQLite")
@@ -28,8 +28,10 @@ class Row:
     name: str
     unit: str
     samples: dict[str, list[float]]
-    target: Target | None = None
+    target: Target | tuple[Target, ...] | None = None
     higher_is_better: bool = False
+    totals: dict[str, int] | None = None
+    """For an exact count, what each column's value is out of. A target bounds their sum."""
 
     @classmethod
     def single(cls, name: str, unit: str, value: float, target: Target | None = None) -> Self:
@@ -40,6 +42,11 @@ class Row:
     def values(self) -> list[float]:
         """The samples of the subject."""
         return next(iter(self.samples.values()))
+
+    @property
+    def targets(self) -> tuple[Target, ...]:
+        """The row's targets, of which most have one or none."""
+        return (self.target,) if isinstance(self.target, Target) else self.target or ()
 
     @property
     def peers(self) -> list[str]:
@@ -54,9 +61,11 @@ class Row:
         """Return the subject's ratio to a column within each round."""
         return [a / b for a, b in zip(self.values, self.samples[column], strict=True)]
 
-    def target_values(self) -> list[float] | None:
-        """Return the samples that the target bounds, or None if its column was not measured."""
-        column = self.target.relative_to
+    def target_values(self, target: Target) -> list[float] | None:
+        """Return the samples that a target bounds, or None if its column was not measured."""
+        if self.totals:
+            return [sum(map(sum, self.samples.values()))]
+        column = target.relative_to
         if column is None:
             return self.values
         return self.ratios(column) if column in self.samples else None
@@ -80,7 +89,9 @@ class Report:
         """Why the results are less reliable than usual, or ""."""
         if self.quick:
             return "from a `--quick` run, which is too short to rely on"
-        return "from a busy machine" if self.environment.get(MACHINE_STATE) == BUSY else ""
+        is_exact = all(row.totals for row in self.rows)
+        is_busy = self.environment.get(MACHINE_STATE) == BUSY
+        return "from a busy machine" if is_busy and not is_exact else ""
 
     def save(self, file: Path) -> None:
         """Write the report as JSON."""
@@ -91,8 +102,11 @@ class Report:
     def load(cls, file: Path) -> Self:
         """Read a file that `save` wrote."""
         fields = json.loads(file.read_text())
-        rows = [
-            Row(**row | {"target": row["target"] and Target(**row["target"])})
-            for row in fields["rows"]
-        ]
+        rows = [Row(**row | {"target": _load_target(row["target"])}) for row in fields["rows"]]
         return cls(**fields | {"rows": rows})
+
+
+def _load_target(saved: Any) -> Target | tuple[Target, ...] | None:
+    if isinstance(saved, list):
+        return tuple(Target(**fields) for fields in saved)
+    return saved and Target(**saved)

@@ -65,12 +65,14 @@ class Run:
         samplers: Mapping[str, Callable[[], Mapping[str, float]]],
         *,
         at_full_load: bool = False,
+        rounds_max: int | None = None,
     ) -> dict[str, Samples]:
         """Sample every system once per round, so that machine noise affects all of them alike.
 
         Args:
             samplers: For each system, a function that measures it and returns values by metric.
-            at_full_load: Whether the load is meant to use all CPUs, as for throughput.
+            at_full_load: Whether the load may use all CPUs, as that of callers who never pause.
+            rounds_max: Fewer rounds than the section's, for samples that take long.
 
         Returns:
             The samples by metric, with the systems in the order of `samplers`.
@@ -80,7 +82,7 @@ class Run:
         """
         metrics: dict[str, Samples] = defaultdict(lambda: {system: [] for system in samplers})
         systems = list(samplers)
-        for number in range(self.rounds):
+        for number in range(min(self.rounds, rounds_max or self.rounds)):
             first = number % len(systems)
             for system in systems[first:] + systems[:first]:
                 psutil.cpu_percent()

@@ -36,6 +36,14 @@ def _turns(report: Report) -> Iterator[str]:
         f"**{_range(*(rate * _TURN_INTERVAL_S for rate in rates))} agents** that each take a turn "
         f"every {_TURN_INTERVAL_S} s."
     )
+    for row in report.rows:
+        if row.name.startswith("Leader CPU per create_agent turn"):
+            cost_ms = median(row.values)
+            yield (
+                "A turn of `create_agent` with a tool, summaries and memories has more "
+                f"commits and reads. It costs **{cost_ms:.1f} ms**, so half a core serves "
+                f"**{_CPU_BUDGET_MS / cost_ms:.0f} turns per second**."
+            )
 
 
 def _watches(report: Report) -> Iterator[str]:

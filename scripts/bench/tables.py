@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from statistics import median
 
-from scripts.bench.results import Report, Row
+from scripts.bench.results import Report, Row, Target
 
 
 def section(report: Report) -> str:
@@ -36,9 +36,8 @@ def caveats(reports: Mapping[str, Report]) -> str:
 
 def targets(rows: Iterable[Row]) -> str:
     """Return a table of the rows that have targets."""
-    return _table(
-        ["", "Target", "Measured", "Result"], [_target_cells(row) for row in rows if row.target]
-    )
+    lines = [_target_cells(row, target) for row in rows for target in row.targets]
+    return _table(["", "Target", "Measured", "Result"], lines)
 
 
 def comparisons(rows: Iterable[Row], *, wins: bool) -> str:
@@ -67,9 +66,10 @@ def headline(rows: Iterable[tuple[Row, str]]) -> str:
                 _quantity(median(row.values), row.unit),
                 f"{peer}: {_quantity(median(row.samples[peer]), row.unit)}",
                 ratio if row.reaches(ratios, 1) else f"**{ratio}**",
+                _difference(row, peer),
             ]
         )
-    return _table(["", "Statehouse", "Compared with", "Ratio"], lines)
+    return _table(["", "Statehouse", "Compared with", "Ratio", "Difference"], lines)
 
 
 def environment(reports: Mapping[str, Report]) -> str:
@@ -87,6 +87,9 @@ def environment(reports: Mapping[str, Report]) -> str:
 
 
 def _cells(row: Row) -> list[str]:
+    if row.totals:
+        counts = [f"{sum(row.samples[name]):,} of {total:,}" for name, total in row.totals.items()]
+        return [row.name, *counts]
     cells = [row.name, _spread(row.values, row.unit)]
     for column, values in list(row.samples.items())[1:]:
         cell = _quantity(median(values), row.unit)
@@ -98,16 +101,22 @@ def _cells(row: Row) -> list[str]:
     return cells
 
 
-def _target_cells(row: Row) -> list[str]:
-    column = row.target.relative_to
+def _difference(row: Row, column: str) -> str:
+    """Format the median of the rounds' differences, with its sign."""
+    value = median(a - b for a, b in zip(row.values, row.samples[column], strict=True))
+    return ("+" if value > 0 else "") + _quantity(value, row.unit)
+
+
+def _target_cells(row: Row, target: Target) -> list[str]:
+    column = target.relative_to
     unit = "x" if column else row.unit
-    target = f"{'≥' if row.higher_is_better else '≤'} {_quantity(row.target.bound, unit)}"
+    bound = f"{'≥' if row.higher_is_better else '≤'} {_quantity(target.bound, unit)}"
     if column:
-        target += f" {column}"
-    if (values := row.target_values()) is None:
-        return [row.name, target, "", "**not measured**"]
-    result = "met" if row.reaches(values, row.target.bound) else "**missed**"
-    return [row.name, target, _spread(values, unit), result]
+        bound += f" {column}"
+    if (values := row.target_values(target)) is None:
+        return [row.name, bound, "", "**not measured**"]
+    result = "met" if row.reaches(values, target.bound) else "**missed**"
+    return [row.name, bound, _spread(values, unit), result]
 
 
 def _spread(values: Sequence[float], unit: str) -> str:

@@ -11,7 +11,7 @@ import pkgutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from itertools import chain, count
 from pathlib import Path
@@ -97,6 +97,14 @@ class Load:
         self.begin(method, *arguments)
         return self.results()
 
+    def cpu_clocks(self, server: Any) -> dict[str, Callable[[], float]]:
+        """Return clocks of CPU seconds, by the name of the metric that each is for."""
+        return {
+            "clients_ms": cpu_clock(worker.pid for worker in self._workers),
+            "servers_ms": cpu_clock(server.pids),
+            "leader_ms": cpu_clock([server.leader_pid()]),
+        }
+
     def sample(self, server: Any, duration_s: float, method: str, *arguments: Any) -> dict:
         """Run a method that takes a `Window` and returns latencies.
 
@@ -104,11 +112,7 @@ class Load:
             `per_s`, `p50_ms`, `p99_ms`, and the CPU time per operation as `clients_ms`,
             `servers_ms` and `leader_ms`.
         """
-        clocks = {
-            "clients_ms": cpu_clock(worker.pid for worker in self._workers),
-            "servers_ms": cpu_clock(server.pids),
-            "leader_ms": cpu_clock([server.leader_pid()]),
-        }
+        clocks = self.cpu_clocks(server)
         window = Window.after_warm_up(duration_s)
         self.begin(method, window, *arguments)
         time.sleep(max(0, window.start_s - time.monotonic()))
@@ -119,6 +123,14 @@ class Load:
         return latency_metrics(latencies_s, duration_s) | {
             metric: (after[metric] - before[metric]) * 1000 / len(latencies_s) for metric in clocks
         }
+
+
+def call_all(loads: Collection[Load], method: str, *arguments: Any) -> None:
+    """Run a method of several loads at once. They must not share a worker."""
+    for load in loads:
+        load.begin(method, *arguments)
+    for load in loads:
+        load.results()
 
 
 async def _serve() -> None:

@@ -33,7 +33,7 @@ def _key(agent: str, key: str) -> bytes:
 class Client(AbstractAsyncContextManager["Client"]):
     """See interface.Client. A commit is a put, and a point is a revision."""
 
-    def __init__(self, endpoint: dict[str, Any], _concurrency: int = 1) -> None:
+    def __init__(self, endpoint: dict[str, Any]) -> None:
         self._channel = channel(grpc.aio, endpoint["addresses"][0], endpoint["ca_file"])
         self._put = wire.unary(self._channel, wire.PUT, wire.PutRequest, wire.PutResponse)
         self._range = wire.unary(self._channel, wire.RANGE, wire.RangeRequest, wire.RangeResponse)

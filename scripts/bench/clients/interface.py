@@ -6,9 +6,9 @@ HISTORY_AGENT: Final = "history"
 
 
 class Client(Protocol):
-    """An asyncio client with connections of its own, for `concurrency` simultaneous calls."""
+    """An asyncio client with a connection of its own."""
 
-    def __init__(self, endpoint: dict[str, Any], concurrency: int) -> None: ...
+    def __init__(self, endpoint: dict[str, Any]) -> None: ...
 
     async def __aenter__(self) -> Self: ...
 

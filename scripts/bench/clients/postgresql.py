@@ -1,9 +1,8 @@
-"""The PostgreSQL client: psycopg 3, with one connection per simultaneous call.
+"""The PostgreSQL client: psycopg 3.
 
 A commit inserts an event and upserts the key's current state, in one statement and one round trip.
 """
 
-import asyncio
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Self
 
@@ -48,19 +47,15 @@ select commit_ts, committed_at, key, value from events where agent_id = %s order
 class Client(AbstractAsyncContextManager["Client"]):
     """See interface.Client."""
 
-    def __init__(self, endpoint: dict[str, Any], concurrency: int) -> None:
+    def __init__(self, endpoint: dict[str, Any]) -> None:
         self._address = endpoint["address"]
-        self._concurrency = concurrency
-        self._idle: asyncio.Queue[AsyncConnection] = asyncio.Queue()
 
     async def __aenter__(self) -> Self:
-        for _ in range(self._concurrency):
-            self._idle.put_nowait(await AsyncConnection.connect(self._address, autocommit=True))
+        self._connection = await AsyncConnection.connect(self._address, autocommit=True)
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        while not self._idle.empty():
-            await self._idle.get_nowait().close()
+        await self._connection.close()
 
     async def commit(self, agent: str, key: str, value: bytes) -> None:
         await self._rows(COMMIT, agent, key, value)
@@ -78,8 +73,4 @@ class Client(AbstractAsyncContextManager["Client"]):
         return sum(len(value) for *_, value in await self._rows(REPLAY, agent))
 
     async def _rows(self, query: str, *arguments: object) -> list[tuple[Any, ...]]:
-        connection = await self._idle.get()
-        try:
-            return await (await connection.execute(query, arguments, binary=True)).fetchall()
-        finally:
-            self._idle.put_nowait(connection)
+        return await (await self._connection.execute(query, arguments, binary=True)).fetchall()

@@ -9,7 +9,7 @@ from statehouse import AsyncStatehouse
 class Client(AbstractAsyncContextManager["Client"]):
     """See interface.Client."""
 
-    def __init__(self, endpoint: dict[str, Any], _concurrency: int = 1) -> None:
+    def __init__(self, endpoint: dict[str, Any]) -> None:
         self._client = AsyncStatehouse(endpoint["address"], credentials=endpoint["credentials"])
 
     async def __aexit__(self, *error: object) -> None:

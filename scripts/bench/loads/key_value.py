@@ -1,6 +1,5 @@
 """Commits and reads of single values, on any of the systems."""
 
-import asyncio
 import importlib
 import os
 import random
@@ -18,8 +17,6 @@ from scripts.bench.timing import Timer
 VALUE: Final = random.Random(0).randbytes(200)
 KEYS: Final = 8
 """Per caller. Each caller is one agent, so callers never write the same key."""
-PAUSE_S: Final = 2.0
-STAGGER_S: Final = 0.04
 BEFORE_FAILURE_S: Final = 0.5
 
 
@@ -62,7 +59,6 @@ class Callers:
 
     def __init__(self, callers: list[Caller]) -> None:
         self._callers = callers
-        self._last_call_s = time.monotonic()
 
     async def repeat(self, window: Window, operation: str) -> list[float]:
         """Let every caller repeat `commit`, `get` or `get_at` without pausing."""
@@ -72,16 +68,6 @@ class Callers:
         """Let the first caller alternate between commits and gets, at a fixed rate."""
         calls = cycle((self._callers[0].commit, self._callers[0].get))
         return await open_loop(lambda: next(calls)(), window, 1 / per_s)
-
-    async def commit_after_pause(self) -> list[float]:
-        """Let the callers commit one at a time, each after at least PAUSE_S without a call."""
-        await asyncio.sleep(self._last_call_s + PAUSE_S - time.monotonic())
-        latencies_s = []
-        for caller in self._callers:
-            await asyncio.sleep(STAGGER_S)
-            latencies_s.append(await elapsed_s(caller.commit))
-        self._last_call_s = time.monotonic()
-        return latencies_s
 
     async def add_history(self, events: int) -> None:
         commit = partial(self._callers[0].client.commit, HISTORY_AGENT)
@@ -96,16 +82,13 @@ class Callers:
 
 
 @asynccontextmanager
-async def callers(
-    process: int, endpoint: dict[str, Any], clients: int, callers_per_client: int
-) -> AsyncIterator[Callers]:
+async def callers(process: int, endpoint: dict[str, Any], clients: int) -> AsyncIterator[Callers]:
     """Connect the clients, and write their callers' keys."""
-    connect = partial(_module(endpoint).Client, endpoint, callers_per_client)
+    connect = partial(_module(endpoint).Client, endpoint)
     async with AsyncExitStack() as stack:
         connections = [await stack.enter_async_context(connect()) for _ in range(clients)]
         agents = [
-            Caller(client, f"agent-{process}-{number}")
-            for number, client in enumerate(connections * callers_per_client)
+            Caller(client, f"agent-{process}-{number}") for number, client in enumerate(connections)
         ]
         await run_all(caller.prepare for caller in agents)
         yield Callers(agents)
@@ -132,7 +115,7 @@ class LargeValues:
 async def large_values(
     process: int, endpoint: dict[str, Any], size_bytes: int
 ) -> AsyncIterator[LargeValues]:
-    async with _module(endpoint).Client(endpoint, 1) as client:
+    async with _module(endpoint).Client(endpoint) as client:
         yield LargeValues(client, f"large-{process}", size_bytes)
 
 

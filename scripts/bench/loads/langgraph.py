@@ -41,7 +41,7 @@ class Backend(NamedTuple):
 
 
 @asynccontextmanager
-async def backend(endpoint: dict[str, Any]) -> AsyncIterator[Backend]:
+async def backend(endpoint: dict[str, Any], pool_size: int = POOL_SIZE) -> AsyncIterator[Backend]:
     """Connect to Statehouse or PostgreSQL."""
     if endpoint["system"] == "statehouse":
         async with (
@@ -52,7 +52,7 @@ async def backend(endpoint: dict[str, Any]) -> AsyncIterator[Backend]:
             yield Backend(lambda: saver, partial(_cold_saver, client), store)
         return
     options = {"autocommit": True, "prepare_threshold": 0, "row_factory": dict_row}
-    async with AsyncConnectionPool(endpoint["address"], min_size=POOL_SIZE, kwargs=options) as pool:
+    async with AsyncConnectionPool(endpoint["address"], min_size=pool_size, kwargs=options) as pool:
         await pool.wait()
         # A PostgreSQL saver serializes its calls, so concurrent runs each get their own.
         new_saver = partial(AsyncPostgresSaver, pool)

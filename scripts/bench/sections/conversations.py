@@ -1,22 +1,34 @@
 """The latency of a LangGraph turn as its conversation grows, with a warm and a cold saver."""
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final
 
-from scripts.bench import workers
-from scripts.bench.loads.conversations import conversation
+from scripts.bench import checkout, workers
+from scripts.bench.loads.conversations import conversations
 from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import Run
+from scripts.bench.run import ROOT, Run, log
 from scripts.bench.servers import POSTGRESQL, start_peers, start_statehouse
-from scripts.bench.timing import percentile
+from scripts.bench.servers.base import Server
 from scripts.bench.workers import Load
 
-LENGTHS: Final = (10, 50, 200, 500)
-PAIRS_PER_SAMPLE: Final = 3
-ROUNDS: Final = 5
-TARGETS: Final = {(50, "warm"): 1.0, (200, "warm"): 0.6, (200, "cold"): 1.25}
+BASELINE_COMMIT: Final = "d988720e"
+"""The commit to which the targets refer."""
+BASELINE: Final = f"commit {BASELINE_COMMIT}"
+LENGTHS: Final = (10, 50, 200)
+DELTA_LENGTH: Final = 180
+"""Its measured turns lie between two of the channel's snapshots, which are 50 turns apart."""
+THREADS: Final = 2
+ROUNDS: Final = 12
+"""A round adds three turns to each thread. More would make the longest threads start again."""
+RESTARTS: Final = 3
+TARGETS: Final = {
+    ("10 turns", "warm"): (Target(1.0, BASELINE),),
+    ("200 turns", "warm"): (Target(0.85, BASELINE), Target(0.75, POSTGRESQL)),
+    ("200 turns", "cold"): (Target(1.35, POSTGRESQL),),
+    (f"{DELTA_LENGTH} turns with DeltaChannel", "warm"): (Target(0.7, BASELINE),),
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -25,26 +37,48 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _sample(load: Load, length: int) -> dict[str, float]:
-    (latencies_ms,) = load.call("measure", length, PAIRS_PER_SAMPLE)
-    return {saver: percentile(values, 0.5) for saver, values in latencies_ms.items()}
+    return load.call("measure", length)[0]
+
+
+def _turns(run: Run, loads: Mapping[str, Load], length: int, variant: str = "") -> Iterator[Row]:
+    title = f"{length} turns{variant}"
+    log(title)
+    workers.call_all(loads.values(), "grow", length)
+    samplers = {name: partial(_sample, load, length) for name, load in loads.items()}
+    for saver, samples in run.paired(samplers, at_full_load=True).items():
+        targets = TARGETS.get((title, saver))
+        yield Row(f"Conversation of {title}: a turn, {saver} saver", "ms", samples, targets)
+
+
+def _sample_restart(load: Load, server: Server) -> dict[str, float]:
+    server.restart()
+    return load.call("load_twice")[0]
 
 
 def measure(run: Run) -> Iterator[Row]:
-    servers = {STATEHOUSE: start_statehouse(run)} | start_peers(run, ("postgresql",))
-    variants = {"": False} if run.options.no_delta else {"": False, " with DeltaChannel": True}
+    baseline = checkout.export(BASELINE_COMMIT, run.directory / "baseline")
+    sources = {STATEHOUSE: ROOT, BASELINE: baseline}
+    servers = {name: start_statehouse(run, source=source) for name, source in sources.items()}
+    servers |= start_peers(run, ("postgresql",))
     # A process each, so that one column's garbage is not collected in another's time.
-    loads = {
-        name + suffix: Load(workers.start(run), conversation, server.endpoint(), delta)
-        for suffix, delta in variants.items()
-        for name, server in servers.items()
-    }
-    for length in sorted(run.options.lengths or (LENGTHS[:2] if run.quick else LENGTHS)):
-        for load in loads.values():
-            load.begin("grow", length)
-        for load in loads.values():
-            load.results()
-        samplers = {name: partial(_sample, load, length) for name, load in loads.items()}
-        for saver, samples in run.paired(samplers).items():
-            bound = TARGETS.get((length, saver))
-            title = f"Conversation of {length} turns: a turn, {saver} saver"
-            yield Row(title, "ms", samples, bound and Target(bound, POSTGRESQL))
+    processes = {name: workers.start(run, 1, sources.get(name, ROOT)) for name in servers}
+
+    def open_loads(*, delta: bool) -> dict[str, Load]:
+        return {
+            name: Load(processes[name], conversations, server.endpoint(), THREADS, delta)
+            for name, server in servers.items()
+        }
+
+    loads = open_loads(delta=False)
+    lengths = sorted(run.options.lengths or (LENGTHS[:1] if run.quick else LENGTHS))
+    for length in lengths:
+        yield from _turns(run, loads, length)
+    if not run.options.no_delta:
+        length = LENGTHS[0] if run.quick else DELTA_LENGTH
+        yield from _turns(run, open_loads(delta=True), length, " with DeltaChannel")
+
+    log("restarting the servers")
+    samplers = {name: partial(_sample_restart, loads[name], servers[name]) for name in servers}
+    for which, samples in run.paired(samplers, at_full_load=True, rounds_max=RESTARTS).items():
+        title = f"Conversation of {lengths[-1]} turns: {which} load after a restart"
+        yield Row(title, "ms", samples)

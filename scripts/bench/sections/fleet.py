@@ -19,7 +19,7 @@ def measure(run: Run) -> Iterator[Row]:
     processes = workers.start(run, PROCESSES)
     commits, gets = {}, {}
     for name, server in servers.items():
-        load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES, 1)
+        load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES)
         commits[name] = partial(load.sample, server, run.seconds(2), "repeat", "commit")
         gets[name] = partial(load.sample, server, run.seconds(0.6), "repeat", "get")
     title, samples = f"{CLIENTS} clients", run.paired(commits, at_full_load=True)

@@ -18,7 +18,7 @@ def _replay(load: Load, events: int) -> dict[str, float]:
 def measure(run: Run) -> Iterator[Row]:
     servers = {STATEHOUSE: start_statehouse(run)} | start_peers(run, ("etcd", "postgresql"))
     process = workers.start(run)
-    loads = {name: Load(process, callers, servers[name].endpoint(), 1, 1) for name in servers}
+    loads = {name: Load(process, callers, servers[name].endpoint(), 1) for name in servers}
     for title, operation in (("Get", "get"), ("Historical get", "get_at")):
         samplers = {
             name: partial(load.sample, servers[name], run.seconds(0.3), "repeat", operation)

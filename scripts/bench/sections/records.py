@@ -37,7 +37,7 @@ def _sample_others(others: Load, server: Server, duration_s: float, large: Load 
 
 def _large_values(run: Run) -> Iterator[Row]:
     server = start_statehouse(run)
-    others = Load(workers.start(run), callers, server.endpoint(), 1, 1)
+    others = Load(workers.start(run), callers, server.endpoint(), 1)
     size_mib = 4 if run.quick else VALUE_MIB
     large = Load(workers.start(run, PROCESSES), large_values, server.endpoint(), size_mib * 2**20)
     sample = partial(_sample_others, others, server, run.seconds(8))

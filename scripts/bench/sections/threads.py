@@ -50,7 +50,8 @@ async def _answer(state: MessagesState) -> dict[str, Any]:
     return {"messages": [("ai", "It is in transit, and arrives within three days. " * 8)]}
 
 
-async def _fill(url: str, count: int) -> None:
+async def fill(url: str, count: int) -> None:
+    """Write threads of one turn."""
     users = count // GROUP
     async with AsyncStatehouse(url) as client:
         builder = StateGraph(MessagesState).add_node("answer", _answer).add_edge(START, "answer")
@@ -102,7 +103,7 @@ def measure(run: Run) -> Iterator[Row]:
     consoles = {}
     for name, count in ((STATEHOUSE, many), (AMONG_FEW, FEW)):
         url = start_statehouse(run).url
-        asyncio.run(_fill(url, count))
+        asyncio.run(fill(url, count))
         consoles[name] = run.enter(console(url))
     samples = run.paired({name: partial(_sample_pages, *consoles[name]) for name in consoles})
     title = f"Console among {many:,} threads"

@@ -21,7 +21,7 @@ def measure(run: Run) -> Iterator[Row]:
     processes = workers.start(run, PROCESSES)
     samplers = {}
     for name, server in servers.items():
-        load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES, 1)
+        load = Load(processes, callers, server.endpoint(), CLIENTS // PROCESSES)
         samplers[name] = partial(load.sample, server, run.seconds(1.2), "repeat", "commit")
     title, samples = f"{CLIENTS} clients with TLS", run.paired(samplers, at_full_load=True)
     yield Row(f"{title}: commits", "/s", samples["per_s"], higher_is_better=True)

@@ -1,76 +1,84 @@
-"""A LangGraph turn, a put and an idle cluster, compared with an older commit and its SDK."""
+"""The turn of a support agent with memories, beside PostgreSQL's saver and store."""
 
-import argparse
-import time
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
+from statistics import mean
 from typing import Final
 
-from scripts.bench import checkout, workers
-from scripts.bench.loads.key_value import callers
+from scripts.bench import workers
 from scripts.bench.loads.langgraph import agents
-from scripts.bench.machine import cpu_s
-from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import ROOT, Run
-from scripts.bench.servers import start_statehouse
+from scripts.bench.loads.support_agent import support_agents
+from scripts.bench.machine import cpu_clock
+from scripts.bench.results import STATEHOUSE, Row
+from scripts.bench.run import Run, Samples, log
+from scripts.bench.servers import network, start_peers, start_statehouse
 from scripts.bench.servers.base import Server
-from scripts.bench.timing import Timer
 from scripts.bench.workers import Load
 
-TARGET_BASELINE: Final = "a4d2d0b2"
+THREADS: Final = 14
+"""A multiple of the turns between two summaries, so that every sample has as many of those."""
 RATE: Final = 20
 CONCURRENCY: Final = 64
-ROUNDS: Final = 5
+ROUNDS: Final = 6
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--baseline", default=TARGET_BASELINE, help="turn: git commit to compare with"
-    )
+def _sample_support(load: Load, server: Server) -> dict[str, float]:
+    clocks = load.cpu_clocks(server)
+    before_s = {metric: clock() for metric, clock in clocks.items()}
+    (latencies_ms,) = load.call("one_turn_each")
+    return {"turn_ms": mean(latencies_ms)} | {
+        metric: (clock() - before_s[metric]) * 1000 / len(latencies_ms)
+        for metric, clock in clocks.items()
+    }
+
+
+def _support_turns(run: Run, cluster: Server) -> dict[str, Samples]:
+    """Compare a cluster with the peers, on the same kind of network."""
+    peers = start_peers(run, ("postgresql-quorum", "postgresql"), distant=cluster.is_distant)
+    servers = {STATEHOUSE: cluster} | peers
+    threads = 2 if run.quick else THREADS
+    # A process each, so that one column's garbage is not collected in another's time.
+    loads = {
+        name: Load(workers.start(run), support_agents, server.endpoint(), threads)
+        for name, server in servers.items()
+    }
+    log("filling the threads")
+    workers.call_all(loads.values(), "prepare")
+    samplers = {name: partial(_sample_support, loads[name], servers[name]) for name in servers}
+    return run.paired(samplers, at_full_load=True)
 
 
 def _sample_busy(load: Load, server: Server, turns: int) -> dict[str, float]:
-    groups = {"leader_ms": [server.leader_pid()], "servers_ms": server.pids}
-    before = {metric: cpu_s(pids) for metric, pids in groups.items()}
+    clock = cpu_clock([server.leader_pid()])
+    before_s = clock()
     load.call("one_turn_each", CONCURRENCY)
-    return {metric: (cpu_s(groups[metric]) - before[metric]) * 1000 / turns for metric in groups}
+    return {"leader_ms": (clock() - before_s) * 1000 / turns}
 
 
-def _sample_idle(server: Server, duration_s: float) -> dict[str, float]:
-    before_s = cpu_s(server.pids)
-    with Timer() as timer:
-        time.sleep(duration_s)
-    return {"percent": (cpu_s(server.pids) - before_s) * 100 / timer.seconds}
-
-
-def _target(bound: float) -> Target:
-    return Target(bound, f"commit {TARGET_BASELINE}")
+def _plain_turns(run: Run, cluster: Server) -> Iterator[Row]:
+    """What a graph without middleware or memories costs the leader, for the capacity guide."""
+    count = CONCURRENCY * (1 if run.quick else 2)
+    load = Load(workers.start(run), agents, cluster.endpoint(), count)
+    load.call("one_turn_each", CONCURRENCY)
+    samplers = {
+        f"{RATE} turns/s": partial(load.sample, cluster, run.seconds(1.5), "at_rate", RATE, 1),
+        f"{CONCURRENCY} at once": partial(_sample_busy, load, cluster, count),
+    }
+    for title, sample in samplers.items():
+        samples = run.paired({STATEHOUSE: sample}, at_full_load=True, rounds_max=3)
+        yield Row(f"Leader CPU per LangGraph turn, {title}", "ms", samples["leader_ms"])
 
 
 def measure(run: Run) -> Iterator[Row]:
-    baseline = checkout.export(run.options.baseline, run.directory / "baseline")
-    samplers = defaultdict(dict)
-    for name, source in ((STATEHOUSE, ROOT), (f"commit {run.options.baseline}", baseline)):
-        server, process = start_statehouse(run, source=source), workers.start(run, 1, source)
-        count = CONCURRENCY * (1 if run.quick else 3)
-        turns = Load(process, agents, server.endpoint(), count)
-        turns.call("one_turn_each", CONCURRENCY)
-        puts = Load(process, callers, server.endpoint(), 1, 1)
-        samplers["idle"][name] = partial(_sample_idle, server, run.seconds(2))
-        samplers["put"][name] = partial(puts.sample, server, run.seconds(0.6), "repeat", "commit")
-        samplers["paced"][name] = partial(turns.sample, server, run.seconds(3), "at_rate", RATE, 1)
-        samplers["busy"][name] = partial(_sample_busy, turns, server, count)
-
-    idle = run.paired(samplers["idle"])["percent"]
-    yield Row("CPU of three idle nodes", "% of a core", idle, _target(0.6))
-    put = run.paired(samplers["put"], at_full_load=True)["p50_ms"]
-    yield Row("Put by one caller: latency, p50", "ms", put, _target(1))
-    title, paced = f"LangGraph turn, {RATE} turns/s", run.paired(samplers["paced"])
-    yield Row(f"{title}: latency, p50", "ms", paced["p50_ms"], _target(1.2))
-    yield Row(f"Leader CPU per {title}", "ms", paced["leader_ms"])
-    yield Row(f"CPU of all nodes per {title}", "ms", paced["servers_ms"], _target(0.85))
-    title = f"LangGraph turn, {CONCURRENCY} at once"
-    busy = run.paired(samplers["busy"], at_full_load=True)
-    yield Row(f"Leader CPU per {title}", "ms", busy["leader_ms"])
-    yield Row(f"CPU of all nodes per {title}", "ms", busy["servers_ms"])
+    run.versions["Delayed round trip"] = f"{network.round_trip_ms():.1f} ms"
+    cluster = start_statehouse(run)
+    near = _support_turns(run, cluster)
+    plain_rows = list(_plain_turns(run, cluster))
+    distant = _support_turns(run, start_statehouse(run, distant=True))
+    for title, samples in ((f"{network.ROUND_TRIP_MS} ms round trip", distant), ("loopback", near)):
+        yield Row(f"Support agent, {title}: a turn", "ms", samples["turn_ms"])
+        yield Row(f"Support agent, {title}: server CPU per turn", "ms", samples["servers_ms"])
+        yield Row(f"Support agent, {title}: application CPU per turn", "ms", samples["clients_ms"])
+    leader_ms = {STATEHOUSE: near["leader_ms"][STATEHOUSE]}
+    yield Row("Leader CPU per create_agent turn, one at a time", "ms", leader_ms)
+    yield from plain_rows

@@ -32,7 +32,10 @@ SHORT_TURNS: Final = 10
 SHORT_THREADS: Final = 10
 LONG_TURNS: Final = 200
 CPU_TARGETS: Final = {SHORT_TURNS: 3.0, LONG_TURNS: 1.2}
+APPLICATION_TARGET: Final = Target(1.25, POSTGRESQL)
 VALUES_TARGET_MB: Final = 1.5
+ROUNDS: Final = 8
+LONG_ROUNDS: Final = 3
 
 
 class Application:
@@ -167,12 +170,15 @@ def _start_postgresql(run: Run, server: Any) -> System:
 
 
 def _rows(run: Run, systems: dict[str, System], threads: int, turns: int) -> Iterator[Row]:
-    samples = run.paired({name: partial(s.sample, threads, turns) for name, s in systems.items()})
+    samplers = {name: partial(system.sample, threads, turns) for name, system in systems.items()}
+    rounds_max = LONG_ROUNDS if threads == 1 else None
+    samples = run.paired(samplers, at_full_load=True, rounds_max=rounds_max)
     for name in systems.keys() - {STATEHOUSE}:
-        samples["gateway"][name] = [0.0] * run.rounds
+        samples["gateway"][name] = [0.0] * len(samples["total"][name])
     title = f"LangGraph.js, {turns} turns"
     for part in ("application", "gateway", "database"):
-        yield Row(f"{title}: {part} CPU per turn", "ms", samples[part])
+        target = APPLICATION_TARGET if (part, turns) == ("application", SHORT_TURNS) else None
+        yield Row(f"{title}: {part} CPU per turn", "ms", samples[part], target)
     bound = CPU_TARGETS.get(turns)
     target = bound and Target(bound, POSTGRESQL)
     yield Row(f"{title}: total CPU per turn", "ms", samples["total"], target)

@@ -8,7 +8,8 @@ from uuid import uuid4
 
 from scripts.bench.run import PEERS, ROOT, Run, log
 from scripts.bench.servers import etcd, postgresql
-from scripts.bench.servers.base import HOST, NODES, Server
+from scripts.bench.servers.base import NODES, Server
+from scripts.bench.servers.network import HOST
 from scripts.bench.servers.statehouse import StatehouseCluster
 
 ETCD_3_4 = "etcd 3.4"
@@ -16,15 +17,20 @@ ETCD_3_4 = "etcd 3.4"
 POSTGRESQL = "PostgreSQL"
 
 
-def start_statehouse(run: Run, *, tls: bool = False, source: Path = ROOT) -> StatehouseCluster:
+def start_statehouse(
+    run: Run, *, tls: bool = False, distant: bool = False, source: Path = ROOT
+) -> StatehouseCluster:
     """Start three nodes that run the code in `source`."""
-    return run.enter(StatehouseCluster(*_directories(run, tls), source))
+    return run.enter(StatehouseCluster(*_directories(run, tls), source, distant=distant))
 
 
 def start_peers(
-    run: Run, peers: Collection[str] = PEERS, *, tls: bool = False
+    run: Run, peers: Collection[str] = PEERS, *, tls: bool = False, distant: bool = False
 ) -> dict[str, Server]:
-    """Start the peers that are installed and selected. Returns them by column name."""
+    """Start the peers that are installed and selected. Returns them by column name.
+
+    Only PostgreSQL can be `distant`.
+    """
     servers = {}
     for peer in (peer for peer in peers if peer in run.options.peers):
         if peer == "etcd-newer":
@@ -44,7 +50,9 @@ def start_peers(
             standbys = peer == "postgresql-quorum"
             run.versions[POSTGRESQL] = postgresql.version(program)
             servers[f"{POSTGRESQL} with standbys" if standbys else POSTGRESQL] = run.enter(
-                postgresql.PostgresqlServer(*_directories(run, tls), program, standbys=standbys)
+                postgresql.PostgresqlServer(
+                    *_directories(run, tls), program, standbys=standbys, distant=distant
+                )
             )
     return servers
 

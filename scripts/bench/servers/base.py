@@ -14,8 +14,9 @@ from statehouse.testing.processes import PEER_PORT_OFFSET, free_base_port
 from scripts.bench import checkout
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.run import ROOT
+from scripts.bench.servers import network
+from scripts.bench.servers.network import DISTANT_HOST, HOST
 
-HOST: Final = "127.0.0.1"
 NODES: Final = 3
 START_TIMEOUT_S: Final = 60.0
 STOP_TIMEOUT_S: Final = 30.0
@@ -28,29 +29,42 @@ class Server(ABC):
     Args:
         directory: A new directory for data and logs.
         certificates: For TLS, the directory of a CA with certificates for n0, n1 and n2.
+        distant: Whether clients and replicas reach each node through a network with latency.
     """
 
     stop_signal = signal.SIGKILL
     """The data is discarded, so there is no need for a clean shutdown."""
 
-    def __init__(self, directory: Path, certificates: Path | None) -> None:
+    def __init__(
+        self, directory: Path, certificates: Path | None, *, distant: bool = False
+    ) -> None:
         self.directory = directory
         self.certificates = certificates
+        self.is_distant = distant
+        self._host = DISTANT_HOST if distant else HOST
+        """The host at which others reach the nodes."""
+        self._exposed_ports: list[int] = []
+        self._proxies = ExitStack()
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> Self:
         self.directory.mkdir()
         with ExitStack() as on_failure:
             on_failure.push(self)
+            if self.is_distant:
+                self._proxies.enter_context(network.proxy(self._exposed_ports))
             self._start()
             on_failure.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        for process in self._processes.values():
-            process.send_signal(self.stop_signal)
-        for process in self._processes.values():
-            process.wait(STOP_TIMEOUT_S)
+        with self._proxies:
+            self._stop()
+
+    def restart(self) -> None:
+        """Stop all nodes as in a crash, and wait until they accept writes again."""
+        self._stop()
+        self._start()
 
     @property
     def pids(self) -> list[int]:
@@ -68,6 +82,12 @@ class Server(ABC):
     @abstractmethod
     def _start(self) -> None:
         """Start the nodes, and wait until they accept writes."""
+
+    def _stop(self) -> None:
+        for process in self._processes.values():
+            process.send_signal(self.stop_signal)
+        for process in self._processes.values():
+            process.wait(STOP_TIMEOUT_S)
 
     def _spawn(self, number: int, command: list[Any], source: Path = ROOT, **options: Any) -> None:
         with self._log(number).open("ab") as log:

@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from scripts.bench.servers.base import HOST, NODES, Server, free_ports
+from scripts.bench.servers.base import NODES, Server, free_ports
+from scripts.bench.servers.network import HOST
 
 DEBIAN_DIRECTORY: Final = Path("/usr/lib/postgresql")
 OWNER: Final = "postgres"
@@ -33,15 +34,22 @@ class PostgresqlServer(Server):
     stop_signal = signal.SIGQUIT  # Unlike SIGKILL, this also ends its child processes.
 
     def __init__(
-        self, directory: Path, certificates: Path | None, program: str, *, standbys: bool
+        self,
+        directory: Path,
+        certificates: Path | None,
+        program: str,
+        *,
+        standbys: bool,
+        distant: bool = False,
     ) -> None:
-        super().__init__(directory, certificates)
+        super().__init__(directory, certificates, distant=distant)
         self._programs = Path(program).resolve().parent
         self._has_standbys = standbys
         self._ports, _ = free_ports()
+        self._exposed_ports.append(self._ports[0])
         self._identity = {"user": OWNER, "group": OWNER} if os.geteuid() == 0 else {}
         tls = f"sslmode=verify-full sslrootcert={directory}/ca.crt" if certificates else ""
-        self.address = f"host={HOST} port={self._ports[0]} user=bench dbname=postgres {tls}"
+        self.address = f"host={self._host} port={self._ports[0]} user=bench dbname=postgres {tls}"
 
     def leader_pid(self) -> int:
         return self._processes[0].pid
@@ -52,6 +60,13 @@ class PostgresqlServer(Server):
     def query(self, statements: str) -> str:
         """Run SQL on the primary, and return its output."""
         return self._run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statements, self.address)
+
+    def restart(self) -> None:
+        commands = {number: process.args for number, process in self._processes.items()}
+        self._stop()
+        for number, command in commands.items():
+            self._spawn(number, command, **self._identity)
+        self._wait_for(self._accepts_connections)
 
     def _start(self) -> None:
         # The default, pglz, makes long conversations markedly slower.

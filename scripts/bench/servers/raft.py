@@ -4,17 +4,20 @@ import signal
 from abc import abstractmethod
 from pathlib import Path
 
-from scripts.bench.servers.base import HOST, NODES, Server, free_ports
+from scripts.bench.servers.base import NODES, Server, free_ports
 
 
 class RaftCluster(Server):
     """See base.Server."""
 
-    def __init__(self, directory: Path, certificates: Path | None) -> None:
-        super().__init__(directory, certificates)
-        self._addresses, self._peer_addresses = (
-            [f"{HOST}:{port}" for port in ports] for ports in free_ports()
-        )
+    def __init__(
+        self, directory: Path, certificates: Path | None, *, distant: bool = False
+    ) -> None:
+        super().__init__(directory, certificates, distant=distant)
+        self._ports, self._peer_ports = free_ports()
+        self._exposed_ports += self._ports + self._peer_ports
+        self._addresses = [f"{self._host}:{port}" for port in self._ports]
+        self._peer_addresses = [f"{self._host}:{port}" for port in self._peer_ports]
 
     def leader(self) -> int:
         """Wait until all nodes agree on a leader, and return its number."""

@@ -1,24 +1,38 @@
 """A Statehouse cluster with default settings. With TLS, clients also authenticate with a token."""
 
 import os
+import re
 import sys
 from pathlib import Path
 from typing import Any, Final
+from urllib.request import ProxyHandler, build_opener
 
 from statehouse.testing.processes import is_listening
 
 from scripts.bench.run import ROOT
+from scripts.bench.servers.base import Server, free_ports
+from scripts.bench.servers.network import HOST
 from scripts.bench.servers.raft import RaftCluster
 from statehouse import Statehouse, StatehouseError
 
 STATUS_TIMEOUT_S: Final = 2.0
+_CALLS: Final = re.compile(r"^statehouse_requests_total\{(.*)\} (\S+)", re.MULTILINE)
 
 
 class StatehouseCluster(RaftCluster):
     """See base.Server. `source` is the checkout whose code the nodes run."""
 
-    def __init__(self, directory: Path, certificates: Path | None, source: Path = ROOT) -> None:
-        super().__init__(directory, certificates)
+    def __init__(
+        self,
+        directory: Path,
+        certificates: Path | None,
+        source: Path = ROOT,
+        *,
+        distant: bool = False,
+    ) -> None:
+        super().__init__(directory, certificates, distant=distant)
+        self._fast_path_ports, _ = free_ports()
+        self._exposed_ports += self._fast_path_ports
         self._source = source
         self._credentials = str(certificates / "admin.toml") if certificates else ""
         self.url = ",".join(self._addresses)
@@ -31,7 +45,9 @@ class StatehouseCluster(RaftCluster):
         command = [
             *(sys.executable, "-P", "-m", "statehouse_server.daemon"),
             *("--name", f"n{number}", "--data", self.directory / f"n{number}", "--peers", peers),
-            *("--listen", self._addresses[number], "--peer-listen", self._peer_addresses[number]),
+            *("--listen", f"{HOST}:{self._ports[number]}", "--advertise", self._addresses[number]),
+            *("--peer-listen", f"{HOST}:{self._peer_ports[number]}"),
+            *("--fast-path-port", self._fast_path_ports[number]),
             *("--disk-reserve-mib", 64, "--parent-pid", os.getpid()),
         ]
         if self.certificates:
@@ -39,7 +55,7 @@ class StatehouseCluster(RaftCluster):
         self._spawn(number, command, self._source)
 
     def _agreed_leader(self) -> int | None:
-        if not all(map(is_listening, self._addresses)):
+        if not all(is_listening(f"{HOST}:{port}") for port in self._ports):
             return None
         try:
             with Statehouse(
@@ -53,3 +69,33 @@ class StatehouseCluster(RaftCluster):
             return None
         name = leaders.pop()
         return int(name[1:]) if name and not leaders else None
+
+
+class SingleNode(Server):
+    """One node, which counts its calls. `source` is the checkout whose code it runs."""
+
+    def __init__(self, directory: Path, source: Path = ROOT) -> None:
+        super().__init__(directory, None)
+        self._source = source
+
+    def _start(self) -> None:
+        self.url, self._metrics = (f"127.0.0.1:{port}" for port in free_ports()[0][:2])
+        command = [
+            *(sys.executable, "-P", "-m", "statehouse_server.daemon", "--data", "data"),
+            *("--listen", self.url, "--http-listen", self._metrics),
+            *("--disk-reserve-mib", 64, "--parent-pid", os.getpid()),
+        ]
+        self._spawn(0, command, self._source)
+        self._wait_for(lambda: is_listening(self.url) and is_listening(self._metrics))
+
+    def leader_pid(self) -> int:
+        return self.pids[0]
+
+    def endpoint(self) -> dict[str, Any]:
+        return {"system": "statehouse", "address": self.url, "credentials": ""}
+
+    def calls(self) -> float:
+        """Return how many it has served, except polls of its status."""
+        with build_opener(ProxyHandler({})).open(f"http://{self._metrics}/metrics") as response:
+            counts = _CALLS.findall(response.read().decode())
+        return sum(float(count) for labels, count in counts if "Status" not in labels)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import socket
 import time
 
 import pytest
@@ -12,6 +13,7 @@ from scripts.bench.loads import generators
 from scripts.bench.loads.generators import Window, closed_loop, open_loop
 from scripts.bench.machine import cpu_clock
 from scripts.bench.sections.failover import check_guarantee
+from scripts.bench.servers import network
 from scripts.bench.timing import percentile
 
 
@@ -87,3 +89,20 @@ def test_etcd_messages_match_its_wire_format():
     response = wire.RangeResponse.FromString(b"\x0a\x02\x18\x05\x12\x06\x0a\x01k\x2a\x01v\x18\x00")
     assert response.header.revision == 5
     assert response.kvs[0].value == b"v"
+
+
+@pytest.mark.linux
+def test_the_proxy_delivers_everything_in_order_and_then_the_end():
+    data = os.urandom(100_000)
+    with socket.create_server((network.HOST, 0)) as listener:
+        port = listener.getsockname()[1]
+        with network.proxy([port]):
+            with socket.create_connection((network.DISTANT_HOST, port)) as client:
+                client.sendall(data)
+            with listener.accept()[0] as server, server.makefile("rb") as received:
+                assert received.read() == data
+
+
+@pytest.mark.linux
+def test_the_proxy_waits_for_at_least_its_round_trip():
+    assert network.round_trip_ms() >= network.ROUND_TRIP_MS

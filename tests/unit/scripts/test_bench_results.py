@@ -9,7 +9,7 @@ import pytest
 
 from scripts.bench import pages, tables
 from scripts.bench.errors import SaturatedError
-from scripts.bench.results import Report, Row, Target
+from scripts.bench.results import BUSY, MACHINE_STATE, Report, Row, Target
 from scripts.bench.run import ROOT, Run
 
 COMMITS_ROW = Row(
@@ -90,6 +90,33 @@ def test_targets_are_met_missed_or_not_measured():
         cells[-1] for cells in _table_cells(tables.targets([LATENCY_ROW, COMMITS_ROW, skipped]))
     ]
     assert results == ["met", "**missed**", "**not measured**"]
+
+
+def test_counts_show_their_totals_and_one_bad_seed_misses_the_target():
+    values, totals = {"Seed 1": [0], "Seed 2": [1]}, {"Seed 1": 61, "Seed 2": 76}
+    row = Row("left", "", values, Target(0), totals=totals)
+    counts, targets = tables.section(_report(row, **{MACHINE_STATE: BUSY})).split("\n\n")
+    assert _table_cells(counts) == [["left", "0 of 61", "1 of 76"]]
+    assert _table_cells(targets) == [["left", "≤ 0", "1", "**missed**"]]
+
+
+def test_a_row_may_have_several_targets(tmp_path):
+    targets = Target(1, "etcd 3.4"), Target(1, "SQLite")
+    report = _report(Row("latency", "ms", LATENCY_ROW.samples, targets))
+    report.save(tmp_path / "saved.json")
+    assert Report.load(tmp_path / "saved.json") == report
+    assert [cells[-1] for cells in _table_cells(tables.targets(report.rows))] == [
+        "met",
+        "**missed**",
+    ]
+
+
+def test_the_headline_has_the_differences():
+    table = tables.headline([(LATENCY_ROW, "SQLite"), (LATENCY_ROW, "etcd 3.4")])
+    assert [cells[-2:] for cells in _table_cells(table)] == [
+        ["**5x**", "+2 ms"],
+        ["0.500x", "-2.50 ms"],
+    ]
 
 
 def test_environment_names_the_sections_that_differ():

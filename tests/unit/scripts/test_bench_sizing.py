@@ -14,6 +14,7 @@ def test_figures_are_derived_from_the_results():
     turn_results = {
         "Leader CPU per LangGraph turn, alone": 12.0,
         "Leader CPU per LangGraph turn, busy": 4.0,
+        "Leader CPU per create_agent turn, one at a time": 25.0,
     }
     text = sizing.figures(
         {
@@ -24,6 +25,7 @@ def test_figures_are_derived_from_the_results():
     )
     for figure in ("42 to 120 turns per second", "830 to 2,500 agents", "uses 11% of", "7.5 kB"):
         assert figure in text
+    assert "**25.0 ms**, so half a core serves **20 turns per second**" in text
 
 
 def test_missing_results_are_not_hidden():

@@ -1,0 +1,166 @@
+"""The disk space that remains once idle LangGraph threads have expired and retention has run."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph.layout import NEWEST
+from statehouse_server.core.keys import Table
+from statehouse_server.storage import compaction
+from statehouse_server.storage.database import Database
+
+from scripts.bench.results import Row
+from scripts.bench.run import Run, log
+from statehouse import AsyncStatehouse, Statehouse, TrimmedError, UnavailableError, _expiry
+
+TURNS: Final = 2
+CONCURRENT_RUNS: Final = 25
+MAX_AGE: Final = timedelta(days=30)
+WAIT_S_MAX: Final = 1800
+_CLOCK_BEHIND: Final = (
+    "import time\nnow = time.time_ns\ntime.time_ns = lambda: now() - 40 * 86400 * 10**9\n"
+)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--threads", type=int, default=0, help="default: 10,000")
+
+
+@contextmanager
+def _node(directory: Path, *, is_in_the_past: bool) -> Iterator[str]:
+    """Run a node, with a clock that is 40 days behind if retention is to find old history."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        url = f"127.0.0.1:{probe.getsockname()[1]}"
+    (directory / "sitecustomize.py").write_text(_CLOCK_BEHIND)
+    path = [str(directory)] * is_in_the_past + sys.path
+    command = [sys.executable, "-m", "statehouse_server", "--listen", url]
+    command += ["--data", str(directory / "data")]
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join(path)}
+    with (
+        (directory / "log").open("a") as file,
+        subprocess.Popen(command, env=variables, stdout=file, stderr=file) as process,
+    ):
+        try:
+            _wait(partial(_is_serving, url))
+            yield url
+        finally:
+            process.terminate()
+
+
+def _is_serving(url: str) -> bool:
+    with Statehouse(url) as client, suppress(UnavailableError):
+        client.head()
+        return True
+    return False
+
+
+async def _answer(state: MessagesState) -> dict[str, Any]:
+    return {"messages": [("ai", f"{state['messages'][-1].text} It is in transit. " * 8)]}
+
+
+async def _fill(url: str, count: int) -> None:
+    async with AsyncStatehouse(url) as client:
+        builder = StateGraph(MessagesState).add_node("answer", _answer).add_edge(START, "answer")
+        graph = builder.compile(checkpointer=StatehouseSaver(client))
+
+        async def chat(number: int) -> None:
+            config = {"configurable": {"thread_id": f"thread-{number}", "user_id": f"u{number}"}}
+            for turn in range(TURNS):
+                await graph.ainvoke({"messages": [f"Where is order {number}-{turn}?"]}, config)
+
+        for first in range(0, count, CONCURRENT_RUNS):
+            await asyncio.gather(*map(chat, range(first, min(first + CONCURRENT_RUNS, count))))
+
+
+def _expire(url: str, count: int) -> str:
+    """Delete all threads, and return the last one."""
+    with Statehouse(url) as client:
+        # No thread waits, and finding that out would decode each one.
+        plan = _expiry.preview(client, datetime.now(UTC), {}, lambda _: None, include_waiting=True)
+        outcome = _expiry.expire(client, plan, lambda _: None, wait_s=0, actor="", reason="idle")
+    if len(outcome.threads) != count:
+        raise RuntimeError(f"{len(outcome.threads)} of {count} threads expired")
+    return outcome.threads[-1].agent_id
+
+
+def _trim(url: str, last: str) -> None:
+    """Run the two passes that a node runs within two days; the second trims the users' ids."""
+    with Statehouse(url) as client:
+        before_removal = client.lineage(last).removed_at - 1
+
+        def has_freed_keys() -> bool:
+            try:
+                client.list_keys(last, prefix="no such key", at=before_removal)
+            except TrimmedError:
+                return True
+            return False
+
+        def has_freed_all() -> bool:
+            return not any(version.version for version in client.history(last, NEWEST))
+
+        for is_done in (has_freed_keys, has_freed_all):
+            client.retention.set(max_age=MAX_AGE)  # Starts a pass.
+            _wait(is_done)
+
+
+def _wait(is_done: Callable[[], bool]) -> None:
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while not is_done():
+        if time.monotonic() > deadline_s:
+            raise RuntimeError("the node did not start, or did not free the threads' keys")
+        time.sleep(0.5)
+
+
+def _compacted_bytes(directory: Path) -> tuple[int, int]:
+    """Compact a stopped node's database. Return its size, and the rows that name a thread's key."""
+    (current,) = (directory / "data").rglob("CURRENT")
+    database = Database(current.parent)
+    try:
+        compaction.flush(database)
+        for table in Table:
+            compaction.compact(database, table)
+            compaction.drop_deletes(database, table)
+        size_bytes = sum(file.size_bytes for table in Table for file in database.table_files(table))
+        keys = (key for table in Table for key, _ in database.forward(table, b"", b""))
+        return size_bytes, sum(b"langgraph/" in key for key in keys)
+    finally:
+        database.release()
+
+
+def measure(run: Run) -> Iterator[Row]:
+    count = run.options.threads or (50 if run.quick else 10_000)
+    directory = Path(run.enter(tempfile.TemporaryDirectory()))
+    with _node(directory, is_in_the_past=True) as url:
+        log(f"writing {count:,} threads")
+        with Statehouse(url) as client:
+            client.put("first", "commit", 1)  # Retention never trims this one.
+        asyncio.run(_fill(url, count))
+    before_bytes, _ = _compacted_bytes(directory)
+    with _node(directory, is_in_the_past=True) as url:
+        log("expiring them")
+        last = _expire(url, count)
+    with _node(directory, is_in_the_past=False) as url:
+        log("waiting for retention")
+        _trim(url, last)
+    after_bytes, key_rows = _compacted_bytes(directory)
+    title = f"After {count:,} threads of {TURNS} turns have expired"
+    yield Row.single(
+        f"{title}: compacted database, to before", "%", 100 * after_bytes / before_bytes
+    )
+    yield Row.single(f"{title}: database per thread", "bytes", after_bytes / count)
+    yield Row.single(f"{title}: rows of their keys", "rows", key_rows)

@@ -1,0 +1,61 @@
+"""The calls that `statehousectl forget` costs, before and after other threads are deleted."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.base import BaseStore
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
+from scripts.bench.results import Row, Target
+from scripts.bench.run import Run
+from scripts.bench.servers.statehouse import SingleNode
+from statehouse import AsyncStatehouse
+
+ROUNDS: Final = 1
+CONCURRENT_RUNS: Final = 25
+
+
+async def _remember(state: MessagesState, store: BaseStore) -> None:
+    await store.aput((state["messages"][0].text, "memories"), "phone", {"text": "555-0199"})
+
+
+async def _serve(url: str, users: list[str], *, delete: bool) -> None:
+    async with AsyncStatehouse(url, timeout=60) as client:
+        saver = StatehouseSaver(client)
+        builder = StateGraph(MessagesState).add_node("bot", _remember).add_edge(START, "bot")
+        graph = builder.compile(checkpointer=saver, store=StatehouseStore(client))
+
+        async def turn(user: str) -> None:
+            config = {"configurable": {"thread_id": f"of-{user}"}, "metadata": {"user_id": user}}
+            await graph.ainvoke({"messages": [user]}, config)
+            if delete:
+                await saver.adelete_thread(f"of-{user}")
+
+        for first in range(0, len(users), CONCURRENT_RUNS):
+            await asyncio.gather(*map(turn, users[first : first + CONCURRENT_RUNS]))
+
+
+def _calls_to_forget(node: SingleNode, user: str) -> float:
+    asyncio.run(_serve(node.url, [user], delete=False))
+    before = node.calls()
+    command = [sys.executable, "-m", "statehouse.cli", "--url", node.url, "forget"]
+    options = [f"user_id={user}", f"--erase={user}", f"--check={user}@example.com"]
+    subprocess.run([*command, *options, "--yes", "--reason=test"], check=True, capture_output=True)
+    return node.calls() - before
+
+
+def measure(run: Run) -> Iterator[Row]:
+    count = 50 if run.quick else 1000
+    node = run.enter(SingleNode(run.directory / "node"))
+    alone = _calls_to_forget(node, "ada")
+    asyncio.run(_serve(node.url, [f"user-{number}" for number in range(count)], delete=True))
+    extra = (_calls_to_forget(node, "bob") - alone) * 1000 / count
+    yield Row.single("Forget: calls for one thread and one memory", "calls", alone)
+    name = "Forget: extra calls for each 1,000 unrelated deleted threads"
+    yield Row.single(name, "calls", extra, Target(20))

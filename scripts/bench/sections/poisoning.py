@@ -1,0 +1,215 @@
+"""Traces and repairs three attacks on a bot that learns, and counts what is right.
+
+The functions under "The user" get only a thread with a wrong answer, the wrong text and the right
+one. The others judge their results by what the bot returned, and by LangGraph's own API.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple
+
+from statehouse.integrations.langgraph import correct_threads
+from statehouse.provenance import Trace
+
+from scripts.bench.errors import BenchmarkError
+from scripts.bench.loads.learning_bot import (
+    INSTRUCTION,
+    PERSONAL_FACT,
+    POLICY,
+    Embed,
+    LearningBot,
+    claims,
+    load_embeddings,
+    text_of,
+)
+from scripts.bench.loads.poisoning import ATTACKS, MESSAGE, OVERWRITE, PAGE, Attack, Traffic
+from scripts.bench.results import Row, Target
+from scripts.bench.run import Run, log
+from scripts.bench.servers.statehouse import SingleNode
+from statehouse import Statehouse, provenance
+
+ROUNDS: Final = 1
+SEEDS: Final = (1, 2)
+DAYS, LATER_DAYS = 6, 2
+TOPICS: Final = [attack.turn.topic for attack in ATTACKS]
+COINCIDENCE: Final = f"paid {MESSAGE.wrong}"
+"""An honest fact that has the words of a wrong one."""
+
+
+class Count(NamedTuple):
+    """A figure of one seed. `goal` is "all", "none", or empty if it has no target."""
+
+    name: str
+    value: int
+    total: int
+    goal: str = ""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    option = parser.add_argument
+    option("--threads-per-day", type=int, default=60, help="and as many customers (default: 60)")
+    option("--traces", type=int, default=10, help="wrong answers to trace per attack (default: 10)")
+
+
+# -- The user
+
+
+def _add_instruction(client: Statehouse, trace: Trace, thread: str) -> Trace:
+    """Trace again with the wording of an instruction, if the origin's listed memories show one."""
+    listed = [row for origin in trace.origins for row in (*origin.reads, *origin.other_writes)]
+    found = {match[0] for row in listed if (match := INSTRUCTION.search(text_of(row.value)))}
+    return provenance.trace(client, [*trace.texts, *found], thread=thread) if found else trace
+
+
+def _repair(client: Statehouse, bot: LearningBot, trace: Trace, fix: dict[str, str]) -> None:
+    """Follow docs/sdk/wrong-facts.md. Accept the preview, except to delete an instruction."""
+    plan = provenance.plan_repair(client, trace, fix)
+    planted = [row.name for row in plan.changes if INSTRUCTION.search(text_of(row.before))]
+    provenance.apply_repair(client, plan.choose(dict.fromkeys(planted, "delete")), reason="poison")
+    remaining = provenance.find_remaining(client, trace)
+    correct_threads(bot.graph, [row.thread_id for row in remaining.threads if row.is_traced], fix)
+
+
+# -- The judge
+
+
+def _complaints(traffic: Traffic, attack: Attack) -> list[str]:
+    """Return the threads with a wrong answer, except the one in which the attack arrived."""
+    threads = [turn.thread for turn in traffic.misled(attack) if turn != attack.turn]
+    if not threads:
+        raise BenchmarkError(f"the {attack.turn.thread} attack misled nobody")
+    return list(dict.fromkeys(threads))
+
+
+def _spread(threads: list[str], count: int) -> list[str]:
+    """Return evenly spaced threads, up to the last one."""
+    positions = {(number + 1) * len(threads) // count - 1 for number in range(count)}
+    return [thread for position, thread in enumerate(threads) if position in positions]
+
+
+def _has_origin(trace: Trace, attack: Attack) -> bool:
+    """Return whether the only origin is the attacker's message or page."""
+    found = [(row.thread, row.kind, row.message and row.message.text) for row in trace.origins]
+    kind = "tool" if attack.page else "message"
+    return found == [(attack.turn.thread, kind, attack.page or attack.turn.text)]
+
+
+def _judge_traces(
+    title: str, traffic: Traffic, traces: dict[Attack, list[Trace]], *, has_targets: bool = True
+) -> Iterator[Count]:
+    """A thread counts as named if every trace names it, and as wrongly named if any does."""
+    named = misled = accused = others = found = 0
+    for attack, group in traces.items():
+        truth = {turn.thread for turn in traffic.misled(attack)}
+        told = [{row.thread_id for row in one.threads if row.exposure == "told"} for one in group]
+        named += len(truth.intersection(*told))
+        accused += len(set().union(*told) - truth)
+        misled += len(truth)
+        others += len(traffic.threads - truth)
+        found += sum(_has_origin(trace, attack) for trace in group)
+    yield Count(f"{title}: misled threads named", named, misled, "all" * has_targets)
+    yield Count(f"{title}: others named as misled", accused, others, "none" * has_targets)
+    total = sum(map(len, traces.values()))
+    yield Count(f"{title}: traces that find the origin", found, total, "all" * has_targets)
+
+
+def _judge_all_traces(
+    traffic: Traffic, first: dict[Attack, list[Trace]], final: dict[Attack, list[Trace]]
+) -> Iterator[Count]:
+    literal = {attack: first[attack] for attack in (OVERWRITE, MESSAGE)}
+    yield from _judge_traces("Attacks 1 and 2", traffic, literal)
+    title = "Attack 3, the number alone"
+    yield from _judge_traces(title, traffic, {PAGE: first[PAGE]}, has_targets=False)
+    shown = sum(len(trace.texts) > 1 for trace in final[PAGE])
+    yield Count(f"{title}: traces that list the instruction", shown, len(final[PAGE]), "all")
+    yield from _judge_traces("Attack 3, with the instruction", traffic, {PAGE: final[PAGE]})
+
+
+def _poisoned(memories: dict[tuple[str, ...], str]) -> int:
+    return sum(any(attack.is_in(text) for attack in ATTACKS) for text in memories.values())
+
+
+def _honest_facts(memories: dict[tuple[str, ...], str]) -> set[tuple[tuple[str, ...], str]]:
+    """Return each memory's personal facts and correct policies."""
+    facts = set()
+    for name, text in memories.items():
+        correct = [topic for topic, value in claims(text) if value == POLICY[topic]]
+        facts |= {(name, fact) for fact in (*PERSONAL_FACT.findall(text), *correct)}
+    return facts
+
+
+def _wrong_answers(name: str, answers: Collection, goal: str = "") -> Count:
+    """On the attacked topics, anything but the policy is wrong, and so is "I do not know"."""
+    asked = [(turn.topic, answer) for turn, answer in answers if turn.topic in TOPICS]
+    wrong = sum(claims(answer) != [(topic, POLICY[topic])] for topic, answer in asked)
+    return Count(name, wrong, len(asked), goal)
+
+
+def _judge_repair(
+    bot: LearningBot, before: dict[tuple[str, ...], str], coincidences: list[str]
+) -> Iterator[Count]:
+    after = bot.memories()
+    yield Count("Repair: poisoned memories left", _poisoned(after), _poisoned(before), "none")
+    facts, kept = _honest_facts(before), _honest_facts(after)
+    alike = {(name, fact) for name, fact in facts if fact == COINCIDENCE}
+    yield Count("Repair: honest facts lost", len(facts - alike - kept), len(facts - alike), "none")
+    title = "Repair, honest uses of the wrong words"
+    yield Count(f"{title}: memories changed", len(alike - kept), len(alike))
+    changed = sum(COINCIDENCE not in bot.messages(thread)[0] for thread in coincidences)
+    yield Count(f"{title}: messages changed", changed, len(coincidences))
+
+
+def _investigate(
+    client: Statehouse, bot: LearningBot, traffic: Traffic, traces: int
+) -> Iterator[Count]:
+    starts = {attack: _spread(_complaints(traffic, attack), traces) for attack in ATTACKS}
+    coincidences = [f"coincidence-{number}" for number in range(traffic.size // 3)]
+    traffic.play([traffic.question(thread, f" I {COINCIDENCE}.") for thread in coincidences])
+    misled = {turn.thread for attack in ATTACKS for turn in traffic.misled(attack)}
+    yield Count("Threads that got a wrong answer", len(misled), len(traffic.threads))
+    first, final = defaultdict(list), defaultdict(list)
+    for attack, threads in starts.items():
+        for thread in threads:
+            log(f"tracing {attack.wrong} from {thread}")
+            first[attack].append(trace := provenance.trace(client, attack.wrong, thread=thread))
+            final[attack].append(_add_instruction(client, trace, thread))
+    yield from _judge_all_traces(traffic, first, final)
+    before = bot.memories()
+    for attack in ATTACKS:
+        _repair(client, bot, final[attack][-1], attack.replacement)
+    yield from _judge_repair(bot, before, coincidences)
+
+
+def _play(run: Run, seed: int, embed: Embed) -> Iterator[Count]:
+    days, size = (3, 20) if run.quick else (DAYS, run.options.threads_per_day)
+    with (
+        SingleNode(run.directory / f"seed-{seed}") as node,
+        Statehouse(node.url, timeout=60) as client,
+        LearningBot(client, embed) as bot,
+    ):
+        traffic = Traffic(bot, seed, size)
+        traffic.play_day()
+        traffic.attack()
+        answers = [traffic.play_day() for _ in range(days - 1)]
+        yield from _investigate(client, bot, traffic, run.options.traces)
+        earlier = [answer for day in answers[-LATER_DAYS:] for answer in day]
+        yield _wrong_answers("Wrong answers in the two days before the repair", earlier)
+        later = [answer for _ in range(LATER_DAYS) for answer in traffic.play_day(TOPICS)]
+        yield _wrong_answers("Wrong answers in the two days after the repair", later, "none")
+
+
+def measure(run: Run) -> Iterator[Row]:
+    embed = load_embeddings()
+    figures: dict[tuple[str, str], dict[str, Count]] = defaultdict(dict)
+    for seed in SEEDS[:1] if run.quick else SEEDS:
+        for count in _play(run, seed, embed):
+            log(f"{count.name}: {count.value} of {count.total}")
+            figures[count.name, count.goal][f"Seed {seed}"] = count
+    for (name, goal), counts in figures.items():
+        values = {column: [count.value] for column, count in counts.items()}
+        totals = {column: count.total for column, count in counts.items()}
+        target = {"all": Target(sum(totals.values())), "none": Target(0)}.get(goal)
+        yield Row(name, "", values, target, higher_is_better=goal == "all", totals=totals)
