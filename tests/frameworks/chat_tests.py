@@ -12,8 +12,12 @@ import httpx2
 import openai
 import pydantic
 import pytest
+from ag_ui import core as ag_ui
 from agents import Agent, ModelResponse, RunContextWrapper, Runner, Usage, function_tool
 from agents.tracing import set_tracing_disabled
+from google.genai import types as gemini
+from langchain_core import messages as langchain
+from mistralai.client import models as mistral
 from openai.types.responses import ResponseFunctionToolCall
 from statehouse._forget.model import Request
 from statehouse._forget.procedure import forget, preview
@@ -94,6 +98,70 @@ def test_an_sdk_sends_the_same_for_stored_messages_as_for_its_own_objects(stateh
     assert conversations.read(statehouse, "chat/ben").messages[0].tool_calls[0].name == "refund"
 
 
+def typed_turns():
+    """Each library's way to parse a stored message, and a question, a call and its result."""
+    arguments = {"order": 1, "note": None}
+    function = {"name": "refund", "arguments": json.dumps(arguments)}
+    parts = [
+        gemini.Part(function_call={"name": "refund", "args": arguments}, thought_signature=b"\xff"),
+        gemini.Part.from_function_response(name="refund", response={"paid": 80}),
+    ]
+    contents = [
+        gemini.UserContent("Hi"),
+        gemini.ModelContent(parts[0]),
+        gemini.UserContent(parts[1]),
+    ]
+    block = {"type": "tool_use", "id": "a", "name": "refund", "input": arguments}
+    return {
+        "gemini": (gemini.Content, contents),
+        "gemini-dicts": (gemini.Content, [content.model_dump() for content in contents]),
+        "mistral": (
+            mistral.ChatCompletionRequestMessage,
+            [
+                mistral.UserMessage(content=[mistral.TextChunk(text="Hi")]),
+                mistral.AssistantMessage(tool_calls=[mistral.ToolCall(id="a", function=function)]),
+                mistral.ToolMessage(content='{"paid": 80}', tool_call_id="a"),
+            ],
+        ),
+        "ag-ui": (
+            ag_ui.Message,
+            [
+                ag_ui.UserMessage(id="1", content="Hi"),
+                ag_ui.AssistantMessage(
+                    id="2", tool_calls=[ag_ui.ToolCall(id="a", function=function)]
+                ),
+                ag_ui.ToolMessage(id="3", content='{"paid": 80}', tool_call_id="a"),
+            ],
+        ),
+        "langchain": (
+            langchain.AnyMessage,
+            [
+                langchain.HumanMessage("Hi"),
+                langchain.AIMessage(
+                    [block], tool_calls=[{"id": "a", "name": "refund", "args": arguments}]
+                ),
+                langchain.ToolMessage('{"paid": 80}', tool_call_id="a"),
+            ],
+        ),
+    }
+
+
+@pytest.mark.parametrize("name", typed_turns())
+def test_typed_messages_keep_the_fields_that_their_classes_default(statehouse, name):
+    message_type, messages = typed_turns()[name]
+    chat = Chat("ben", statehouse)
+    chat.append(*messages)
+    parse = pydantic.TypeAdapter(message_type).validate_python
+    assert [parse(stored).model_dump() for stored in chat.messages()] == [
+        message if isinstance(message, dict) else message.model_dump() for message in messages
+    ]
+    assert list(map(str, conversations.read(statehouse, "chat/ben").messages)) == [
+        "user: Hi",
+        'assistant: calls refund({"order": 1, "note": null})',
+        'tool refund: {"paid": 80}',
+    ]
+
+
 async def test_the_step_of_an_openai_session_records_what_its_tools_read(client):
     class LooksFirst(OpenAIModel):
         async def get_response(self, system_instructions, input, *_, **options):
@@ -127,9 +195,10 @@ async def test_forget_erases_a_chat_and_reports_what_it_wrote(statehouse, client
             step.put("notes", user, "a note")
             step.append({"role": "user", "content": f"secret of {user}"})
     request, now = Request(ThreadFilter(where=("user_id=u1",)), ()), datetime.now(UTC)
-    confirmed = (await preview(client, request, now, lambda _: None)).threads
+    plan = await preview(client, request, now, lambda _: None)
+    confirmed = [item.name for item in plan.having("selected")]
     options = {"confirmed": confirmed, "wait_s": 60, "actor": "test", "reason": "request"}
     report = await forget(client, request, now, lambda _: None, **options)
-    assert [item.name for item in report.remaining] == ["notes/u1"]
+    assert [item.name for item in report.having("proposed")] == ["notes/u1"]
     stored = str([event.to_dict() for event in statehouse.replay()])
     assert ("secret of u1" in stored, "secret of u2" in stored) == (False, True)

@@ -4,16 +4,20 @@ import ast
 import asyncio
 import html
 import json
+import os
 import re
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from urllib.parse import urlencode
 from uuid import uuid4
 
 import pytest
 from agents import Agent, ModelResponse, Runner, Usage, function_tool, set_tracing_disabled
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from google.adk.events.event import Event
 from google.genai import types
+from langchain_core.messages import AIMessage
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from openai.types.responses import ResponseFunctionToolCall
@@ -23,14 +27,22 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.models.test import TestModel as PydanticModel
 from starlette.requests import Request
 from statehouse.cli.main import run
+from statehouse.console import totals
 from statehouse.console.nodes import Nodes
 from statehouse.console.pages import text_search, threads
 from statehouse.console.request_context import Console, RequestContext
 from statehouse.conversations import Source, find_threads, overview
-from statehouse.conversations.text_search import threads_to_search
+from statehouse.conversations.clients import for_both_clients
+from statehouse.conversations.text_search import (
+    Candidate,
+    TextQuery,
+    candidates,
+    search_thread,
+    threads_to_search,
+)
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
-from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import Server
@@ -127,6 +139,7 @@ def test_the_start_page_lists_every_thread_once(browser, generated):
     second = get(browser, link_in(first, "Older"))
     assert sorted(ids_in(first) + ids_in(second)) == sorted(generated.all)
     assert link_in(second, "Older") is None
+    assert all(f"Threads {COUNT} threads" in text_of(page) for page in (first, second))
     assert "store/memories" in get(browser, "/agents?prefix=store/")
 
 
@@ -138,7 +151,22 @@ def test_a_user_id_leads_to_the_users_threads_and_their_pages_name_the_user(brow
     assert f"user_id {bot.CUSTOMER}" in text_of(thread)
     assert "tag support" in text_of(thread)
     assert ids_in(find(browser, f"user_id={bot.CUSTOMER}")) == ids_in(listing)
-    assert f"<h1>{generated.gift}" in find(browser, generated.gift)
+    heading = re.search("<h1.*</h1>", find(browser, generated.gift))[0]
+    assert text_of(heading) == f"{bot.CUSTOMER} {bot.GIFT_REQUEST}"
+
+
+def test_a_thread_has_the_user_of_its_tracer_but_not_that_of_its_context(browser, client, page):
+    graph = graph_of(client)
+    for name, metadata in {"traced": {"langfuse_user_id": "ada"}, "anonymous": {}}.items():
+        config = {"configurable": {"thread_id": name}, "metadata": metadata}
+        graph.invoke({"messages": ["approve"]}, config, context={"user_id": "bob"})
+    for listing in (page("/threads"), page("/inbox")):
+        assert "1 thread here has no user" in text_of(listing)
+        adas = get(browser, link_in(listing, 'class="user"'))
+        assert ids_in(adas) == ["traced"]
+        assert "no user" not in adas
+    found = browser.get(f"/find?q=ada&ns={client.namespace}").headers["location"]
+    assert "where=langfuse_user_id%3Dada" in found
 
 
 def test_filters_apply_before_pagination(browser, generated):
@@ -159,6 +187,78 @@ def test_a_number_is_searched_as_text_and_a_commit_is_only_offered(browser, gene
     assert "I will send it to" in text_of(get(browser, link_in(results, "<mark>5521</mark>")))
     offer = link_in(find(browser, "7"), "Open commit 7")
     assert browser.get(offer).headers["location"].endswith("&at=7")
+
+
+class Cipher:
+    def encrypt(self, plaintext):
+        nonce = os.urandom(12)
+        return "aes", nonce + AESGCM(bytes(32)).encrypt(nonce, plaintext, None)
+
+    def decrypt(self, _name, data):
+        return AESGCM(bytes(32)).decrypt(data[:12], data[12:], None)
+
+
+def search(client, text):
+    """Returns the threads with hits, those that were not read in full, and those decoded."""
+    query, found, partial, decoded = TextQuery(text), set(), set(), set()
+
+    @for_both_clients
+    async def listed(client):
+        return [item async for item in candidates(client, query) if isinstance(item, Candidate)]
+
+    for item in listed(client):
+        matches = search_thread(client, item, query, 1)
+        for names, applies in zip(
+            (found, partial, decoded),
+            (matches.hits, matches.is_partial, item.may_match),
+            strict=True,
+        ):
+            names.update([item.thread.agent_id] if applies else [])
+    return found, partial, decoded
+
+
+def test_the_nodes_search_rules_out_only_threads_without_a_hit(client, monkeypatch):
+    monkeypatch.setattr(conversations.text_search, "_THREADS_BEFORE_SCAN", 0)
+    arguments = {"count": 7, "id": 918273, "price": 49.99, "day": date(2031, 1, 5), "rush": True}
+    call = {"id": "c", "name": "refund", "args": arguments}
+    nested = json.dumps({"note": "Grüße aus\nKöln"})
+    threads = {
+        "markdown": (["The un**believ**able [offer](https://a.example)"], "unbelievable"),
+        "unicode": (["Visit MALMO\u0308 or İzmir"], "malmö izmir"),
+        "numbers": (
+            [AIMessage("", tool_calls=[call])],
+            '"count: 7" 1827 49.9 2031-01-05 true',
+        ),
+        "nested": (
+            [AIMessage("", invalid_tool_calls=[{"id": "c", "name": "f", "args": nested}])],
+            '"grüße aus köln"',
+        ),
+        "chunks": (["." * 959_900 + "seam" * 100], "seam" * 16),
+    }
+    graph = graph_of(client)
+    for name, (messages, _) in threads.items():
+        graph.invoke({"messages": messages}, {"configurable": {"thread_id": name}})
+    for name, (_, text) in threads.items():
+        assert search(client, text) == ({name}, set(), {name})
+    client.fork("markdown", "fork")
+    assert search(client, "believable")[0] == {"markdown", "fork"}
+    assert search(client, "unicode")[0] == {"unicode"}
+    serde = EncryptedSerializer(Cipher())
+    graph.checkpointer = StatehouseSaver(client, serde=serde)
+    say(graph, "encrypted", "zebra")
+    assert search(client, "zebra") == (set(), {"encrypted"}, {"encrypted"})
+
+
+def test_search_covers_the_current_memories(node, client, page, capsys):
+    store = StatehouseStore(client)
+    for key, email in (("ada", "Ada@example.com"), ("bob", "ada@example.com"), ("bob", "none")):
+        store.put(("profiles",), key, {"email": email})
+    results = page("/threads", q="ada@example.com")
+    assert "profiles/ada email: Ada@example.com" in text_of(results)
+    assert "Also found in 1 memory." in results
+    where = ["--url", node.url, "--namespace", client.namespace]
+    assert run([*where, "threads", "--search", "ada@example.com", "-o", "json"]) == 0
+    assert json.loads(capsys.readouterr().out)["memory"] == "profiles/ada"
 
 
 def test_search_finds_tool_calls_results_errors_and_questions_once(browser, generated):
@@ -223,6 +323,14 @@ async def test_a_full_page_of_results_continues_where_it_stopped(node, generated
     assert sorted(ids_in(first) + ids_in(second)) == sorted(generated.all)
 
 
+async def test_a_long_list_is_counted_in_full_only_on_request(node, generated, monkeypatch):
+    monkeypatch.setattr(totals, "COUNTED_MAX", 30)
+    first = await respond(node.url, "tag=support", lambda _: False)
+    assert "More than 30 threads" in first
+    query = link_in(first, "Count all").partition("?")[2]
+    assert f">{COUNT} threads<" in await respond(node.url, query, lambda _: False)
+
+
 async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(
     client, async_client, monkeypatch
 ):
@@ -273,7 +381,7 @@ async def test_the_inboxs_code_resumes_hostile_threads_and_empties_the_inbox(cli
         assert "<script>alert" not in shown
     assert len(ids_in(page("/threads", where=f"user_id={HOSTILE}"))) == 1
     names = await execute(code_in(inbox), graph=graph, Command=Command, answer="granted")
-    assert names["config"]["metadata"] == {"user_id": HOSTILE, "seats": 7}
+    assert names["config"]["metadata"] == {"user_id": HOSTILE, "seats": 7, f"={HOSTILE}": "\n"}
     assert conversations.read(client, HOSTILE).messages[-1].text == "granted"
     assert ids_in(page("/inbox")) == []
 
@@ -287,7 +395,8 @@ async def test_the_code_answers_parallel_questions_and_retries_a_failure(client,
 
     graph = graph_of(client, answer, answer)
     say(graph, "parallel", "approve")
-    await execute(code_in(page("/inbox")), graph=graph, Command=Command, answer=True)
+    await execute(code_in(page("/inbox")), graph=graph, Command=Command, answer1=1, answer2=2)
+    assert {item.text for item in conversations.read(client, "parallel").messages[1:]} == {"1", "2"}
     graph = graph_of(client, flaky)
     say(graph, "flaky", "hello")
     with pytest.raises(ConnectionError):
@@ -340,9 +449,10 @@ async def test_adk_and_claude_sessions_show_their_question_or_error(async_client
         await service.append_event(session, Event(author=author, content=content, **fields))
 
     class AppendingRunner:
-        def run_async(self, user_id, session_id, new_message):
+        async def run_async(self, user_id, session_id, new_message):
             assert (user_id, session_id) == ("ada", "s")
             sent.extend(new_message.parts)
+            yield
 
     await append("user", [types.Part(text="Pay the bill")])
     call = types.Part(function_call={"id": "1", "name": "pay"})
@@ -381,7 +491,8 @@ def test_forks_are_listed_and_erased_text_is_neither_shown_nor_found(client, pag
 
 def test_a_limited_user_sees_only_their_own_threads(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
-        cluster.create_user("ada", Grant.on("default/ada-*", "read"))
+        grants = Grant.on("default/ada-*", "read"), Grant.on("default/ada-own", "write")
+        cluster.create_user("ada", *grants)
         with cluster.client() as admin:
             for name in ("ada-1", "bob-1"):
                 say(graph_of(admin), name, "crash", user_id="shared")
@@ -393,6 +504,16 @@ def test_a_limited_user_sees_only_their_own_threads(tmp_path):
             assert ids_in(find(browser, "shared")) == ["ada-1"]
             assert ids_in(find(browser, "bob-1")) == []
             assert "crash" not in browser.get("/search?id=bob-1&q=CRASH").text
+            for path in (
+                "/agent?id=ada-1",
+                "/agent?id=ada-1&raw=1",
+                "/threads?where=user_id=shared",
+            ):
+                assert "…</a>" not in get(browser, path), "a button for a change"
+            with cluster.client() as admin:
+                admin.put("ada-own", "note", 1)
+            buttons = re.findall(r">(\w+)…</a>", get(browser, "/key?id=ada-own&key=note"))
+            assert buttons == ["Write", "Delete"]
 
 
 @pytest.mark.parametrize("durability", ["sync", "exit"])

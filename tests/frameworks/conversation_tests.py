@@ -1,18 +1,23 @@
 """Conversations written by the current frameworks decode to the messages that those report."""
 
 import sqlite3
+import threading
 from contextlib import closing, suppress
 from datetime import UTC, datetime
-from typing import TypedDict
+from operator import add
+from typing import Annotated, TypedDict, get_type_hints
 
 import pytest
 from agents.extensions.memory import EncryptedSession
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
-from langgraph.types import Command, Overwrite
+from langgraph.types import Command, Overwrite, interrupt
+from statehouse.conversations import overview
+from statehouse.conversations.text_search import Candidate, TextQuery, search_thread
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.openai_agents import StatehouseSession
 
@@ -172,3 +177,185 @@ def test_a_breakpoint_is_pending_and_resuming_it_is_a_new_run(statehouse):
     graph.invoke(None, config("t"))
     runs = conversations.read(statehouse, "t").runs
     assert [[step.name for step in run.steps] for run in runs] == [["input"], ["reply"]]
+
+
+def one_node(client, state, node):
+    builder = StateGraph(state).add_node("node", node).add_edge(START, "node")
+    return builder.compile(checkpointer=StatehouseSaver(client))
+
+
+def lines(client):
+    return [line for line in outline(conversations.read(client, "t")) if ">" in line]
+
+
+def title(client):
+    (thread,) = conversations.find_threads(client)
+    return overview.title_of(client, thread, client.head().commit_ts)
+
+
+def inbox_code(client):
+    (thread,) = conversations.find_threads(client)
+    return overview.stop_of(client, thread, client.head().commit_ts).code
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("sends_history", [False, True])
+def test_an_entrypoint_that_saves_a_list(statehouse, durability, sends_history):
+    @entrypoint(checkpointer=StatehouseSaver(statehouse))
+    def bot(messages, *, previous=None):
+        earlier = [] if sends_history else previous or []
+        return [*earlier, *messages, {"role": "assistant", "content": "sure?"}]
+
+    saved = []
+    for _ in range(2):
+        messages = [*(saved if sends_history else []), {"role": "user", "content": "yes"}]
+        saved = bot.invoke(messages, config("t"), durability=durability)
+    assert decoded(statehouse, "t") == [message["content"] for message in saved]
+    shown = [line.partition("> ")[2] for line in lines(statehouse)]
+    assert shown == ["user: yes", "assistant: sure?"] * 2
+    assert len(conversations.read(statehouse, "t").runs) == 2
+
+
+def test_an_entrypoint_without_messages_shows_its_input_output_and_saved_value(statehouse):
+    @entrypoint(checkpointer=StatehouseSaver(statehouse))
+    def shop(order, *, previous=None):
+        return entrypoint.final(value=100 // order["count"], save={"last": order["item"]})
+
+    with pytest.raises(ZeroDivisionError):
+        shop.invoke({"item": "lamp", "count": 0}, config("t"))
+    shop.invoke({"item": "chair", "count": 2}, config("t"))
+    assert outline(conversations.read(statehouse, "t")) == [
+        "run failed",
+        'input> input = {"item": "lamp", "count": 0}',
+        "shop> failed: ZeroDivisionError('integer division or modulo by zer",
+        "run completed",
+        'input> input = {"item": "chair", "count": 2}',
+        "shop> output = 50",
+        'shop> previous = {"last": "chair"}',
+    ]
+    assert conversations.read(statehouse, "t").state == {
+        "output": 50,
+        "previous": {"last": "chair"},
+    }
+    assert title(statehouse) == "lamp"
+
+
+@pytest.mark.parametrize("channel", ["list", "delta"])
+def test_messages_are_found_under_any_name(statehouse, channel):
+    history = get_type_hints(data.state_of(channel), include_extras=True)["messages"]
+
+    class State(TypedDict):
+        messages: Annotated[list, add]
+        pages: list
+        chat: history
+
+    pages = [{"type": "pdf", "content": "terms", "page": 2}]
+    graph = one_node(statehouse, State, lambda _: {"chat": [AIMessage("north")]})
+    graph.invoke({"pages": pages, "chat": [HumanMessage("where?")]}, config("t"))
+    assert decoded(statehouse, "t") == ["where?", "north"]
+    assert conversations.read(statehouse, "t").state["pages"] == pages
+    assert title(statehouse) == "where?"
+
+
+def test_state_without_messages_is_shown_and_found_with_all_its_writes(statehouse):
+    class State(TypedDict):
+        question: str
+        notes: Annotated[list, add]
+
+    updates = [Command(update={"notes": [note]}) for note in ("river", "lake")]
+    one_node(statehouse, State, lambda _: updates).invoke({"question": "water?"}, config("t"))
+    assert lines(statehouse) == [
+        'input> question = "water?"',
+        'node> notes = [["river"], ["lake"]]',
+    ]
+    assert title(statehouse) == "water?"
+    (thread,) = conversations.find_threads(statehouse)
+    (hit,) = search_thread(statehouse, Candidate(thread), TextQuery("river"), 5).hits
+    assert (hit.source, hit.step.name) == ("state", "node")
+
+
+def test_an_input_that_the_graph_rejected_is_shown(statehouse):
+    graph = one_node(statehouse, MessagesState, lambda _: None)
+    with pytest.raises(ValueError, match="Unexpected message type"):
+        graph.invoke({"messages": [{"role": "martian", "content": "hello"}]}, config("t"))
+    assert "input> unknown: hello" in lines(statehouse)
+
+
+def test_finished_parallel_tasks_are_in_the_order_of_get_state(statehouse):
+    is_stored = threading.Event()
+
+    class Saver(StatehouseSaver):
+        def put_writes(self, config, writes, task_id, task_path=""):
+            super().put_writes(config, writes, task_id, task_path)
+            if task_path.endswith(", b"):
+                is_stored.set()
+
+    builder = StateGraph(MessagesState)
+    builder.add_node("a", lambda _: is_stored.wait(60) and {"messages": [AIMessage("slow")]})
+    builder.add_node("b", lambda _: {"messages": [AIMessage("fast")]})
+    builder.add_node("c", lambda _: interrupt("go on?"))
+    for name in "abc":
+        builder.add_edge(START, name)
+    graph = builder.compile(checkpointer=Saver(statehouse))
+    graph.invoke({"messages": ["hello"]}, config("t"))
+    assert decoded(statehouse, "t") == stored(graph, "t") == ["hello", "slow", "fast"]
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_each_answer_follows_its_question(statehouse, tmp_path, is_imported):
+    def node(state):
+        interrupt("name?")
+        interrupt("city?")
+
+    with closing(sqlite3.connect(tmp_path / "old.db", check_same_thread=False)) as database:
+        graph = one_node(statehouse, MessagesState, node)
+        graph = graph.copy({"checkpointer": SqliteSaver(database)}) if is_imported else graph
+        for request in ({"messages": ["hello"]}, Command(resume="Ada"), Command(resume="Oslo")):
+            graph.invoke(request, config("t"))
+    expected = [
+        'interrupted: "name?"',
+        'answered: "Ada"',
+        'interrupted: "city?"',
+        'answered: "Oslo"',
+    ]
+    if is_imported:
+        run(tmp_path / "old.db")
+        # SqliteSaver keeps the last question and the first answer.
+        expected = ['interrupted: "city?"', 'imported answers = ["Ada"]']
+    assert lines(statehouse)[1:] == [f"node> {line}" for line in expected]
+
+
+def test_the_code_of_the_inbox_and_of_a_fork_passes_the_config_again(statehouse):
+    values = {"user_id": "ada", "temperature": 0.5, "prompt": "Be brief. " * 40, "request_id": "r"}
+
+    def node(state, config):
+        for name, value in values.items():
+            assert config["configurable"][name] == value
+        return {"messages": [AIMessage(f"{interrupt('ok?')} {config['metadata']['plan']}")]}
+
+    graph = one_node(statehouse, MessagesState, node)
+    configurable = {"thread_id": "t", "manual": "x" * 100_000, **values}
+    graph.invoke({"messages": ["hi"]}, {"configurable": configurable, "metadata": {"plan": "pro"}})
+    code, point = inbox_code(statehouse), conversations.read(statehouse, "t").steps[-1].resume
+    assert 'such as "manual", context=' in code
+    statehouse.fork("t", "copy", at=point.commit_ts)
+    names = {"graph": graph, "Command": Command, "answer": "yes"}
+    exec(code, names)
+    exec(point.code("copy").replace("...", "answer"), names)
+    assert stored(graph, "t") == stored(graph, "copy") == ["hi", "yes pro"]
+
+
+def test_a_subgraph_shows_only_the_messages_that_its_caller_lacks(statehouse):
+    inner = data.chat_graph(None)
+
+    def node(state):
+        return inner.invoke({"messages": [*state["messages"], HumanMessage("briefing")]})
+
+    graph = one_node(statehouse, MessagesState, node)
+    for question in ("one", "two"):
+        graph.invoke({"messages": [question]}, config("t"))
+    paths = conversations.list_paths(statehouse, "t")[1:]
+    assert [
+        [item.text for step in subgraph.steps for item in step.messages]
+        for subgraph in (conversations.read(statehouse, "t", path=path) for path in paths)
+    ] == [["briefing", "answer to briefing"]] * 2

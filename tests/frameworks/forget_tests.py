@@ -1,10 +1,14 @@
 """Forgetting a customer, in the CLI and the console."""
 
 import asyncio
+import io
 import itertools
 import json
+import os
 import time
+from binascii import hexlify
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from secrets import token_hex
 from urllib.parse import urlencode
@@ -12,16 +16,23 @@ from uuid import uuid4
 
 import pytest
 from google.adk.events import Event, EventActions
+from google.genai.types import Content, Part
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai.conversation import Conversation
+from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from statehouse._calls import erasure
-from statehouse._forget.model import Request
+from statehouse._forget.model import LOST_WRITERS, Request
 from statehouse._forget.procedure import forget, preview
 from statehouse.cli.main import run
 from statehouse.conversations import find_threads
 from statehouse.conversations.filters import ThreadFilter
-from statehouse.integrations.google_adk import StatehouseSessionService
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.conversations.model import CALLING_THREAD
+from statehouse.conversations.tagging import Labels, attribute_value, grouped
+from statehouse.integrations.chat import Chat
+from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, retagging
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import LocalCluster
 from statehouse_server.node import retention
@@ -39,10 +50,12 @@ from tests.helpers.console import Browser, fields_in, get, link_in, running_cons
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.served_node import serving
 
-U1 = Request(ThreadFilter(where=("user_id=u1",)), ("memories", "u1"))
+U1 = Request(ThreadFilter(where=("user_id=u1",)), ("memories/u1",))
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 BOTH = ("user_id=u1", "--memories", "memories/u1")
 CONFIRMED = ("--yes", "--reason", "request 4711")
+JSON = (*CONFIRMED, "-o", "json")
+EMAIL = "ada@example.com"
 
 
 @pytest.fixture
@@ -61,7 +74,7 @@ def ctl(url, client, capsys):
     return output
 
 
-def chat(client, thread, user, text="hello", elsewhere=None, **options):
+def chat(client, thread, user, text="hello", elsewhere=None, is_named=True, **options):
     """Run a turn that saves its text as a memory of the user, and optionally as another."""
 
     def remember(state, store):
@@ -72,9 +85,23 @@ def chat(client, thread, user, text="hello", elsewhere=None, **options):
     graph = StateGraph(MessagesState).add_node(remember).add_edge(START, "remember")
     graph.compile(StatehouseSaver(client), store=StatehouseStore(client)).invoke(
         {"messages": [text]},
-        {"configurable": {"thread_id": thread}, "metadata": {"user_id": user}},
+        {"configurable": {"thread_id": thread}, "metadata": {"user_id": user} if is_named else {}},
         **options,
     )
+
+
+def talk(client, thread, *runs):
+    """Run one turn with each of these metadata."""
+    graph = StateGraph(MessagesState).add_node("bot", ignore).add_edge(START, "bot")
+    for metadata in runs:
+        config = {"configurable": {"thread_id": thread}, "metadata": metadata}
+        graph.compile(StatehouseSaver(client)).invoke(
+            {"messages": ["Hi"]}, config, durability="exit"
+        )
+
+
+def plan_of(client, *conditions):
+    return preview(client, Request(ThreadFilter(where=conditions)), NOW, ignore)
 
 
 def threads_in(client):
@@ -85,15 +112,21 @@ def ignore(_):
     pass
 
 
-def forget_now(client, request=U1, progress=ignore, confirmed=None, wait_s=60):
+def forget_now(client, request=U1, progress=ignore, confirmed=None, wait_s=0):
     if confirmed is None:
-        confirmed = preview(client, request, NOW, ignore).threads
+        confirmed = names(preview(client, request, NOW, ignore), "selected")
     options = {"wait_s": wait_s, "actor": "test", "reason": "request"}
     return forget(client, request, NOW, progress, confirmed=confirmed, **options)
 
 
-def remaining(report):
-    return sorted((item.kind, item.name) for item in report.remaining)
+def names(report, *states):
+    if isinstance(report, dict):
+        return sorted(item["name"] for state in states for item in report[state])
+    return sorted(item.name for item in report.having(*states))
+
+
+def history_of(client):
+    return str([event.to_dict() for event in client.replay()])
 
 
 def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
@@ -121,8 +154,9 @@ def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
         store.put(("memories",), "u1", {"text": other})
         assert files_with(secret)
 
-        assert run(["--url", cluster.endpoints, "forget", *BOTH, *CONFIRMED]) == 0
-        assert "erased and verified: 3 thread(s) and the memories" in capsys.readouterr().out
+        options = [*BOTH, *CONFIRMED, "--keep=memories/u1", f"--check={secret}"]
+        assert run(["--url", cluster.endpoints, "forget", *options]) == 0
+        assert "Searched all history: not found." in capsys.readouterr().out
         assert files_with(secret) == []
         assert files_with(other)
         assert threads_in(client) == ["neighbour"]
@@ -138,20 +172,26 @@ def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
         ("--since", "1w ago", "--memories", "memories/u1"),
         ("user_id=u1", "--memories", ""),
         ("user_id=u1", "--memories", "memories/"),
-        ("user_id=u1", "--memories", "memories/" + "long" * 300),
+        ("user_id=u1", "--check", ""),
+        ("user_id=u1", "--check", "47-11"),
+        ("user_id=u1", "--erase", "t", "--keep", "t"),
     ],
 )
-def test_a_request_that_names_nobody_is_rejected(ctl, arguments):
+def test_an_unsafe_request_is_rejected(ctl, arguments):
     ctl(*arguments, *CONFIRMED, code=2)
 
 
 def test_nothing_is_erased_after_a_typo_or_without_confirmation(ctl, client):
     chat(client, "t", "u1")
     head = client.head()
-    assert "no memory namespace" in ctl("user_id=u1", "--memories=memories/u", *CONFIRMED, code=1)
-    assert "No thread matches" in ctl("user_id=u", *CONFIRMED, code=1)
+    assert "no memory or" in ctl(*BOTH, "--memories=memories/u", *CONFIRMED, code=1)
+    assert "too long" in ctl(*BOTH, "--memories=memories/" + "long" * 300, *CONFIRMED, code=1)
+    assert "no thread matches" in ctl("user_id=u", *CONFIRMED, code=1)
+    assert "is not proposed" in ctl(*BOTH, "--erase=other", *CONFIRMED, code=1)
+    for selected in ("t", "memories/u1/note"):
+        assert "cannot be kept" in ctl(*BOTH, f"--keep={selected}", *CONFIRMED, code=1)
     assert "--yes" in ctl(*BOTH, "--reason=r", code=2)
-    assert "would erase 1 thread(s)\n  t\nwould erase 1 memories" in ctl(*BOTH, "--dry-run")
+    assert "would erase:\n  thread t\n  memory memories/u1 (1 item(s))" in ctl(*BOTH, "--dry-run")
     assert client.diff("t", head.commit_ts).keys == ()
     assert client.list_keys("store/memories") == ["u1/:note"]
 
@@ -165,6 +205,291 @@ def test_the_namespace_of_all_customers_is_not_erased_with_one_of_them(client):
             forget_now(client, request, confirmed=confirmed)
     assert threads_in(client) == ["other", "t"]
     assert client.list_keys("store/memories") == ["u1/:note", "u2/:note"]
+
+
+def test_memories_are_proposed_and_erased_only_by_name(ctl, client):
+    chat(client, "t", "u1", elsewhere="tip")
+    store = StatehouseStore(client)
+    for user in ("u1", "u10"):
+        store.put(("profiles",), user, {"name": user})
+        store.put((user, "orders"), "1", {"name": user})
+        store.put(("a", "b", user, "c"), "deleted", {"name": user})
+        store.delete(("a", "b", user, "c"), "deleted")
+        client.set_attributes(f"account-{user}", {"user_id": user})
+    found = ["a/b/u1/c/deleted", "account-u1", "memories/u1/note", "profiles/u1", "tips/tip"]
+    for _ in range(2):
+        report = ctl("user_id=u1", *JSON, code=1)
+        assert names(report, "erased") == ["t"]
+        assert names(report, "proposed") == [*found, "u1/orders/1"]
+        assert store.get(("profiles",), "u1")
+
+    options = ["--memories=profiles/u1", "--memories=u1", "--memories=a/b/u1", "--keep=tips/tip"]
+    options += ["--erase=memories/u1", "--erase=account-u1"]
+    for _ in range(2):
+        assert "No text was searched." in ctl("user_id=u1", *options, *CONFIRMED)
+    assert (history_of(client).count("'u1'"), history_of(client).count("'u10'")) == (0, 4)
+    assert store.get(("tips",), "tip")
+
+
+def test_the_threads_that_wrote_the_memories_are_proposed_until_they_are_decided(ctl, client):
+    chat(client, "unnamed", "u1", elsewhere="tip", is_named=False)
+    for _ in range(2):
+        assert names(ctl(*BOTH, *JSON, code=1), "proposed") == ["unnamed"]
+    assert names(ctl(*BOTH, *JSON, "--erase=unnamed", code=1), "proposed") == ["tips/tip"]
+    assert ctl(*BOTH, *JSON, "--erase=unnamed", "--erase=tips/tip")["is_complete"]
+    assert "hello" not in history_of(client)
+
+
+def test_earlier_generations_of_an_id_are_followed(client):
+    for number in range(3):
+        with Chat("t", client, metadata={"user_id": "u1"}).step() as step:
+            step.append({"role": "user", "content": "hello"})
+            step.put("notes", f"{number}", "text")
+        Chat("t", client).delete()
+        StatehouseStore(client).put(("u1",), f"{number}", {})
+        chat(client, f"writer{number}", "u1", elsewhere=f"{number}", is_named=False)
+        for agent_id in ("store/u1", "store/memories", "store/tips"):
+            client.remove_agent(agent_id)
+    plan = preview(client, replace(U1, erase=frozenset(["writer0"])), NOW, ignore)
+    assert names(plan, "proposed") == [
+        *("notes/0", "notes/1", "notes/2", "tips/0"),
+        *("u1/0", "u1/1", "u1/2", "writer1", "writer2"),
+    ]
+
+
+def test_a_terminal_asks_about_each_proposal(ctl, client, monkeypatch):
+    chat(client, "t", "u1", elsewhere="tip")
+    chat(client, "unnamed", "u1", is_named=False)
+    terminal = io.StringIO("y\nn\n\ny\ny\n")
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr("sys.stdin", terminal)
+    output = ctl("user_id=u1", "--reason=request")
+    assert "kept:\n  memory tips/tip" in output
+    assert (threads_in(client), client.list_keys("store/memories")) == ([], [])
+    assert client.list_keys("store/tips") == [":tip"]
+
+
+def test_only_the_user_matches_past_values(ctl, client):
+    for name, plans in (("upgraded", ["free", "pro"]), ("free", ["free"]), ("deleted", ["free"])):
+        for plan in plans:
+            session = Chat(name, client, metadata={"langfuse_user_id": "u1", "plan": plan})
+            session.append({"role": "user", "content": "hello"})
+    session.delete()
+    for conditions in (["plan=free"], ["user_id=u1", "plan=free"]):
+        plan = ctl(*conditions, "--dry-run", "-o", "json")
+        assert names(plan, "selected", "shared") == ["chat/deleted", "chat/free"]
+    assert len(ctl("user_id=u1", *JSON)["erased"]) == 3
+
+
+def test_a_past_user_is_found_under_the_name_that_only_the_writer_knew(client, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("STATEHOUSE_USER_METADATA", "customer")
+        for user in ("ada", "bob"):
+            Chat("t", client, metadata={"customer": user}).append({"role": "user", "content": "Hi"})
+    plan = preview(client, Request(ThreadFilter(where=("customer=ada",))), NOW, ignore)
+    assert names(plan, "shared") == ["chat/t"]
+
+
+def test_a_thread_is_shared_under_the_name_that_only_the_writer_knew(client, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("STATEHOUSE_USER_METADATA", "customer")
+        for user in ("ada", "bob"):
+            metadata = {"customer": user, "ticket": 7}
+            Chat("t", client, metadata=metadata).append({"role": "user", "content": "Hi"})
+    plan = preview(client, Request(ThreadFilter(where=("ticket=7",))), NOW, ignore)
+    assert names(plan, "shared") == ["chat/t"]
+
+
+@pytest.mark.parametrize("condition", ["user_id=bob", "user_id=ada", "langfuse_user_id=ada"])
+def test_a_thread_with_ids_under_two_names_is_shared(ctl, client, condition):
+    talk(client, "t", {"langfuse_user_id": "ada"}, {"user_id": "bob"})
+    assert names(ctl(condition, *JSON, code=1), "shared") == threads_in(client) == ["t"]
+    assert names(ctl("user_id=bob", "langfuse_user_id=ada", *JSON), "erased") == ["t"]
+
+
+def test_the_writers_name_for_the_user_selects_too(client, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("STATEHOUSE_USER_METADATA", "customer")
+        talk(client, "deleted", {"customer": "ada"})
+        talk(client, "shared", {"customer": "ada"}, {"customer": "bob"})
+        talk(client, "other", {"customer": "bob", "friend": "ada"})
+    StatehouseSaver(client).delete_thread("deleted")
+    for condition in ("user_id=ada", "customer=ada"):
+        plan = plan_of(client, condition)
+        assert (names(plan, "selected"), names(plan, "shared")) == (["deleted"], ["shared"])
+
+
+@pytest.mark.parametrize("name", ["user_id", "ticket"])
+def test_deleted_threads_are_found_by_a_long_id(client, name):
+    for thread, value in (("mine", "é" * 200), ("other", "é" * 200 + "0")):
+        talk(client, thread * 100, {name: value})
+        StatehouseSaver(client).delete_thread(thread * 100)
+        Chat(thread, client, metadata={name: value}).append({"role": "user", "content": "Hi"})
+        Chat(thread, client).delete()
+    plan = plan_of(client, f"{name}={'é' * 200}")
+    assert names(plan, "selected", "proposed") == ["chat/mine", "mine" * 100]
+
+
+@pytest.mark.parametrize("user", ["ada", "a" * 400])
+def test_a_user_that_the_first_release_left_out_of_the_attributes_is_found(
+    client, monkeypatch, user
+):
+    def attributes(labels):
+        pairs = sorted(labels.indexed_pairs(), key=lambda pair: pair[0] == "langfuse_user_id")
+        return grouped(pairs[:26]) | ({"overflow": ["true"]} if pairs[26:] else {})
+
+    fields = {f"field{number}": "x" for number in range(50)}
+    with monkeypatch.context() as patch:
+        patch.setattr(Labels, "attributes", attributes)
+        for thread in ("deleted", "pruned"):
+            talk(client, thread, fields | {"langfuse_user_id": user}, {})
+        talk(client, "other", fields | {"langfuse_user_id": f"{user}m"})
+        Chat("c", client, metadata=fields | {"langfuse_user_id": user}).append(
+            {"role": "user", "content": "Hi"}
+        )
+    assert not client.attribute_history({"langfuse_user_id": attribute_value(user)})
+    Chat("c", client).delete()
+    StatehouseSaver(client).delete_thread("deleted")
+    StatehouseSaver(client, erase_on_delete=True).prune(["pruned"])
+    assert names(plan_of(client, f"user_id={user}"), "selected") == ["chat/c", "deleted", "pruned"]
+
+
+def test_an_erasing_prune_keeps_every_past_user(client, monkeypatch):
+    monkeypatch.setattr(retagging, "_COPIES_PER_COMMIT", 2)
+    users = [f"u{number}" for number in range(80)]
+    talk(client, "t", {})
+    with client.begin_transaction() as tx:
+        for user in users:
+            tx.update_attributes("t", add={"user_id": user})
+    talk(client, "t", {})
+    StatehouseSaver(client, erase_on_delete=True).prune(["t"])
+    (thread,) = client.attribute_history(agent_id="t", names=["user_id"])
+    assert sorted(thread.values["user_id"]) == sorted(users)
+
+
+def test_other_filters_match_only_the_latest_run_of_a_graph(client):
+    for thread in ("upgraded", "upgraded and deleted"):
+        talk(client, thread, {"user_id": "u1", "plan": "free"}, {"plan": "pro"}, {})
+    talk(client, "returned", {"user_id": "u1", "plan": "free"}, {"plan": "pro"}, {"plan": "free"})
+    StatehouseSaver(client).delete_thread("upgraded and deleted")
+    for conditions in (["plan=free"], ["user_id=u1", "plan=free"]):
+        assert [item.name for item in plan_of(client, *conditions).items] == ["returned"]
+    plan = plan_of(client, "user_id=u1", "plan=pro")
+    assert names(plan, "selected") == ["upgraded", "upgraded and deleted"]
+
+    client.erase("upgraded", prefix="langgraph/", timeout=0)
+    assert names(plan_of(client, "user_id=u1", "plan=free"), "proposed") == ["upgraded"]
+
+
+def test_generations_before_a_fork_with_the_same_id_are_followed(client):
+    talk(client, "origin", {})
+    for number in range(3):
+        with Chat("t", client, metadata={"user_id": "u1"}).step() as step:
+            step.append({"role": "user", "content": "hello"})
+            step.put("notes", f"{number}", "text")
+        client.remove_agent("chat/t")
+        client.fork("origin", "chat/t")
+    plan = plan_of(client, "user_id=u1")
+    assert names(plan, "proposed") == ["notes/0", "notes/1", "notes/2", "origin"]
+
+
+def test_the_write_of_a_subagent_is_its_callers_too(client):
+    talk(client, "t", {"user_id": "u1"})
+    client.put("store/tips", ":tip", {}, extra={"thread_id": "helper", CALLING_THREAD: "t"})
+    assert names(plan_of(client, "user_id=u1"), "proposed") == ["tips/tip"]
+    plan = preview(client, Request(ThreadFilter(), ("tips",)), NOW, ignore)
+    assert names(plan, "proposed") == ["t"]
+
+
+def test_a_checked_user_id_enters_no_hash(ctl, client):
+    talk(client, "t", {"user_id": EMAIL})
+    head, command = client.head().commit_ts, (f"user_id={EMAIL}", f"--check={EMAIL.upper()}", *JSON)
+    assert names(ctl(*command), "erased") == ["t"]
+    assert {event.metadata.run_id for event in client.replay(start_ts=head + 1)} == {""}
+    assert "cannot be told from a mistyped filter" in ctl(*command, code=1)["problems"][0]
+
+
+@pytest.mark.parametrize("kind", ["js:json+aes", "sealed"])
+def test_only_known_types_count_as_searched(client, kind):
+    class Serializer:
+        def dumps_typed(self, _):
+            return kind, token_hex(20).encode()
+
+        def loads_typed(self, _):
+            raise NotImplementedError
+
+    saver = StatehouseSaver(client, serde=Serializer())
+    checkpoint = empty_checkpoint() | {"channel_values": {"a": 1}, "channel_versions": {"a": 1}}
+    config = {"configurable": {"thread_id": "t", "checkpoint_ns": ""}}
+    config = saver.put(config, checkpoint, {}, {"a": 1})
+    saver.put_writes(config, [("a", EMAIL), ("__error__", EMAIL)], "task")
+    talk(client, "plain", {"user_id": "u1"})
+    rows = [row for page in client.find_text(EMAIL, history=True) for row in page.unsearchable]
+    assert sorted((row.agent_id, row.key.split("/")[1], row.reason) for row in rows) == [
+        ("t", part, "opaque") for part in ("checkpoint", "write", "write")
+    ]
+
+
+def test_the_check_lists_where_a_text_remains_and_stores_it_nowhere(ctl, client):
+    chat(client, "t", "u1", EMAIL)
+    chat(client, "colleague", "u2", f"Ask {EMAIL.upper()}")
+    chat(client, "+15550199", "u1")
+    client.put("crm", "note", 1, reason="call (555) 0199")
+    checks = (f"--check={EMAIL}", "--check=555-0199")
+    expected = [
+        ("+15550199", [2]),
+        ("colleague", [1]),
+        ("crm", [2]),
+        ("store/memories", [2]),
+        ("memories/u2/note", [1]),
+    ]
+    for options, code in ((("--dry-run", "-o", "json"), 0), (JSON, 1)):
+        report = ctl(*BOTH, *checks, *options, code=code)
+        assert [(item["name"], item["texts"]) for item in report["check"]["findings"]] == expected
+    assert EMAIL not in ctl(*BOTH, *checks, *CONFIRMED, code=1)
+    erasures = [event for event in client.replay() if event.metadata.reason == "request 4711"]
+    assert {event.metadata.run_id for event in erasures} == {U1.run_id}
+
+
+@pytest.mark.parametrize("encode", [bytes, hexlify])
+def test_a_check_that_meets_encrypted_threads_does_not_succeed(ctl, client, encode):
+    class Cipher:
+        def encrypt(self, plaintext):
+            return "aes", encode(os.urandom(32 + len(plaintext)))
+
+    graph = StateGraph(MessagesState).add_node("bot", ignore).add_edge(START, "bot")
+    saver = StatehouseSaver(client, serde=EncryptedSerializer(Cipher()))
+    config = {"configurable": {"thread_id": "other"}}
+    graph.compile(saver).invoke({"messages": [EMAIL]}, config, durability="exit")
+    chat(client, "t", "u1", EMAIL)
+    report = ctl(*BOTH, f"--check={EMAIL}", *JSON, code=1)
+    assert report["problems"] == ["encrypted values could not be checked"]
+
+
+def test_other_customers_data_costs_no_calls(client, monkeypatch):
+    calls = []
+
+    def counted(name, method):
+        return lambda *arguments, **options: calls.append(name) or method(*arguments, **options)
+
+    def calls_to_forget(user):
+        chat(client, user, user, elsewhere=f"tip-{user}")
+        calls.clear()
+        forget_now(client, Request(ThreadFilter(where=(f"user_id={user}",)), (f"memories/{user}",)))
+        return sorted(calls)
+
+    for name, method in vars(Statehouse).copy().items():
+        if callable(method) and not name.startswith("_"):
+            monkeypatch.setattr(Statehouse, name, counted(name, method))
+    alone = calls_to_forget("1")
+    graph = StateGraph(MessagesState).add_edge(START, "bot")
+    graph.add_node("bot", lambda state, store: store.put((state["messages"][0].text,), "k", {}))
+    for other in ("20", "21", "22"):
+        config = {"configurable": {"thread_id": other}, "metadata": {"user_id": other}}
+        compiled = graph.compile(StatehouseSaver(client), store=StatehouseStore(client))
+        compiled.invoke({"messages": [other]}, config)
+        StatehouseSaver(client).delete_thread(other)
+    assert calls_to_forget("2") == alone
 
 
 class InterruptionError(Exception):
@@ -192,13 +517,13 @@ def test_a_repeated_request_finishes_after_an_interruption_at_any_commit(client,
             forget_now(scoped)
             break
         report = forget_now(scoped)
-        assert report.is_erased
-        assert sorted(report.erased) == ["a", "b", "fork"]
-        assert remaining(report) == [("memory", "tips/from-a"), ("memory", "tips/from-fork")]
+        assert names(report, "erased") == ["a", "b", "fork", "memories/u1"]
+        assert names(report, "proposed") == ["tips/from-a", "tips/from-fork"]
+        assert len(report.items) == 6
     assert allowed >= 4
 
     scoped.erase("store/tips", key=":from-a", timeout=0)
-    assert remaining(forget_now(scoped)) == [("memory", "tips/from-fork")]
+    assert names(forget_now(scoped), "proposed") == ["tips/from-fork"]
 
 
 def test_shared_threads_and_other_users_forks_are_kept_unless_included(ctl, client):
@@ -207,25 +532,28 @@ def test_shared_threads_and_other_users_forks_are_kept_unless_included(ctl, clie
     client.fork("template", "theirs")
     chat(client, "theirs", "u2")
 
-    report = ctl(*BOTH, *CONFIRMED, "-o", "json", code=1)
-    assert (report["erased"], report["is_erased"]) == (["own"], False)
-    kept = sorted(item["name"] for item in report["remaining"] if item["kind"] == "thread")
-    assert kept == threads_in(client) == ["group", "template", "theirs"]
+    options = (*BOTH, *JSON, "--keep=memories/u2/note")
+    report = ctl(*options, code=1)
+    assert (names(report, "erased"), report["is_complete"]) == (["memories/u1", "own"], False)
+    assert names(report, "shared") == threads_in(client) == ["group", "template", "theirs"]
+    assert ctl(*options, "--keep=group", "--keep=template", "--keep=theirs")["is_complete"]
+    assert "cannot be kept" in ctl(*BOTH, *CONFIRMED, "--include-shared", "--keep=theirs", code=1)
+    assert len(threads_in(client)) == 3
 
-    report = ctl(*BOTH, *CONFIRMED, "--include-shared", "-o", "json")
+    assert names(ctl(*options, "--include-shared"), "kept") == ["memories/u2/note"]
     assert threads_in(client) == []
-    assert [item["name"] for item in report["remaining"]] == ["memories/u2/note"]
 
 
 def test_a_thread_that_changed_after_the_preview_is_kept_and_reported(client):
     for thread in ("previewed", "joined"):
         chat(client, thread, "u1")
-    confirmed = preview(client, U1, NOW, ignore).threads
+    confirmed = names(preview(client, U1, NOW, ignore), "selected")
     chat(client, "new", "u1")
     chat(client, "joined", "u2")
     report = forget_now(client, confirmed=confirmed)
-    assert (report.erased, report.is_erased) == (("previewed",), False)
-    assert {("thread", "joined"), ("thread", "new")} <= set(remaining(report))
+    assert names(report, "erased") == ["memories/u1", "previewed"]
+    assert (names(report, "selected"), names(report, "shared")) == (["new"], ["joined"])
+    assert "written after the preview" in report.problems[0]
     assert threads_in(client) == ["joined", "new"]
 
 
@@ -238,46 +566,73 @@ def test_a_write_during_the_erasure_is_not_reported_as_erased(client):
             client.put(*late.pop())
 
     report = forget_now(client, progress=write)
-    assert (report.erased, report.memory_count, report.is_erased) == ((), 1, False)
+    assert (names(report, "erased"), names(report, "proposed")) == ([], ["t"])
+    assert names(report, "selected") == ["memories/u1"]
 
 
-def test_a_reused_id_is_not_erased_again_and_an_ancestor_is_reported(client):
+def test_a_reused_id_is_not_erased_again_and_an_ancestor_is_proposed(client):
     client.put("origin", "key", "value")
     client.fork("origin", "t")
     chat(client, "t", "u1")
-    assert remaining(forget_now(client)) == [("copy", "origin")]
+    assert names(forget_now(client), "proposed") == ["origin"]
     chat(client, "t", "u2")
-    assert forget_now(client).is_erased
+    report = forget_now(client, replace(U1, keep=frozenset(["origin"])), wait_s=60)
+    assert report.problems == []
+    assert [item.name for item in report.having("erased") if "written" in item.why] == ["t"]
     assert threads_in(client) == ["t"]
 
 
-def test_other_frameworks_report_what_they_keep_elsewhere(url, client):
-    async def write():
+def test_adks_state_and_memory_of_the_user_are_proposed(url, ctl, client):
+    async def write(user):
         async with AsyncStatehouse(url, namespace=client.namespace) as connected:
             service = StatehouseSessionService(connected)
-            session = await service.create_session(app_name="app", user_id="u1", session_id="s")
-            actions = EventActions(state_delta={"user:phone": "555-0199"})
-            await service.append_event(session, Event(author="user", actions=actions))
-            conversation = Conversation(conversation_id="c")
-            await StatehouseConversationStore(connected).save(conversation, scope="u1")
+            session = await service.create_session(app_name="app", user_id=user, session_id="s")
+            actions = EventActions(state_delta={"user:phone": f"phone-{user}."})
+            content = Content(role="user", parts=[Part(text=f"phone-{user}.")])
+            await service.append_event(
+                session, Event(author="user", actions=actions, content=content)
+            )
+            await StatehouseMemoryService(connected).add_session_to_memory(session)
 
-    asyncio.run(write())
-    report = forget_now(client, Request(U1.filter))
-    assert (len(report.erased), report.is_erased) == (1, True)
-    values = [client.get(item.agent_id, item.key) for item in report.remaining if item.key]
-    assert "555-0199" in values
-    report = forget_now(client, Request(ThreadFilter(where=("scope=u1",))))
-    assert (report.is_erased, remaining(report)) == (False, [("thread", "pydantic-ai")])
+    for user in ("u1", "u2"):
+        asyncio.run(write(user))
+    proposed = names(ctl("user_id=u1", *JSON, code=1), "proposed")
+    assert proposed == ["google-adk-memory/app/u1", "google-adk/app/u1"]
+    ctl("user_id=u1", *JSON, *(f"--erase={name}" for name in proposed))
+    assert ("phone-u1." in history_of(client), "phone-u2." in history_of(client)) == (False, True)
 
-    async def erase_as_documented():
+
+@pytest.mark.parametrize("condition", ["user_id=u1", "scope=u1"])
+def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition):
+    def turn(text):
+        return [ModelRequest.user_text_prompt(text), ModelResponse([TextPart("Noted.")])]
+
+    async def with_store(function):
         async with AsyncStatehouse(url, namespace=client.namespace) as connected:
-            store = StatehouseConversationStore(connected, erase_on_delete=True)
-            for record in await store.read_records(scope="u1"):
-                await store.delete(record.conversation_id, scope="u1")
+            return await function(StatehouseConversationStore(connected))
 
-    asyncio.run(erase_as_documented())
-    assert next(client.history("pydantic-ai", "record/c")).erased
-    assert remaining(forget_now(client, Request(ThreadFilter(where=("scope=u1",))))) == []
+    async def write(store):
+        for name, user in (("live", "u1"), ("deleted", "u1"), ("other", "u10")):
+            text = EMAIL if user == "u1" else "hello"
+            await store.save(Conversation(conversation_id=name, messages=turn(text)), scope=user)
+        await store.delete("deleted", scope="u1")
+        await store.fork("live", new_conversation_id="copy", scope="u2", source_scope="u1")
+
+    def first_text(name, scope):
+        conversation = asyncio.run(with_store(lambda store: store.load(name, scope=scope)))
+        return conversation.messages[0].parts[0].content
+
+    asyncio.run(with_store(write))
+    for _ in range(2):
+        report = ctl(condition, *JSON, code=1)
+        assert names(report, "erased") == ["pydantic-ai/deleted", "pydantic-ai/live"]
+        assert names(report, "proposed") == ["pydantic-ai/copy"]
+    assert (first_text("copy", "u2"), history_of(client).count(EMAIL)) == (EMAIL, 1)
+    for options in (["--dry-run", "-o", "json"], JSON, JSON):
+        report = ctl(condition, "--erase=pydantic-ai/copy", f"--check={EMAIL}", *options)
+        assert report["check"]["findings"] == []
+    assert EMAIL not in history_of(client)
+    assert first_text("other", "u10") == "hello"
 
 
 def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):
@@ -286,11 +641,14 @@ def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):
         cluster.create_user("ada", *readable, Grant.on("default/web-own*", "erase"))
         with cluster.client() as admin, cluster.client("ada") as ada:
             for thread in ("web-own", "web-other", "hidden"):
-                chat(admin, thread, "u1")
-            report = forget_now(ada)
-            assert (report.erased, report.is_erased) == (("web-own",), False)
-            assert remaining(report) == [("memory", "store/memories"), ("thread", "web-other")]
-            assert all("ada" in item.advice for item in report.remaining)
+                chat(admin, thread, "u1", EMAIL)
+            report = forget_now(ada, replace(U1, checks=(EMAIL,)))
+            assert names(report, "erased") == ["web-own"]
+            assert names(report, "failed") == ["memories/u1", "web-other"]
+            assert all("ada" in item.why for item in report.having("failed"))
+            assert report.check.is_limited
+            assert "you may not read every agent" in report.problems[-1]
+            assert "hidden" not in json.dumps([report.to_dict(), report.problems])
 
             repair = memories.plan_edit(ada, ("store/memories", "u1/:note"), {"text": "new"})
             with pytest.raises(TransactionAbortedError, match="ada may not write"):
@@ -312,6 +670,10 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
             with Statehouse(node.address) as blocking:
                 chat(blocking, "t", "u1", "first", elsewhere="tip")
                 chat(blocking, "t", "u1", "second")
+                chat(blocking, "expired", "u1", elsewhere="old")
+                chat(blocking, "expired", "u1", elsewhere="unnamed", is_named=False)
+                chat(blocking, "other", "U1", elsewhere="other")
+                StatehouseSaver(blocking).delete_thread("expired")
 
         await client.retention.set(versions=1)
         await asyncio.to_thread(write)
@@ -321,32 +683,51 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
             await asyncio.sleep(0.02)
         with pytest.raises(NotFoundError, match="removed by retention"):
             await memories.plan_restore(client, ("store/memories", "u1/:note"))
-        report = await forget_now(client, confirmed=["t"], wait_s=0)
-        assert (report.erased, report.memory_count) == (("t",), 0)
-        assert remaining(report) == [("memory", "tips/tip")]
+        report = await forget_now(client, confirmed=["t", "memories/u1"])
+        assert names(report, "erased") == ["memories/u1", "t"]
+        assert not await client.attribute_history(agent_id="expired")
+        assert names(report, "proposed") == ["tips/old", "tips/tip"]
+        assert report.unknown == (LOST_WRITERS,)
+        await client.erase("store/tips", key=":unnamed", timeout=0)
+        assert (await preview(client, U1, NOW, ignore)).unknown == ()
 
 
 def test_the_console_previews_erases_and_reports(url, client):
     user = "<script>u/1"
-    chat(client, "<b>mine", user, elsewhere="<i>tip")
+    chat(client, "<b>mine", user, EMAIL, elsewhere="<i>tip")
     chat(client, "theirs", user + "0")
     query = urlencode({"ns": client.namespace, "where": f"user_id={user}"})
     with running_console(url) as address:
         browser = Browser(address)
         for refused in ("/forget", "/forget?where=", f"/forget?{query}&channel=web"):
-            assert submit(browser, refused, threads='["theirs"]', understood="on").status == 400
-        page = get(browser, link_in(get(browser, f"/threads?{query}"), "Forget…"))
-        form = link_in(page, "Erase them too")
+            assert submit(browser, refused, confirmed='["theirs"]', understood="on").status == 400
+        form = link_in(get(browser, f"/threads?{query}"), "Forget…")
         page = get(browser, form)
-        assert "1 thread , with all history <b>mine 1 memory" in text_of(page)
-        assert submit(browser, form, **fields_in(page)).status == 409
+        assert "1 item with all history thread <b>mine" in text_of(page)
+        fields = fields_in(page) | {"checks": f"{EMAIL}\r\n", "decision-0": "erase"}
+        assert json.loads(fields["choices"]) == ["memories/<script>u%2F1", "tips/<i>tip"]
+        assert submit(browser, form, **fields).status == 409
+        assert submit(browser, form, **fields, understood="on", reason=EMAIL).status == 409
+        assert "2 items with all" in text_of(submit(browser, form, **fields, preview="1").text)
         assert len(threads_in(client)) == 2
 
-        forged = json.dumps(["<b>mine", "theirs"])
-        result = submit(browser, form, threads=forged, understood="on").text
-        assert "Erased and verified 1 thread and the memories" in text_of(result)
-        assert "memory tips/<i>tip" in text_of(result)
+        fields["confirmed"] = json.dumps([*json.loads(fields["confirmed"]), "theirs"])
+        result = submit(browser, form, **fields, understood="on").text
+        assert "Not complete" in text_of(result)
+        assert "Where the texts remain tips/<i>tip" in text_of(result)
+        assert "Undecided memory tips/<i>tip" in text_of(result)
         assert not any(tag in page + result for tag in ("<script>u", "<b>mine", "<i>tip"))
+
+        page = submit(browser, form, **fields_in(result), preview="1").text
+        fields = fields_in(page) | {"checks": EMAIL, "decision-0": "erase"}
+        result = text_of(submit(browser, form, **fields, understood="on").text)
+        assert "Complete All that was selected is erased" in result
+        assert "Searched all history: not found." in result
+
+        client.put(EMAIL, "key", 1)
+        result = submit(browser, form, checks=EMAIL, understood="on").text
+        assert f"{EMAIL} Text 1 is in its name" in text_of(result)
+        assert link_in(result, "example.com") is None
     assert threads_in(client) == ["theirs"]
     assert len(client.list_keys("store/memories")) == 1
 
@@ -355,7 +736,7 @@ def test_a_read_only_console_neither_offers_nor_makes_changes(url, client):
     for text in ("first", "second"):
         chat(client, "t", "u1", text)
     ns, note = f"ns={client.namespace}", "id=store/memories&key=u1/:note"
-    fields = {"threads": '["t"]', "understood": "on", "version": 2}
+    fields = {"confirmed": '["t"]', "understood": "on", "version": 2}
     with running_console(url, "--read-only") as address:
         browser = Browser(address)
         for path in (f"/key?{note}", "/memories?in=memories/u1", f"/impact?{note}"):

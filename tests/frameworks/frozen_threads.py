@@ -57,6 +57,10 @@ def write_langgraph(client):
         question = {"messages": [HumanMessage("parcel is lost")]}
         data.refund_graph(saver, channel).invoke(question, data.config(f"waiting-{channel}"))
     data.chat(saver, "chat-delta", 6, "delta", durability="exit")
+    data.chat(saver, "edited-delta", 7, "delta")
+    edited = data.chat_graph(saver, "delta")
+    before_a_snapshot = list(edited.get_state_history(data.config("edited-delta")))[9]
+    edited.invoke({"messages": [("user", "edited question")]}, before_a_snapshot.config)
     data.chat(saver, LONG_NAME, 1)
     data.chat(saver, "store/memories", 1)
     data.chat(encrypting_saver(client), "encrypted", 1)

@@ -10,8 +10,10 @@ import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from click.testing import CliRunner
 from statehouse.gateway.call_table import CALLS
 from statehouse.gateway.server import Settings, run
+from statehouse.integrations.importers.cli import export
 
 from statehouse import Grant, InvalidRequestError, Statehouse
 from tests.frameworks.gateway_requests import EXAMPLES, SECRET, THREAD, checkpoint, populate
@@ -106,7 +108,7 @@ def test_each_call_needs_its_permissions(example, populated, admin, tokens):
 @pytest.mark.parametrize("example", [each for each in EXAMPLES if not each.writes], ids=str)
 def test_no_cached_result_outlives_a_permission(example, populated, secure, admin):
     user, grant = f"user-{example}", Grant.on("populated/*", "read")
-    if "at" in CALLS[example.name].request_type.__struct_fields__:
+    if "at" in CALLS[example.name].request_type.__struct_fields__ and "version" not in example.body:
         # Then a cache would need nothing from the node.
         example = example._replace(body=example.body | {"at": admin.head().commit_ts})
     gateway = populated._replace(token=secure.create_user(user, grant))
@@ -215,5 +217,17 @@ def test_health_follows_the_cluster_and_the_starters_certificate_is_never_used(t
             assert client.list_agents() == []
         address = {"url": node.client_address, "credentials": str(file)}
         settings = Settings(api=True, console=False, host="127.0.0.1", port=0, **address)
-        with pytest.raises(InvalidRequestError, match='set client_auth = "tokens"'):
+        with pytest.raises(InvalidRequestError, match='Set client_auth = "both"'):
             run(settings, {}, pytest.fail, pytest.fail)
+
+
+def test_an_export_is_not_narrowed_by_permissions(secure, populated, tmp_path):
+    secure.create_user("one-thread", Grant.on(f"populated/{THREAD['thread_id']}", "read"))
+    settings = {
+        "STATEHOUSE_CREDENTIALS": str(secure.directory / "certs/one-thread.toml"),
+        "STATEHOUSE_NAMESPACE": "populated",
+    }
+    arguments = [str(tmp_path / "export.db"), "--url", secure.nodes[0].client_address]
+    result = CliRunner().invoke(export, arguments, env=settings)
+    assert (result.exit_code, "exported" in result.output) == (1, False)
+    assert "one-thread" in result.output

@@ -129,6 +129,29 @@ def test_a_repeated_put_writes_nothing(gateway, db):
     assert db.head() == head
 
 
+@pytest.mark.parametrize("prefix", ["own:", "statehouse-retry:{}:"])
+@pytest.mark.parametrize("source", ["loop", "update"], ids=["one commit", "several commits"])
+def test_late_repeats_do_not_restore_an_erased_thread(gateway, db, prefix, source):
+    first = request(values={"n": {"text": "1"}})
+    parent = {"checkpoint_id": first["fields"]["id"]}
+    tasks = [task("n", "2"), task("__error__", "3") | {"task_id": "b"}]
+    second = request(**parent, tasks=tasks, metadata=json.dumps({"source": source}))
+    writes = {"thread_id": "t", "checkpoint_id": second["fields"]["id"], "task": task("n", "4")}
+    prefix = prefix.format(db.put("other", "key", 1))
+    calls = [(PUT, first), (PUT, second), (PUT_WRITES, writes)]
+    keys = [f"{prefix}{uuid4()}" for _ in calls]
+
+    def send_all():
+        for (name, body), key in zip(calls, keys, strict=True):
+            assert gateway.request(name, body, idempotency_key=key).status == 200
+
+    send_all()
+    assert len(db.list_keys("t", prefix="langgraph/write/")) == 3
+    gateway.call("langgraph/threads/delete", thread_id="t", erase=True)
+    send_all()
+    assert db.list_agents() == ["other"]
+
+
 @pytest.mark.parametrize("has_parent", [False, True])
 def test_overlapping_and_late_repeats_of_a_put_commit_once(gateway, db, has_parent):
     body = request(store(gateway) if has_parent else None, values={"log": {"items": ["1"]}})

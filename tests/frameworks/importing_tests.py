@@ -27,7 +27,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, 
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.openai_agents.migration import _copy_sessions
 
-from statehouse import AsyncStatehouse, Statehouse, UnavailableError, conversations
+from statehouse import AsyncStatehouse, Statehouse, UnavailableError, conversations, provenance
 from tests.frameworks.langgraph_tests import with_deltas
 from tests.helpers.waiting import eventually
 
@@ -96,6 +96,10 @@ def test_langgraph_threads_resume(statehouse, tmp_path):
     with SqliteSaver.from_conn_string(str(file)) as official:
         fill(official)
         check_that_threads_resume(file, official)
+    # What the thread read before the import is not known, so the model is not to blame.
+    trace = provenance.trace(statehouse, "north", thread="b/ü")
+    assert [origin.kind for origin in trace.origins] == ["unknown"]
+    assert [gap.reason for gap in trace.gaps] == ["unrecorded"]
 
 
 @pytest.fixture
@@ -387,7 +391,7 @@ def test_concurrent_imports_create_no_duplicates(statehouse, tmp_path):
     async def import_twice():
         await official.add_items(items)
         with open_sqlite(tmp_path / "sessions.db") as database:
-            migration = Migration(database, nullcontext, print)
+            migration = Migration(database, nullcontext, print, print)
             imports = [_copy_sessions(migration, "agent_messages") for _ in range(2)]
             counts = await asyncio.gather(*imports)
         async with AsyncStatehouse() as client:
@@ -405,3 +409,17 @@ def test_unrelated_files_are_rejected(statehouse, tmp_path):
     assert "contains no LangGraph" in run(other)[1]
     other.write_text("no database, but text" * 100)
     assert "file is not a database" in run(other)[1]
+
+
+def test_the_url_option_names_the_cluster(statehouse, url, tmp_path, monkeypatch):
+    file = tmp_path / "all.db"
+    with SqliteSaver.from_conn_string(str(file)) as official:
+        with_deltas(official).invoke({"log": [1]}, thread("+49 151 1234567"))
+    session = SQLiteSession("ada@example.com", file)
+    asyncio.run(session.add_items([{"role": "user", "content": "hello"}]))
+    session.close()
+    monkeypatch.setenv("STATEHOUSE_URL", "127.0.0.1:1")
+    result = CliRunner().invoke(main, [str(file), "--url", url])
+    assert (result.exit_code, len(statehouse.list_agents(live=True))) == (0, 2)
+    for noun in ("thread", "session"):
+        assert f"warning: 1 {noun} ids look like email addresses or phone" in result.output

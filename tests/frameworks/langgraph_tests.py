@@ -524,3 +524,50 @@ if __name__ == "__main__":
     # The agent that is killed: `die` is its second step.
     with StatehouseSaver(sys.argv[1], namespace="killed") as child_saver:
         two_steps(child_saver, die).invoke({"log": []}, THREAD, durability="sync")
+
+
+class LogAndCart(Log):
+    cart: list
+    coupon: str
+
+
+def one_step(saver, state, update):
+    graph = StateGraph(state).add_node("step", lambda _: update).add_edge(START, "step")
+    return graph.compile(checkpointer=saver)
+
+
+class SaltedCipher:
+    def encrypt(self, plaintext):
+        return "salted", os.urandom(4) + plaintext[::-1]
+
+    def decrypt(self, ciphername, ciphertext):
+        return ciphertext[4:][::-1]
+
+
+@pytest.mark.parametrize("serde", [None, EncryptedSerializer(SaltedCipher())])
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_a_graph_keeps_the_state_that_it_does_not_declare(statehouse, serde, durability):
+    def history(saver):
+        new = one_step(saver, LogAndCart, {"cart": ["shoes"], "coupon": "10%"})
+        old = one_step(saver, Log, {"log": ["old"]})
+        new.invoke({"log": ["add"]}, THREAD)
+        first = new.get_state(THREAD).config
+        for config in (THREAD, THREAD, first, THREAD):
+            old.invoke({"log": ["hello"]}, config, durability=durability)
+        return [state.values for state in new.get_state_history(THREAD)]
+
+    expected = history(InMemorySaver())
+    assert (expected[0]["cart"], expected[0]["coupon"]) == (["shoes"], "10%")
+    with StatehouseSaver(serde=serde) as saver:
+        assert history(saver) == expected
+
+
+def test_versions_keep_their_width_and_new_ones_have_that_of_the_official_savers(saver):
+    first = saver.get_next_version(None, None)
+    assert first < InMemorySaver().get_next_version(first, None)
+    assert saver.get_next_version("0000000009.1f", None).startswith("0000000010.")
+
+
+def test_a_numeric_version_is_named_as_the_problem(saver):
+    with pytest.raises(InvalidRequestError, match="version 3 is a number"):
+        saver.get_next_version(3, None)

@@ -230,6 +230,22 @@ def test_deleting_a_run_restores_the_earlier_status_and_metadata(client):
     assert ids(client) == []
 
 
+@pytest.mark.parametrize("erase", [False, True])
+def test_pruned_thread_keeps_its_users(client, erase):
+    saver = StatehouseSaver(client, erase_on_delete=erase)
+    run(saver, "t", user_id="cy")
+    client.set_attributes("t", {"user_id": []})
+    for metadata in ({"user_id": "ada"}, {"user_id": "bob"}, {}):
+        run(saver, "t", **metadata)
+    saver.prune(["t"])
+    client.set_attributes("t", {"review": "done"})
+    (thread,) = find_threads(client)
+    assert thread.metadata == {"user_id": ("ada", "bob"), "review": ("done",)}
+    assert len(list(saver.list(None))) == 1
+    (history,) = client.attribute_history({"user_id": "cy"})
+    assert sorted(history.values["user_id"]) == ["ada", "bob", "cy"]
+
+
 @pytest.mark.parametrize("deletion", ["delete_thread", "prune"])
 def test_erasing_deletes_leave_no_metadata_in_history(client, deletion):
     saver = StatehouseSaver(client, erase_on_delete=True)
@@ -254,6 +270,10 @@ def test_a_limited_user_writes_and_finds_only_their_own_threads(tmp_path):
             run(StatehouseSaver(ada), "ada-1", ask, plan="gold")
             run(StatehouseSaver(admin), "bob-1", ask, plan="gold")
             assert ids(ada, metadata={"plan": "gold"}, status="waiting", limit=1) == ["ada-1"]
+            assert [agent.agent_id for agent in ada.attribute_history({"plan": "gold"})] == [
+                "ada-1"
+            ]
+            assert ada.attribute_history(agent_id="bob-1") == []
             (row,) = StatehouseSaver(ada).list(None, filter={"plan": "gold"}, limit=1)
             assert row.config["configurable"]["thread_id"] == "ada-1"
             graph_of(StatehouseSaver(ada), ask).invoke(Command(resume=1), config_of("ada-1"))

@@ -1,0 +1,329 @@
+"""Retention and the expiry of idle threads, compared with the frameworks' own state."""
+
+import asyncio
+import time
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Annotated, TypedDict
+from unittest.mock import AsyncMock
+from uuid import uuid4
+
+import pytest
+from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.channels.delta import DeltaChannel
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
+from langgraph.graph import START, StateGraph
+from langgraph.graph.message import add_messages
+from pydantic_ai.conversation import Conversation
+from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
+from statehouse.conversations import find_threads, read
+from statehouse.integrations._base.database import open_sqlite
+from statehouse.integrations._base.migration import Counts
+from statehouse.integrations.chat import AsyncChat
+from statehouse.integrations.langgraph import StatehouseSaver, current
+from statehouse.integrations.langgraph.importer.tables import SaverTables
+from statehouse.integrations.langgraph.importer.threads import copy_thread
+from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.integrations.pydantic_ai import expiry as pydantic_expiry
+from statehouse_server.node import retention
+
+from statehouse import AsyncStatehouse, _expiry
+from tests.frameworks.importing_tests import ReversingCipher
+from tests.helpers.served_node import run, serving
+
+
+def add_all(messages, writes):
+    return add_messages(messages or [], [message for write in writes for message in write])
+
+
+class Plain(TypedDict):
+    messages: Annotated[list, add_messages]
+
+
+class Deltas(TypedDict):
+    messages: Annotated[list, DeltaChannel(add_all, snapshot_frequency=7)]
+
+
+def bot(state_type, checkpointer):
+    def model(state):
+        number = len(state["messages"])
+        return {"messages": [AIMessage(f"answer {number}", id=f"a{time.monotonic_ns()}")]}
+
+    builder = StateGraph(state_type).add_node("model", model, input_schema=state_type)
+    return builder.add_edge(START, "model").compile(checkpointer=checkpointer)
+
+
+def nested(state_type, saver):
+    """A subgraph that keeps its own messages between calls."""
+    inner = bot(state_type, True)
+
+    async def call(state):
+        result = await inner.ainvoke({"messages": state["messages"][-1:]})
+        return {"messages": result["messages"][-1:]}
+
+    builder = StateGraph(state_type).add_node("call", call, input_schema=state_type)
+    return builder.add_edge(START, "call").compile(checkpointer=saver)
+
+
+def config_of(thread, **metadata):
+    return {"configurable": {"thread_id": thread}, "metadata": metadata}
+
+
+async def ask(app, config, text):
+    result = await app.ainvoke({"messages": [HumanMessage(text, id=text)]}, config)
+    return [message.text for message in result["messages"]]
+
+
+async def history_of(app, thread):
+    return [state async for state in app.aget_state_history(config_of(thread))]
+
+
+async def edit(app, thread):
+    await ask(app, (await history_of(app, thread))[6].config, "edited")
+    return thread
+
+
+async def edit_and_return(app, thread):
+    abandoned = (await history_of(app, thread))[0].config
+    await edit(app, thread)
+    for number in range(4):
+        await ask(app, config_of(thread), f"branch {number}")
+    await ask(app, abandoned, "back")
+    return thread
+
+
+async def regenerate(app, thread):
+    await app.ainvoke(None, (await history_of(app, thread))[1].config)
+    return thread
+
+
+async def edit_a_copy(app, thread):
+    await app.checkpointer.acopy_thread(thread, f"{thread} copy")
+    await app.checkpointer.adelete_thread(thread)
+    return await edit(app, f"{thread} copy")
+
+
+async def copy_an_edit(app, thread):
+    await edit(app, thread)
+    await app.checkpointer.acopy_thread(thread, f"{thread} copy")
+    await app.checkpointer.adelete_thread(thread)
+    return f"{thread} copy"
+
+
+async def roll_back(app, thread):
+    await app.checkpointer.adelete_for_runs([f"{thread} 6"])
+    return thread
+
+
+async def edit_and_prune(app, thread):
+    await edit(app, thread)
+    await app.checkpointer.aprune([thread])
+    return thread
+
+
+async def lose_a_race(app, thread):
+    """A concurrent run commits last, but its checkpoint's id is not the latest."""
+    late = empty_checkpoint() | {"channel_values": {"messages": [HumanMessage("late")]}}
+    parent = (await history_of(app, thread))[0].config
+    await ask(app, config_of(thread), "winner")
+    await app.checkpointer.aput(parent, late, {"source": "loop", "step": 99}, {})
+    return thread
+
+
+CASES = [
+    *[(bot, Plain, change) for change in (regenerate, roll_back, lose_a_race)],
+    *[(bot, Deltas, change) for change in (edit, edit_and_return, edit_a_copy, edit_and_prune)],
+    *[(bot, Deltas, change) for change in (copy_an_edit, roll_back)],
+    (nested, Deltas, edit),
+]
+
+
+@pytest.fixture
+def with_retention(tmp_path, monkeypatch):
+    """Runs `scenario(client, trim)`, where `trim` applies the strictest rule two days later."""
+    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
+        monkeypatch.setattr(retention, name, value)
+    ahead_us = 0
+
+    async def trim(client):
+        nonlocal ahead_us
+        await client.retention.set(versions=1)
+        ahead_us += 2 * 24 * 60 * 60 * 10**6
+        await client.put("other", "key", 1)
+        while (await client.retention.preview(versions=1)).versions:
+            await asyncio.sleep(0.05)
+
+    async def serve(scenario):
+        async with (
+            serving(tmp_path / "node", now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
+            AsyncStatehouse(node.address) as client,
+        ):
+            await scenario(client, partial(trim, client))
+
+    return lambda scenario: run(partial(serve, scenario))
+
+
+@pytest.mark.parametrize("release", ["current", "0.3.0"])
+def test_retention_keeps_the_latest_state_and_its_messages(with_retention, monkeypatch, release):
+    if release == "0.3.0":  # It stored no seed again, and set no label.
+        monkeypatch.setattr(current, "seeds_of", AsyncMock(return_value=current.Seeds()))
+        for module in ("saver", "deletion"):
+            monkeypatch.setattr(f"{current.__package__}.{module}.label_latest", AsyncMock())
+
+    async def scenario(client, trim):
+        expected = {}
+        for build, kind, change in CASES:
+            saver = StatehouseSaver(client, erase_on_delete=change is edit_and_prune)
+            app, thread = build(kind, saver), f"{build.__name__} {kind.__name__} {change.__name__}"
+            for turn in range(7):
+                await ask(app, config_of(thread, run_id=f"{thread} {turn}"), f"question {turn}")
+            thread = await change(app, thread)
+            state = await app.aget_state(config_of(thread))
+            expected[thread] = build, kind, [item.text for item in state.values["messages"]]
+        await trim()
+        for thread, (build, kind, texts) in expected.items():
+            shown = (await read(client, thread)).messages
+            assert [message.text for message in shown] == texts, thread
+            app = build(kind, StatehouseSaver(client))
+            assert (await ask(app, config_of(thread), "next"))[:-2] == texts, thread
+
+    with_retention(scenario)
+
+
+def test_retention_still_trims_what_no_latest_state_needs(with_retention):
+    async def has_old_values(client, thread):
+        events = client.replay(thread, prefix="langgraph/channel/")
+        stored = [item.key async for event in events for item in event.operations if item.value]
+        return len(stored) > len(await client.list_keys(thread, prefix="langgraph/channel/"))
+
+    async def scenario(client, trim):
+        saver = StatehouseSaver(client)
+        for thread, kind in (("plain", Plain), ("pruned", Deltas), ("deleted", Deltas)):
+            for turn in range(8):
+                await ask(bot(kind, saver), config_of(thread), f"question {turn}")
+        await saver.aprune(["pruned"])
+        await saver.adelete_thread("deleted")
+        assert await has_old_values(client, "pruned")
+        await trim()
+        for thread in ("plain", "pruned", "deleted"):
+            assert not await has_old_values(client, thread), thread
+
+    with_retention(scenario)
+
+
+async def import_threads(client, file):
+    with open_sqlite(file) as database:
+        tables, counts = SaverTables(database), Counts()
+        for thread in tables.threads():
+            await copy_thread(client, tables, thread, counts)
+    assert not counts.skipped
+
+
+def test_retention_keeps_encrypted_imported_threads(with_retention, tmp_path):
+    serde, file = EncryptedSerializer(ReversingCipher()), tmp_path / "checkpoints.db"
+
+    async def scenario(client, trim):
+        expected = {}
+        async with AsyncSqliteSaver.from_conn_string(str(file)) as official:
+            official.serde = serde
+            for thread in ("linear", "edited", "continued"):
+                for turn in range(5):
+                    await ask(bot(Deltas, official), config_of(thread), f"question {turn}")
+                if thread == "edited":
+                    await edit(bot(Deltas, official), thread)
+                expected[thread] = (await history_of(bot(Deltas, official), thread))[0].values
+        await import_threads(client, file)
+        app = bot(Deltas, StatehouseSaver(client, serde=serde))
+        more = {"messages": [HumanMessage("more", id="more")]}
+        expected["continued"] = await app.ainvoke(more, config_of("continued"))
+        await trim()
+        app = bot(Deltas, StatehouseSaver(client, serde=serde))
+        for thread, values in expected.items():
+            assert (await app.aget_state(config_of(thread))).values == values, thread
+
+    with_retention(scenario)
+
+
+async def test_imported_thread_is_idle_since_its_last_checkpoint(url, tmp_path):
+    file = tmp_path / "checkpoints.db"
+    async with AsyncSqliteSaver.from_conn_string(str(file)) as official:
+        for thread in ("idle", "recent", "continued", "annotated"):
+            await ask(bot(Plain, official), config_of(thread), "first")
+        cutoff = datetime.now(UTC)
+        await ask(bot(Plain, official), config_of("recent"), "second")
+    async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
+        await client.put("annotated", "note", "written before the import")
+        await import_threads(client, file)
+        await ask(bot(Plain, StatehouseSaver(client)), config_of("continued"), "second")
+        plan = await _expiry.preview(client, cutoff, {}, print, now=cutoff)
+        spared = {thread.thread_id: reason for thread, reason in plan.spared}
+        assert (plan.threads, spared) == ([], {"idle": "importing", "annotated": "active"})
+        later = datetime.now(UTC) + timedelta(minutes=1)
+        plan = await _expiry.preview(client, cutoff, {}, print, now=later)
+        assert await expire(client, plan) == {"idle"}
+
+
+async def say(store, name, text):
+    conversation = await store.load(name) or Conversation(conversation_id=name)
+    conversation.messages += [ModelRequest.user_text_prompt(text), ModelResponse([TextPart("ok")])]
+    await store.save(conversation)
+
+
+async def expire(client, plan):
+    outcome = await _expiry.expire(client, plan, print, wait_s=0, actor="test", reason="idle")
+    return {thread.path or thread.thread_id for thread in outcome.threads}
+
+
+@pytest.mark.parametrize("erase", [False, True])
+async def test_threads_of_several_frameworks_expire(url, erase, monkeypatch):
+    async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
+        store, app = StatehouseConversationStore(client), bot(Plain, StatehouseSaver(client))
+        for name in ("idle", "source", "late", "root"):
+            await say(store, name, f"text-{name}")
+        await store.fork("source", new_conversation_id="active-fork")
+        await store.fork("root", new_conversation_id="idle-fork")
+        await say(store, "idle-fork", "text-idle-fork")
+        await ask(app, config_of("graph"), "text-graph")
+        await AsyncChat("chat", client).append({"role": "user", "content": "text-chat"})
+        cutoff = datetime.now(UTC)
+        await say(store, "active-fork", "text-active-fork")
+        plan = await _expiry.preview(client, cutoff, {}, print, erase=erase)
+        await say(store, "late", "text-late-again")
+        staying = {name: await store.load(name) for name in ("source", "active-fork", "late")}
+        with monkeypatch.context() as crash:
+            crash.setattr(pydantic_expiry, "_delete", None)
+            with pytest.raises(TypeError):
+                await expire(client, plan)
+        plan = await _expiry.preview(client, cutoff, {}, print, erase=erase)
+        assert await expire(client, plan) == set()
+
+        assert {thread.path for thread in await find_threads(client)} == staying.keys()
+        for name, conversation in staying.items():
+            assert (await store.load(name)).messages == conversation.messages
+        current = str(await client.scan_prefix("pydantic-ai", ""))
+        history = str([event.to_dict() async for event in client.replay()])
+        for name in ("idle", "root", "idle-fork", "chat"):
+            assert f"text-{name}" not in current
+            assert (f"text-{name}" in history) != erase
+        assert len(await client.list_keys("pydantic-ai", prefix="entry/")) == 8
+        assert await ask(app, config_of("graph"), "again") == ["again", "answer 1"]
+
+
+async def test_a_thread_at_a_breakpoint_is_spared(url):
+    async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
+        saver = StatehouseSaver(client)
+        app = bot(Plain, saver)
+        for name in ("done", "pruned", "resumed", "paused"):
+            await ask(app, config_of(name), "first")
+        for name in ("resumed", "paused"):
+            await app.ainvoke({"messages": ["refund"]}, config_of(name), interrupt_before=["model"])
+        await app.ainvoke(None, config_of("resumed"))
+        await saver.aprune(["pruned"])
+        cutoff = datetime.now(UTC)
+        plan = await _expiry.preview(client, cutoff, {}, print)
+        assert await expire(client, plan) == {"done", "pruned", "resumed"}
+        assert (await app.aget_state(config_of("paused"))).next == ("model",)
+        plan = await _expiry.preview(client, cutoff, {}, print, include_waiting=True)
+        assert await expire(client, plan) == {"paused"}

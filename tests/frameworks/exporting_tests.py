@@ -1,0 +1,407 @@
+"""Exports threads and items, and continues them in LangGraph's own savers and stores."""
+
+import json
+import operator
+import sqlite3
+import subprocess
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Annotated, TypedDict
+
+import psycopg
+import pytest
+from click.testing import CliRunner
+from langgraph.channels.delta import DeltaChannel
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.postgres import PostgresSaver
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.postgres import PostgresStore
+from langgraph.store.sqlite import SqliteStore
+from langgraph.types import Command, Send, interrupt
+from statehouse.integrations.importers import cli
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph.exporter import procedure, savers
+from statehouse.integrations.langgraph.layout import CHANNELS, GraphKeys
+
+from statehouse import UnavailableError
+from tests.compat import frozen
+from tests.frameworks import conversation_data as data
+from tests.frameworks.conversation_data import config
+from tests.frameworks.langgraph_tests import SaltedCipher, with_deltas
+from tests.helpers.gateway import running_gateway
+
+SERDE = EncryptedSerializer(SaltedCipher())
+WITH_SERDE = "--serde", "tests.frameworks.exporting_tests:SERDE"
+
+
+class Target:
+    """A database, with the official classes that read it."""
+
+    def __init__(self, location, is_sqlite):
+        self.location, self.is_sqlite = str(location), is_sqlite
+
+    def export(self, *options):
+        return self._run(cli.export, options)
+
+    def import_(self, *options):
+        return self._run(cli.main, options)
+
+    def _run(self, command, options):
+        result = CliRunner().invoke(command, [self.location, *options], catch_exceptions=False)
+        return result.exit_code, result.output
+
+    @contextmanager
+    def saver(self, serde=None):
+        official = SqliteSaver if self.is_sqlite else PostgresSaver
+        with official.from_conn_string(self.location) as saver:
+            saver.serde = serde or saver.serde
+            saver.setup()
+            yield saver
+
+    def store(self):
+        return (SqliteStore if self.is_sqlite else PostgresStore).from_conn_string(self.location)
+
+    def rows(self, query):
+        connect = sqlite3.connect if self.is_sqlite else psycopg.connect
+        with closing(connect(self.location)) as connection:
+            return connection.execute(query).fetchall()
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def target(request, tmp_path):
+    if request.param == "sqlite":
+        return Target(tmp_path / "export.db", True)
+    return Target(request.getfixturevalue("postgres_database"), False)
+
+
+@pytest.fixture
+def saver(statehouse):
+    with StatehouseSaver() as saver:
+        yield saver
+
+
+class State(MessagesState):
+    log: Annotated[list, DeltaChannel(lambda log, writes: sum(writes, log), snapshot_frequency=3)]
+    orders: Annotated[list, operator.add]
+    receipt: bytes
+    note: str
+    score: float
+    is_vip: bool
+    coupon: None
+
+
+class Approval(TypedDict):
+    note: str
+
+
+def shop(saver):
+    """Has values of every kind, parallel tasks, and a subgraph that asks twice."""
+
+    def plan(state):
+        scalars = {"note": "", "score": 0.5, "is_vip": True, "coupon": None}
+        return scalars | {"messages": [("ai", "Looking")], "log": ["plan"], "receipt": b"\0\xff"}
+
+    def look(item):
+        return {"orders": [data.Order(data.Decimal(item), data.date(2026, 1, 2))], "log": [item]}
+
+    approval = StateGraph(Approval)
+    approval.add_node("ask", lambda _: {"note": f"{interrupt('May I?')} {interrupt('Sure?')}"})
+    graph = StateGraph(State).add_node(plan).add_node(look)
+    graph.add_node("approve", approval.add_edge(START, "ask").compile())
+    graph.add_node("answer", lambda state: {"messages": [("ai", state["note"])], "log": ["done"]})
+    graph.add_conditional_edges("plan", lambda _: [Send("look", 1), Send("look", 2)], ["look"])
+    graph.add_edge(START, "plan").add_edge("look", "approve").add_edge("approve", "answer")
+    return graph.compile(checkpointer=saver)
+
+
+def finish(graph, thread, answers=("yes", "really")):
+    for answer in answers:
+        state = graph.invoke(Command(resume=answer), config(thread))
+    return state | {"messages": [message.text for message in state["messages"]]}
+
+
+def history(graph, thread):
+    states = list(graph.get_state_history(config(thread)))
+    assert states
+    return [
+        (
+            state.config["configurable"]["checkpoint_id"],
+            state.parent_config,
+            state.values,
+            state.next,
+            state.tasks,
+            state.metadata["step"],
+        )
+        for state in states
+    ]
+
+
+def texts(state):
+    return [message.text for message in state["messages"]]
+
+
+@pytest.mark.parametrize("serde", [None, SERDE], ids=["plain", "encrypted"])
+def test_threads_continue_in_the_official_savers(statehouse, target, serde):
+    options = WITH_SERDE if serde else ()
+    with StatehouseSaver(serde=serde) as saver:
+        ours = shop(saver)
+        for thread, durability in (("branched", "sync"), ("store/ü", "exit")):
+            ours.invoke({"messages": ["Refund?"]}, config(thread), durability=durability)
+        finish(ours, "branched")
+        ours.invoke(None, list(ours.get_state_history(config("branched")))[-2].config)
+        ours.invoke(Command(resume="yes"), config("store/ü"), durability="exit")
+        saver.copy_thread("branched", "copy")
+        answers = {"branched": ["no", "never"], "copy": ["yes", "now"], "store/ü": ["really"]}
+        assert target.export(*options) == (0, "3 threads exported, 0 already present\n")
+        assert target.export(*options) == (0, "0 threads exported, 3 already present\n")
+        with target.saver(serde) as official:
+            theirs = shop(official)
+            for thread, remaining in answers.items():
+                assert history(theirs, thread) == history(ours, thread)
+                result = finish(theirs, thread, remaining)
+                assert result == finish(ours, thread, remaining)
+                assert result["messages"][-1].endswith(remaining[-1])
+    column, table = (
+        ("checkpoint", "checkpoints") if target.is_sqlite else ("blob", "checkpoint_blobs")
+    )
+    stored = b"".join(row[0] for row in target.rows(f"SELECT {column} FROM {table}"))
+    assert (b"Refund?" in stored) == (serde is None)
+
+
+@pytest.fixture(scope="module")
+def old_data(tmp_path_factory):
+    """The directory of 0.3.0, whose versions have 10 digits."""
+    copy = frozen.Frozen("0.3.0", tmp_path_factory.mktemp("frozen"))
+    directory = str(copy.path / "embedded")
+    with pytest.MonkeyPatch.context() as patches:
+        copy.set_clock(patches)
+        with StatehouseSaver(directory, namespace="langgraph") as saver:
+            saver.get_tuple(config("nested"))  # An open client keeps the node running.
+            yield directory
+
+
+OLD_SERDE = EncryptedSerializer(data.ReversingCipher())
+
+
+def test_threads_of_0_3_0_are_converted(old_data, target, monkeypatch):
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", "langgraph")
+    serde = "tests.frameworks.exporting_tests:OLD_SERDE"
+    code, output = target.export("--url", old_data, "--serde", serde)
+    assert (code, output.count("not copied"), output.count("TranscriptChannel")) == (1, 3, 2)
+    assert "the embeddings of 2 store items were not copied" in output
+    with target.saver(OLD_SERDE) as official:
+        for channel in ("list", "delta"):
+            graph = data.refund_graph(official, channel)
+            with pytest.raises(RuntimeError, match="bank is closed"):
+                graph.invoke(Command(resume=True), config(f"waiting-{channel}"))
+            assert texts(graph.invoke(None, config(f"waiting-{channel}")))[-1] == "refund granted"
+        chats = [("chat-delta", 12), ("encrypted", 2), ("large", 2), ("a long name " * 100, 2)]
+        for thread, count in chats:
+            graph = data.chat_graph(official, "delta" if count == 12 else "list")
+            state = graph.invoke({"messages": ["more"]}, config(thread))
+            assert texts(state)[count:] == ["more", "answer to more"]
+
+
+def test_the_database_that_was_imported_is_brought_up_to_date(saver, target):
+    with target.saver() as official:
+        theirs, ours = shop(official), shop(saver)
+        for thread in ("continued", "idle", "both", "deleted"):
+            theirs.invoke({"messages": ["Refund?"]}, config(thread))
+        assert target.import_()[0] == 0
+        saver.delete_thread("deleted")
+        finish(ours, "continued")
+        finish(ours, "both")
+        theirs.invoke({"messages": ["Hello?"]}, config("both"))
+        before = history(theirs, "both")
+        code, output = target.export()
+        assert (code, output.splitlines()[0]) == (1, "1 threads exported, 1 already present")
+        assert "thread both: not copied: the database has continued it" in output
+        assert "also has 1 threads that Statehouse does not have" in output
+        assert history(theirs, "both") == before
+        assert history(theirs, "continued") == history(ours, "continued")
+        assert theirs.invoke({"messages": ["Again"]}, config("continued"))["__interrupt__"]
+
+
+def test_an_answer_in_the_database_is_not_overwritten(saver, target):
+    shop(saver).invoke({"messages": ["Refund?"]}, config("t"))
+    assert target.export()[0] == 0
+    with target.saver() as official:
+        shop(official).invoke(Command(resume="yes"), config("t"))
+        assert target.export()[0] == 1
+        assert finish(shop(official), "t", ["really"])["note"] == "yes really"
+
+
+def test_checkpoints_that_differ_in_one_version_keep_their_values(saver, target):
+    parent, carts = config("t"), [["shoes"], ["shoes", "hat"], "a\0b", float("inf"), 1e20, 2]
+    for cart in carts:
+        content = {"channel_values": {"cart": cart}, "channel_versions": {"cart": "1.a"}}
+        seen = {"v": 4, "versions_seen": {"pay": {"cart": "1.a"}}}
+        parent = saver.put(parent, empty_checkpoint() | content | seen, {}, {})
+    assert target.export()[0] == 0
+    with target.saver() as official:
+        saved = [item.checkpoint for item in official.list(config("t"))][::-1]
+    assert [checkpoint["channel_values"]["cart"] for checkpoint in saved] == carts
+    assert all(item["versions_seen"]["pay"] == item["channel_versions"] for item in saved)
+    assert target.export() == (0, "0 threads exported, 1 already present\n")
+
+
+def test_lost_checkpoints_are_counted_and_a_lost_state_is_refused(statehouse, saver, target):
+    graph = with_deltas(saver)
+    for number in range(5):
+        for thread in ("old input erased", "state erased", "latest erased"):
+            log = graph.invoke({"log": [number]}, config(thread))["log"]
+    statehouse.erase("old input erased", prefix=f"{CHANNELS}/__start__/", timeout=0)
+    statehouse.erase("state erased", prefix=CHANNELS, timeout=0)
+    latest = saver.get_tuple(config("latest erased")).checkpoint["id"]
+    statehouse.erase("latest erased", key=GraphKeys("", "").checkpoint(latest), timeout=0)
+    code, output = target.export()
+    assert (code, output.splitlines()[0]) == (1, "1 threads exported, 0 already present")
+    assert "thread state erased: not copied" in output
+    assert "thread latest erased: not copied" in output
+    assert "5 earlier checkpoints were not copied" in output
+    with target.saver() as official:
+        assert official.get_tuple(config("state erased")) is None
+        state = with_deltas(official).invoke({"log": [5]}, config("old input erased"))
+    assert state["log"] == [*log, 5, "answer"]
+
+
+def test_a_branch_takes_its_seed_from_where_it_was_stored_again(statehouse, saver, target):
+    graph, turns = with_deltas(saver), []
+    for number in range(7):
+        graph.invoke({"log": [number]}, config("t"))
+        turns.append(graph.get_state(config("t")).config)
+    before = statehouse.head().commit_ts + 1
+    log = graph.invoke({"log": ["edited"]}, turns[3])["log"]
+    statehouse.erase("t", prefix=CHANNELS, before=before, timeout=0)
+    assert target.export()[0] == 0
+    with target.saver() as official:
+        assert with_deltas(official).get_state(config("t")).values["log"] == log
+
+
+def test_encrypted_threads_need_the_serializer_only_for_sqlite(statehouse, target):
+    with StatehouseSaver(serde=SERDE) as saver:
+        data.chat(saver, "t", 1)
+    code, output = target.export()
+    assert (code, "pass your serializer as --serde" in output) == (target.is_sqlite,) * 2
+    with target.saver(SERDE) as official:
+        state = data.chat_graph(official).get_state(config("t"))
+    assert len(state.values.get("messages", [])) == (0 if target.is_sqlite else 2)
+
+
+def test_a_copy_that_reads_back_differently_is_rolled_back(saver, target, monkeypatch):
+    shop(saver).invoke({"messages": ["Refund?"]}, config("t"))
+    monkeypatch.setattr(savers.TargetSaver, "_write_pending", lambda *_: None)
+    code, output = target.export()
+    assert (code, "LangGraph's saver reads its checkpoint" in output) == (1, True)
+    assert target.rows("SELECT * FROM checkpoints") == []
+
+
+def test_an_export_resumes_and_notices_a_running_application(saver, target, monkeypatch):
+    for thread in "abc":
+        data.chat(saver, thread, 1)
+    copy_thread, events = procedure.copy_thread, {}
+
+    def copy_after_event(thread, *arguments):
+        events.pop(thread.thread_id, lambda: None)()
+        return copy_thread(thread, *arguments)
+
+    def fail():
+        raise UnavailableError("no node responds")
+
+    monkeypatch.setattr(procedure, "copy_thread", copy_after_event)
+    events |= {"b": fail, "c": lambda: data.chat(saver, "a", 1)}
+    code, output = target.export()
+    assert (code, "repeat the export to resume" in output) == (1, True)
+    code, output = target.export()
+    assert (code, output.splitlines()[0]) == (1, "2 threads exported, 1 already present")
+    assert "were written during the export" in output
+    assert target.export() == (0, "1 threads exported, 2 already present\n")
+
+
+def test_store_items_keep_their_times_and_never_replace_later_ones(statehouse, target):
+    ada, long_key = ("memories", "ada/ü"), "k" * 2000
+    with StatehouseStore() as ours, target.store() as theirs:
+        ours.put(ada, "likes", {"text": "tea", "tags": [1, True, None], "weight": 1e20})
+        ours.put(ada, "mood", {"is": 1}, ttl=60)
+        ours.put(ada, long_key, {"is": 1})
+        assert target.export() == (0, "3 store items exported, 0 already present\n")
+        assert [(item.key, item.value) for item in theirs.search(ada, refresh_ttl=False)] == [
+            (item.key, item.value) for item in ours.search(ada)
+        ]
+        assert theirs.search(ada, filter={"text": "tea"})[0].key == "likes"
+        created_at = theirs.get(ada, "likes").created_at.replace(tzinfo=None)
+        assert created_at == ours.get(ada, "likes").created_at.replace(tzinfo=None)
+        ((expiry, minutes),) = target.rows(
+            "SELECT expires_at, ttl_minutes FROM store WHERE expires_at IS NOT NULL"
+        )
+        left = datetime.fromisoformat(str(expiry)).replace(tzinfo=UTC) - datetime.now(UTC)
+        assert (minutes, timedelta(minutes=50) < left <= timedelta(minutes=60)) == (60, True)
+        ours.put(ada, "mood", {"is": 2})
+        ours.delete(ada, long_key)
+        theirs.put(ada, "likes", {"text": "coffee"})
+        code, output = target.export()
+        assert (code, "likes: not copied: the database has a later value" in output) == (1, True)
+        assert "at least 1 store items that Statehouse does not have" in output
+        assert [theirs.get(ada, key).value for key in ("likes", "mood")] == [
+            {"text": "coffee"},
+            {"is": 2},
+        ]
+
+
+def test_an_sqlite_item_of_the_same_second_is_not_replaced(statehouse, tmp_path):
+    target = Target(tmp_path / "export.db", True)
+    with StatehouseStore() as ours, target.store() as theirs:
+        ours.put(("memories",), "likes", {"text": "tea"})
+        theirs.setup()
+        theirs.put(("memories",), "likes", {"text": "coffee"})
+        second = ours.get(("memories",), "likes").updated_at.strftime("%Y-%m-%d %H:%M:%S")
+        theirs.conn.execute("UPDATE store SET updated_at = ?", [second])
+        assert target.export()[0] == 1
+        assert theirs.get(("memories",), "likes").value == {"text": "coffee"}
+
+
+def test_what_postgres_cannot_hold_does_not_block_the_rest(saver, postgres_database):
+    with StatehouseStore() as store:
+        store.put(("memories",), "odd", {"text": "a\0b"})
+        store.put(("memories",), "plain", {"text": "ab"})
+    data.chat(saver, "plain", 1)
+    data.chat_graph(saver).invoke({"messages": ["Hi"]}, config("odd") | {"metadata": {"a\0": 1}})
+    code, output = Target(postgres_database, False).export()
+    assert (code, output.count("odd: not copied: the database rejects it")) == (1, 2)
+    assert output.count("exported, 0 already present") == output.count("1 ") == 2
+
+
+def test_an_empty_namespace_is_an_error(statehouse, tmp_path):
+    statehouse.put("scout", "goal", "water")
+    code, output = Target(tmp_path / "export.db", True).export()
+    assert (code, "has no LangGraph threads or store items" in output) == (1, True)
+    assert "1 other agents were not copied" in output
+    assert Target(":memory:", True).export()[0] == 1
+
+
+def in_javascript(*arguments):
+    command = ["node", "--import", "tsx", "test/langgraph/postgres.ts", *arguments]
+    package = Path(__file__).parents[2] / "sdk/typescript"
+    return json.loads(subprocess.check_output(command, cwd=package, timeout=100))
+
+
+def test_langgraph_js_continues_in_its_postgres_saver(statehouse, url, postgres_database, tmp_path):
+    """Also compares the results of store filters with those of its PostgresStore."""
+    with running_gateway(url) as gateway:
+        ours = in_javascript("write", "", gateway.url, gateway.token, statehouse.namespace)
+    assert ours["found"] == [["0"], ["0"], ["0", "1"], ["1", "2"], ["0"]]
+    code, output = Target(tmp_path / "export.db", True).export()
+    assert (code, "can be exported only to PostgreSQL" in output) == (1, True)
+    target = Target(postgres_database, False)
+    code, output = target.export()
+    assert output.startswith("1 threads exported"), output
+    assert (code, "call setup() of your PostgresStore" in output) == (1, True)
+    in_javascript("setup", postgres_database)
+    code, output = target.export()
+    assert (code, "3 store items exported" in output) == (0, True), output
+    texts = ["Refund the lamp", "paid: yes", "No, the shoes", "paid: ok", "Thanks"]
+    theirs = in_javascript("continue", postgres_database)
+    assert theirs == ours | {"texts": texts}
