@@ -12,6 +12,8 @@ import pytest
 
 from statehouse import Statehouse, StatehouseError
 
+pytestmark = pytest.mark.extended
+
 ARCHIVE = Path(__file__).parents[1] / "data" / "development_format.tar.xz"
 EXPLANATION = (
     "an unreleased development format; nothing was changed. The commit that wrote it still reads it"

@@ -62,7 +62,7 @@ class Browser:
         except urllib.error.HTTPError as error:
             response = error
         with response:
-            text = response.read().decode()
+            text = response.read().decode(errors="backslashreplace")
             response_headers = {name.lower(): text for name, text in response.headers.items()}
             return Response(response.status, response_headers, text)
 

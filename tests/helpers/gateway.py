@@ -102,5 +102,6 @@ def running_gateway(url: Any, *options: str, **environment: str) -> Iterator[Gat
             yield Gateway(**json.loads(process.stdout.readline()))
             process.stdin.close()
             assert process.wait(120) == 0
+            sys.stdout.write(process.stdout.read1().decode())
         finally:
             process.kill()

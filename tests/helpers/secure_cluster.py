@@ -55,6 +55,15 @@ class SecureCluster:
         ]
         node.start([*(flags or ("--peers", peers)), *tls_flags, *self._flags])
 
+    def restart(self, node, clients):
+        """Kill a node, and start it with another `client_auth`."""
+        starts = node.log.read_text().count("now=serving")
+        node.signal(signal.SIGKILL)
+        assert node.wait_for_exit(20)
+        self._clients = clients
+        self.start(node)
+        eventually(lambda: node.log.read_text().count("now=serving") > starts)
+
     def join(self):
         """Start a new node, add it to the cluster and return it."""
         node = self._layout.node(len(self.nodes) + 1)
@@ -138,6 +147,6 @@ class SecureCluster:
 
 def _is_ready(client, clients):
     try:
-        return client.auth.describe().users or clients == "certificates"
+        return client.auth.describe().users or clients != "tokens"
     except StatehouseError:
         return False

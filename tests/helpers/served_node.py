@@ -182,11 +182,11 @@ def _now_us():
 
 
 @asynccontextmanager
-async def serving(directory, now_us=_now_us, certificates=None):
+async def serving(directory, now_us=_now_us, certificates=None, port=0):
     """Yield a node that leads a single-node cluster. With certificates, it requires mutual TLS."""
     files = NodeFiles(directory / "data", "n1", now_us=now_us)
     server = RpcServer(certificates)
-    port = server.bind("127.0.0.1", 0)
+    port = server.bind("127.0.0.1", port)
     server.bind_fast_path("127.0.0.1", 0)
     settings = ClusterSettings(
         name="n1",

@@ -37,6 +37,9 @@ class Checkpoints:
     def prepare_checkpoint(self) -> bool:
         return self.is_prepared
 
+    def check_file(self, path: Path) -> None:
+        """These files have no checksums."""
+
     def checkpoint(self, directory: Path) -> None:
         self.disk.make_directory(directory)
         for name, content in self.files.items():

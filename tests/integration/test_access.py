@@ -14,6 +14,7 @@ import pytest
 from statehouse._session.endpoints import Endpoints
 from statehouse._transport import channel
 from statehouse._values.formatting import format_ts
+from statehouse.cli import expire
 from statehouse.cli.main import run
 from statehouse.integrations.chat import Chat
 from statehouse.models.events import CursorChange, LabelChange
@@ -34,6 +35,7 @@ from statehouse import (
     StatehouseError,
     TransactionError,
     conversations,
+    provenance,
 )
 from tests.administration.reconnect_storm import reconnect_all
 from tests.helpers import members
@@ -41,6 +43,8 @@ from tests.helpers.agents import error_message
 from tests.helpers.console import Browser, running_console
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
+
+pytestmark = pytest.mark.extended
 
 KEY = {"namespace": "default", "agent_id": "bob", "key": "secret"}
 
@@ -93,7 +97,13 @@ def test_a_chat_step_and_its_attribution_respect_permissions(secure):
         writer = conversations.written_by(bot, "policy", "limit")
         assert [reader.answer.text for reader in impact.readers] == ["chat/ben"]
         assert (writer.agent_id, writer.steps) == ("policy", ())
-        seen = repr((impact, writer, bot.explain("chat/ben", key)))
+        trace = provenance.trace(bot, "1000", memory=("policy", "limit"))
+        assert [thread.agent_id for thread in trace.threads] == ["chat/ben"]
+        assert (trace.origins[0].kind, trace.gaps[0].reason) == ("unknown", "permissions")
+        assert not provenance.find_remaining(bot, "private").is_clean
+        also = [("chat/eve", "key", 1)]
+        assert denied(lambda: bot.impact("policy", "limit", also=also)).endswith("chat/eve")
+        seen = repr((impact, writer, trace, bot.explain("chat/ben", key)))
         assert [text for text in ("private", "chat/eve", "chat/cy") if text in seen] == []
 
 
@@ -734,3 +744,38 @@ def test_provenance_neither_discloses_nor_probes_hidden_agents(secure):
             denied(conversations.impact, observer, "hidden", "diagnosis")
             == "observer read seen/hidden"
         )
+
+
+@pytest.mark.parametrize("options", [(), ("--erase",)])
+def test_expire_deletes_only_what_the_user_may(secure, options, monkeypatch, capsys):
+    user = namespace = f"janitor{len(options)}"
+    secure.create_user(
+        user,
+        Grant.on(f"{namespace}/own-*", "read", "write", "erase"),
+        Grant.on(f"{namespace}/read-*", "read"),
+    )
+    monkeypatch.setattr(expire, "_cutoff", lambda _: datetime.now(UTC))
+    monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(secure.directory / f"certs/{user}.toml"))
+    monkeypatch.setenv("STATEHOUSE_URL", ",".join(node.client_address for node in secure.nodes))
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", namespace)
+
+    def run_expire(*more):
+        code = run(["expire", "--idle", "1h", "--yes", "-o", "json", *options, *more])
+        printed = capsys.readouterr()
+        assert "hidden" not in printed.out + printed.err
+        report = json.loads(printed.out)
+        assert report["waiting"] == []
+        spared = {thread["agent_id"]: thread["reason"] for thread in report["spared"]}
+        return code, [thread["agent_id"] for thread in report["threads"]], spared
+
+    with secure.client(namespace=namespace) as admin:
+        for name in ("read-only", "own-parent", "own-idle", "hidden"):
+            with admin.begin_transaction() as tx:
+                tx.write(name, "message", "hello")
+                conversations.tag_thread(tx, name, "custom")
+        admin.fork("own-parent", "hidden-fork")
+        spared = {"own-parent": "fork", "read-only": "denied"}
+        assert run_expire("--dry-run") == (0, ["own-idle"], spared)
+        assert run_expire("--limit", "1") == (1, ["own-idle"], spared)
+        assert admin.list_agents() == ["hidden", "hidden-fork", "own-parent", "read-only"]
+        assert admin.get("hidden-fork", "message") == "hello"

@@ -6,6 +6,8 @@ from statehouse.limits import ATTACHMENT_BYTES_MAX
 
 from statehouse import Attached, Get, InvalidValueError, TooLargeError, check_events
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def client(statehouse_server, agent_id):
@@ -110,3 +112,29 @@ def test_a_touch_makes_no_commit(client):
     assert client.touch("a", "forever", *missing, "k") == ["k"]
     assert client.touch("a") == []
     assert [event.commit_ts for event in client.replay(start_ts=last)] == [last]
+
+
+def test_rollback_undoes_a_change_of_the_attachment_alone(client):
+    good = client.put("ada", "photo", Attached("Porto", b"good"))
+    client.attach("ada", [(client.get_state("ada", "photo"), b"bad")])
+    assert not client.diff("ada", good)
+    assert client.rollback("ada", good)
+    assert client.get_state("ada", "photo").attachment == b"good"
+    assert client.rollback("ada", good) is None
+
+
+def test_merge_copies_an_attachment_unless_the_target_changed_the_key(client):
+    keys = ["untouched", "rewritten", "reattached"]
+    for key in keys:
+        client.put("ada", key, Attached("old", b"old"))
+    client.fork("ada", "draft")
+    client.attach("draft", [(client.get_state("draft", key), b"draft") for key in keys])
+    client.put("ada", "rewritten", "new")
+    client.attach("ada", [(client.get_state("ada", "reattached"), b"own")])
+    assert [merged.key for merged in client.merge("draft", "ada").written] == ["untouched"]
+    records = client.get_many("ada", keys).values()
+    assert [(record.value, record.attachment) for record in records] == [
+        ("old", b"draft"),
+        ("new", b""),
+        ("old", b"own"),
+    ]

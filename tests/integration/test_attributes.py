@@ -19,6 +19,8 @@ from statehouse import (
     check_events,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def server():

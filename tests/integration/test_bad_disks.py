@@ -10,11 +10,24 @@ import sys
 import time
 from pathlib import Path
 
-from statehouse import OutcomeUnknownError, Statehouse, StorageFullError, TransactionAbortedError
+import pytest
+from click.testing import CliRunner
+from statehouse.cli.main import cli
+
+from statehouse import (
+    MembershipError,
+    OutcomeUnknownError,
+    Statehouse,
+    StorageFullError,
+    TransactionAbortedError,
+)
 from tests.helpers import markdown, members
+from tests.helpers.corruption import corrupt_largest_table, flip_bit
 from tests.helpers.machines import section
 from tests.helpers.small_disk import fill, small_disk_node
 from tests.helpers.waiting import eventually
+
+pytestmark = pytest.mark.extended
 
 WAIT_S = 60
 MIB = 1024 * 1024
@@ -56,6 +69,48 @@ def test_leader_that_reads_corrupt_data_stops_and_another_node_responds(fresh_cl
         log = cluster.node(3).log.read_text()
         assert "Fatal error; the node is stopping" in log
         assert "cannot read the database" in log
+        assert "Its data is corrupt: remove this member" in log
+
+
+def test_new_member_does_not_inherit_a_corrupt_table(fresh_cluster, agent_id):
+    cluster = fresh_cluster(nodes=2)
+    with Statehouse(cluster.endpoints) as client:
+        values = write_values(client, agent_id)
+        members.transfer_leadership(client, "n1")
+        list(client.cluster.stream_backup(cluster.node(1).client_address, ()))  # Flushes.
+        table = corrupt_largest_table(cluster.node(1).data / "state")
+        cluster.spawn(3)  # The leader waits for it to listen.
+        address = cluster.node(3).peer_address
+        with pytest.raises(MembershipError, match=f"leader must be replaced.*{table.name} is corr"):
+            list(client.cluster.add_member(address))
+        assert "A database file is corrupt" in cluster.node(1).log.read_text()
+        eventually(lambda: client.cluster.status().leader_name == "n2", timeout_s=WAIT_S)
+        members.add(client, address)
+        members.transfer_leadership(client, "n3")
+        assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
+
+
+def test_member_with_a_corrupt_manifest_is_avoided_and_never_called_healthy(
+    fresh_cluster, agent_id, tmp_path
+):
+    cluster = fresh_cluster(nodes=2)
+
+    def ctl(*arguments):
+        result = CliRunner().invoke(cli, ["--url", cluster.endpoints, *arguments])
+        return result.exit_code, result.output
+
+    with Statehouse(cluster.endpoints) as client:
+        write_values(client, agent_id)
+        members.transfer_leadership(client, "n1")
+    (manifest,) = (cluster.node(2).data / "state").rglob("MANIFEST-*")
+    flip_bit(manifest, 10)
+    problem = f"{manifest.name} is corrupt"
+
+    code, output = ctl("backup", str(tmp_path / "backup"))
+    assert (code, f"on n2, {problem}" in output, "from n1" in output) == (0, True, True), output
+    for command in (["cluster", "status"], ["verify"], ["cluster", "can-stop", "n1"]):
+        code, output = ctl(*command)
+        assert (code, problem in output) == (1, True), output
 
 
 def write_values(client, agent_id):

@@ -7,6 +7,8 @@ import pytest
 
 from statehouse import AsyncStatehouse, EffectUnknownError, InvalidRequestError, Statehouse
 
+pytestmark = pytest.mark.extended
+
 
 async def coroutine(*_arguments):
     raise AssertionError("it must not run")

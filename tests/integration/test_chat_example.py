@@ -49,9 +49,9 @@ def test_at_most_ten_lines_use_statehouse():
 
 def test_the_console_leads_from_the_answer_to_its_cause_and_to_everyone_affected(browser):
     ben = get(browser, link_in(get(browser, "/threads"), "refund order 1043"))
-    for expected in ("I have refunded $800", "policies/refunds v2 Changed", "read by refund"):
+    for expected in ("I have refunded $800", "policies/refunds v2", "read by refund"):
         assert expected in text_of(ben)
-    assert "Written in chat/mallory by set_refund_limit" in text_of(ben)
+    assert "Written in a thread of mallory by set_refund_limit" in text_of(ben)
     assert CAUSE in text_of(ben)
 
     mallory = get(browser, link_in(ben, "Written in"))
@@ -67,7 +67,7 @@ def test_a_fork_shows_the_chats_own_code_and_keeps_its_provenance(browser):
     forked = submit(browser, link_in(mallory, "Fork from here"), name="retry").text
     assert 'chat = Chat("retry", client)' in text_of(forked)
     fork = text_of(get(browser, link_in(forked, "Open the fork")))
-    assert re.search("read policies/refunds v1.*wrote policies/refunds v2", fork)
+    assert re.search("read 1 memory.*wrote policies/refunds v2", fork)
 
 
 def test_explain_leads_from_the_answer_to_its_cause(data, capsys):

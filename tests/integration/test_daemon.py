@@ -21,6 +21,8 @@ from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE
 
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 CLIENT = b"client-of-a-test"
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 WAIT_S = 60
@@ -131,8 +133,11 @@ def startup_error(*arguments, env=None, code=1):
     return lines[0]
 
 
-@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
-def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal):
+@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal, request):
+    # Under nohup, the node would inherit an ignored SIGHUP, and keep ignoring it.
+    inherited = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    request.addfinalizer(lambda: signal.signal(signal.SIGHUP, inherited))
     for round_number in (1, 2):
         with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):
             wait_until_serving(channel)

@@ -13,6 +13,8 @@ from statehouse.testing import Server
 
 import statehouse
 
+pytestmark = pytest.mark.extended
+
 ASYNC_CLASSES = [name for name in statehouse.__all__ if name.startswith("Async")]
 BLOCKING_CLASSES = [name.removeprefix("Async") for name in ASYNC_CLASSES]
 

@@ -39,6 +39,8 @@ from tests.helpers.embedded import (
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def directory(tmp_path):

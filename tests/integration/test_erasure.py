@@ -22,6 +22,8 @@ from tests.helpers.machines import section
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 
 def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)

@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import socket
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -12,16 +13,19 @@ from urllib.parse import urlsplit
 
 import msgspec
 import pytest
-from statehouse.gateway.bodies import BODY_BYTES_MAX
+from statehouse.gateway.bodies import BODY_BYTES_MAX, VALUE_ITEMS_MAX
 from statehouse.gateway.call_table import CALLS
 from statehouse.gateway.openapi import document_text
 from statehouse.gateway.shapes import Event
 from statehouse.limits import JSON_DEPTH_MAX, VALUE_BYTES_MAX
+from statehouse.testing.processes import free_base_port
 
 from statehouse import Statehouse
 from tests.helpers import markdown
 from tests.helpers.console import Browser
 from tests.helpers.gateway import Gateway, put, running_gateway
+
+pytestmark = pytest.mark.extended
 
 ROOT = Path(__file__).resolve().parents[2]
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -62,6 +66,35 @@ def gateway(shared_gateway, agent_id):
 def client(directory, gateway):
     with Statehouse(directory, gateway.namespace) as client:
         yield client
+
+
+def test_the_log_and_the_metrics_have_every_request_but_nothing_that_was_sent(directory, capfd):
+    metrics = Gateway(f"http://127.0.0.1:{free_base_port(1)}")
+    options = "--console", "--access-log", "--metrics-listen", urlsplit(metrics.url).netloc
+    with running_gateway(directory, *options) as gateway:
+        browser = Browser(gateway.console_url)
+        for path in ("/threads?q=", "/missing?q=", "/forget?where=", "/forget?where=user_id=", "/"):
+            assert browser.get(f"{path}ada-lovelace").status < 500
+        assert gateway.request("watch?unknown=ada-lovelace").status == 400
+        assert gateway.request("ada-lovelace").status == 404
+        assert gateway._replace(token="ada-lovelace").request("commit", {}).status == 401
+        gateway._replace(namespace="ada-lovelace").put("ada-lovelace", "key", "ada-lovelace")
+        scraped = metrics.request("/metrics").body.decode()
+    log = "".join(capfd.readouterr())
+    for secret in ("ada-lovelace", gateway.token, gateway.console_url.partition("token=")[2]):
+        assert secret not in log + scraped
+    lines = [json.loads(line) for line in log.splitlines() if line.startswith("{")]
+    logged = Counter((line["server"], line["route"], line["status"]) for line in lines)
+    assert logged.keys() >= {
+        ("console", "/threads", 200),
+        ("console", "other", 404),
+        ("gateway", "watch", 400),
+        ("gateway", "other", 404),
+        ("gateway", "commit", 401),
+        ("gateway", "commit", 200),
+    }
+    for (server, route, status), count in logged.items():
+        assert f'{{route="{route}",server="{server}",status="{status}"}} {count}.0' in scraped
 
 
 @pytest.mark.essential
@@ -188,6 +221,9 @@ def test_receipts_lead_from_a_decision_to_its_cause_and_back(gateway):
     assert [commit["commit_ts"] for commit in commits] == [decision, cause]
     impact = gateway.call("history/impact", agent_id="policy", key="limit", version=1)
     assert [reader["agent_id"] for reader in impact["readers"]] == ["clerk"]
+    trace = gateway.call("history/trace", texts=["1000"], memory="policy", key="limit")
+    assert (trace["origins"][0]["actor"], trace["copies"][0]["value"]) == ("mallory", 1000)
+    assert gateway.error("history/trace", {"texts": ["1000"]})[0] == 400
     (change,) = gateway.call("history/diff", agent_id="policy", a=cause)["keys"]
     assert (change["before"]["value"], change["after"]["value"]) == (1000, 100)
     page = gateway.call("history/replay", limit=2, preview_bytes=1)
@@ -340,6 +376,29 @@ def test_a_request_does_not_inherit_the_trace_of_the_one_before_it(gateway, clie
             pass
     extras = [event.metadata.extra for event in client.replay("scout")]
     assert extras == [{"traceparent": TRACEPARENT}, {}]
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+def test_an_offer_to_upgrade_is_ignored(gateway, client, is_chunked):
+    body = json.dumps({"operations": [put("scout", "key", 1)]})
+    head = f"POST {gateway.path('commit')} HTTP/1.1\r\nhost: localhost\r\nupgrade: h2c\r\n"
+    head += f"authorization: Bearer {gateway.token}\r\n"
+    head += "transfer-encoding: chunked" if is_chunked else f"content-length: {len(body)}"
+    body = f"{len(body):x}\r\n{body}\r\n0\r\n\r\n" if is_chunked else body
+    with socket.create_connection(("127.0.0.1", urlsplit(gateway.url).port)) as connection:
+        for options in ("Upgrade, HTTP2-Settings", "Upgrade, close"):
+            connection.sendall(f"{head}\r\nconnection: {options}\r\n\r\n{body}".encode())
+        while connection.recv(4096):
+            pass
+    assert client.get_state("scout", "key").version == 2
+
+
+def test_only_vectors_may_have_more_than_a_million_items(gateway):
+    numbers = b"[%b0]" % (b"0," * VALUE_ITEMS_MAX)
+    body = b'{"operations": [{"op": "put", "agent_id": "a", "key": "k", "value": %b}]}' % numbers
+    assert gateway.error("commit", body) == (413, "TooLarge", "no")
+    body = b'{"operations": [], "vectors": {"documents": [["text", %b]]}}' % numbers
+    assert gateway.request("langgraph/store/batch", body).status == 200
 
 
 def test_half_a_body_is_never_committed(gateway):

@@ -10,6 +10,8 @@ from statehouse import conversations
 from tests.helpers.chat_messages import FORMATS
 from tests.helpers.gateway import put, running_gateway
 
+pytestmark = pytest.mark.extended
+
 HI = {"role": "user", "content": "hi"}
 
 
@@ -53,6 +55,18 @@ def test_a_step_is_attributed_and_can_be_repeated(gateway, statehouse):
     assert thread.thread_id == "ben"
 
 
+def test_messages_are_replaced_once_and_other_keys_never(gateway, statehouse):
+    old = Chat("ben", statehouse, metadata={"user_id": 7}).append(HI, HI)
+    edited = {"role": "user", "content": "hello"}
+    request = {"chat_id": "ben", "messages": [edited], "after": old.last_key}
+    assert gateway.error("chats/append", request | {"replaces": ["other"]})[0] == 400
+    request["replaces"] = old.keys[1:]
+    for key in [uuid4().hex] * 2:
+        assert gateway.request("chats/append", request, idempotency_key=key).status == 200
+    page = gateway.call("chats/read", chat_id="ben")
+    assert (page["messages"], page["metadata"]) == ([HI, edited], {"user_id": ["7"]})
+
+
 def test_a_rejected_step_stores_nothing(gateway, statehouse):
     request = {"chat_id": "ben", "messages": [HI], "writes": [put("orders", "1", 80)]}
     for change, status in [
@@ -77,7 +91,8 @@ def test_half_an_emoji_survives_and_pages_join_up(gateway, statehouse):
     at = last["served_at"]
     first = gateway.call("chats/read", chat_id=chat_id, before=last["earlier"], at=at)
     assert (first, last["keys"]) == (
-        {"messages": [HI], "keys": keys[:1], "earlier": None, "served_at": at},
+        {"messages": [HI], "keys": keys[:1], "earlier": None, "served_at": at}
+        | {"metadata": {"name": ["\\ud83d"]}},
         keys[1:],
     )
     assert gateway.call("history/conversation", agent_id=chat.agent_id)

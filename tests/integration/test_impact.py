@@ -315,3 +315,20 @@ def test_the_client_returns_plain_commits_for_a_range_of_versions(client):
     assert [[read.version for read in event.reads] for event in readers] == [[1], [2]]
     with pytest.raises(NotFoundError, match="has no version 4"):
         client.impact("policy", "limit", 4)
+
+
+def test_one_scan_finds_the_readers_of_several_keys(client):
+    for agent in ("old", "policy", "other"):
+        client.put(agent, "limit", 1)
+        decide(client, f"reader-of-{agent}", source=agent)
+    with client.begin_transaction() as tx:
+        tx.put("both", "sum", tx.get("old", "limit") + tx.get("policy", "limit"))
+    page = client.impact("policy", "limit", also=[("old", "limit", 1), ("old", "limit", 7)])
+    assert [sorted(read.agent_id for read in event.reads) for event in page.readers] == [
+        ["old"],
+        ["policy"],
+        ["old", "policy"],
+    ]
+    for also in ([("old", "limit", 0)], ["old"], [("old", "limit", 1)] * 1025):
+        with pytest.raises(InvalidRequestError):
+            client.impact("policy", "limit", also=also)

@@ -24,6 +24,8 @@ from statehouse.testing.processes import Process, free_base_port
 from statehouse import Statehouse
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "local_cluster.py"
 
 

@@ -16,6 +16,8 @@ from statehouse import (
 )
 from tests.helpers.shell import Shell
 
+pytestmark = pytest.mark.extended
+
 KEY = "langgraph/checkpoint//1"
 CHAT = Ownership("Parrot chat", keys=["turn/*"])
 

@@ -7,6 +7,8 @@ import pytest
 from statehouse import ConflictError, InvalidRequestError, Statehouse, TooLargeError
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def client(cluster):
@@ -95,14 +97,14 @@ def test_rollback_restores_an_earlier_state(client, agent_id):
 def test_rollback_conflicts_with_a_concurrent_write(client, agent_id, monkeypatch):
     point = client.put(agent_id, "plan/1", "dig")
     client.put(agent_id, "plan/1", "run")
-    compare = client.diff
+    compare = client._diff_to_undo
 
     def diff_then_write(*arguments, **options):
         result = compare(*arguments, **options)
         client.put(agent_id, "plan/2", "hide")
         return result
 
-    monkeypatch.setattr(client, "diff", diff_then_write)
+    monkeypatch.setattr(client, "_diff_to_undo", diff_then_write)
     with pytest.raises(ConflictError, match="plan/2"):
         client.rollback(agent_id, point)
     assert client.rollback(agent_id, point, prefix="plan/1") is not None

@@ -2,18 +2,22 @@
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 import urllib.request
 from http.cookiejar import CookieJar
+from pathlib import Path
 
 import pytest
+import yaml
 
 from statehouse import Statehouse
 from tests.helpers.platforms import python_path
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.extended, pytest.mark.linux]
 
+ROOT = Path(__file__).parents[2]
 TEXT = "café ← 水 🙂"
 
 FAILOVER_SCRIPT = """
@@ -119,3 +123,19 @@ def test_windows_console(cluster, agent_id):
                 assert b"Statehouse" in page.read()
         finally:
             console.kill()
+
+
+@pytest.mark.slow
+def test_windows_job_of_the_workflow(tmp_path):
+    job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["windows"]
+    (command,) = [step["run"] for step in job["steps"] if "-m pytest" in step.get("run", "")]
+    # Other packages' plugins would take the simulation for the real system.
+    plugins = "-p", "pytest_timeout", "-p", "statehouse.testing.plugin", "-p", "no:cacheprovider"
+    result = subprocess.run(
+        [sys.executable, *shlex.split(command)[1:], *plugins, "-q", f"--basetemp={tmp_path}"],
+        cwd=ROOT,
+        env=os.environ
+        | {"PYTHONPATH": python_path("windows"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+    )
+    assert result.returncode == 0, (result.stdout + result.stderr).decode("cp1252")

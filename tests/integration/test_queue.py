@@ -22,6 +22,8 @@ from statehouse import (
     Statehouse,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def client(cluster):

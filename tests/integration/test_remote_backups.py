@@ -17,7 +17,7 @@ from tests.helpers.consensus_cluster import free_addresses
 from tests.helpers.machines import Machines
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.seaweedfs import seaweedfs
-from tests.unit.sdk.test_backup_format import MANIFEST_FIELDS
+from tests.unit.sdk.test_backup_format import MANIFEST_FIELDS, arbitrary_content  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("remote backups")]
 
@@ -98,12 +98,13 @@ def test_rejected_credentials_are_not_shown_and_no_backup_is_recorded(machines, 
 
 def upload(path, size_mib, before_end=lambda: None):
     with path.upload() as file:
-        writer = Writer(file)
-        writer.begin("1.sst", bytes(32), size_mib * MIB)
-        for _ in range(size_mib):
+        writer, tables = Writer(file), []
+        for number in range(size_mib):
+            writer.begin(f"{number}.sst", os.urandom(32), MIB)
             writer.write(os.urandom(MIB))
+            tables.append(writer.end())
         before_end()
-        writer.finish(Manifest(**MANIFEST_FIELDS, files=(writer.end(),)))
+        writer.finish(Manifest(**MANIFEST_FIELDS, files=tuple(tables)))
 
 
 @pytest.mark.parametrize("size_mib", [1, 70], ids=["one request", "multipart"])

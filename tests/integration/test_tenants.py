@@ -63,6 +63,17 @@ def test_user_limited_to_a_prefix_can_delete_its_cursor(cluster):
         assert ada.cursors.list() == []
 
 
+def test_search_for_a_text_says_that_permissions_limit_it(cluster):
+    with cluster.client(namespace="ada") as admin, cluster.client("ada", namespace="ada") as ada:
+        for agent in ("a-own", "hidden"):
+            admin.put(agent, "k", "needle", reason="needle")
+        pages = list(ada.find_text("needle", history=True))
+        assert [match.agent_id for page in pages for match in page.matches] == ["a-own"] * 2
+        assert pages[-1].is_limited
+        assert not any(page.is_limited for page in ada.find_text("needle", prefix="a"))
+        assert not any(page.is_limited for page in admin.find_text("needle"))
+
+
 def test_user_cannot_take_the_op_ids_of_another(connect):
     ada, eve, client_id = connect("ada"), connect("eve"), os.urandom(16)
     ada.commit(put("ada", "k"), client_id=client_id, sequence=1).result()

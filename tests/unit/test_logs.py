@@ -1,6 +1,8 @@
 import io
 import json
 import logging
+import os
+import sys
 
 import pytest
 from statehouse_server import logs
@@ -83,3 +85,21 @@ def test_lines_below_the_level_are_dropped():
     log.info("hidden")
     log.debug("hidden")
     assert stream.getvalue() == ""
+
+
+def test_lines_are_dropped_and_counted_while_stderr_is_not_read(monkeypatch):
+    reader, writer = os.pipe()
+    with open(reader) as lines, open(writer, "w") as stderr:
+        monkeypatch.setattr(sys, "stderr", stderr)
+        logs.configure("info", "json")
+        log, count = logs.Log("test"), 300
+        for _ in range(count):
+            log.info("x" * 10_000)
+        (handler,) = logging.getLogger(logs.ROOT).handlers
+        for _ in range(kept := count - handler._dropped):
+            assert json.loads(lines.readline())["message"] == "x" * 10_000
+        monkeypatch.setattr(logs, "_FLUSH_S", 60)
+        logs.flush()
+        log.info("Again")
+        assert json.loads(lines.readline())["count"] == count - kept > 0
+        assert json.loads(lines.readline())["message"] == "Again"

@@ -1,0 +1,182 @@
+"""People log in to the console with their own tokens.
+
+The first replica is started with the admin's credentials, which it must never use.
+"""
+
+import re
+import signal
+import ssl
+from contextlib import closing
+from urllib.parse import urlencode
+
+import pytest
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._demo import RIGHT_TEXT, WRONG_TEXT, Bot, play
+
+from statehouse import Grant
+from tests.helpers.console import fields_in, running_console, text_of
+from tests.helpers.gateway import Gateway, running_gateway
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
+
+pytestmark = pytest.mark.extended
+
+EDIT = "/change?do=write&id=shared&key=k"
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory):
+    with SecureCluster(tmp_path_factory.mktemp("logins"), nodes=1, clients="both") as cluster:
+        with cluster.client() as admin:
+            admin.auth.set_user("admin", ["admin"])
+            admin.put("shared", "k", 1)
+            admin.put("salaries", "k", "a fortune")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def replicas(secure):
+    certs, (node,) = secure.directory / "certs", secure.nodes
+    tls = ssl.create_default_context(cadata=secure.credentials()["ca"])
+    options = "--tls-cert", f"{certs}/n1/node.crt", "--tls-key", f"{certs}/n1/node.key"
+    address, ca = node.client_address, str(certs / "ca.crt")
+    with (
+        running_console(address, *options, credentials=str(certs / "admin.toml")) as first,
+        running_gateway(address, "--console", *options, STATEHOUSE_CA=ca) as second,
+    ):
+        yield [Gateway(url.removesuffix("/"), tls=tls) for url in (first, second.console_url)]
+
+
+def post(console, path, cookie="", origin=None, **fields):
+    form = urlencode(fields).encode()
+    return console.request(path, form, cookie=cookie, origin=origin or console.url)
+
+
+def log_in(console, token):
+    return post(console, "/login", token=token).headers["set-cookie"].split(";")[0]
+
+
+def test_only_a_valid_token_in_the_consoles_own_form_logs_in(secure, replicas):
+    console, token = replicas[0], secure.create_user("ada", roles=["reader"])
+    for path in ("/agents", "/cluster", "/events", "/nothing", f"/agents?token={token}"):
+        for cookie in ("", "__Host-statehouse=wrong"):
+            assert console.request(path, cookie=cookie).status == 401
+    assert console.request("/static/nothing").status == 404
+    for refused, status in (
+        (post(console, "/login", token="wrong"), 401),
+        (post(console, "/login"), 401),
+        (post(console, "/login", token=token, origin="https://evil.example"), 403),
+        (post(console, "/login", token=token, origin=console.url.replace("https", "http")), 403),
+    ):
+        assert (refused.status, "set-cookie" in refused.headers) == (status, False)
+    for target, location in (
+        ("/agent?id=a%2Fb", "/agent?id=a%2Fb"),
+        ("//evil.example", "/evil.example"),
+        ("/\\evil.example", "/%5Cevil.example"),
+    ):
+        response = post(console, "/login", token=token, next=target)
+        assert (response.status, response.headers["location"]) == (303, location)
+    cookie, *attributes = response.headers["set-cookie"].split("; ")
+    assert {"HttpOnly", "SameSite=lax", "Secure"} <= set(attributes)
+    assert b"Log out" in console.request("/agents", cookie=cookie).body
+    assert "Max-Age=0" in post(console, "/logout", cookie).headers["set-cookie"]
+
+
+def test_each_user_has_their_own_permissions_and_name_on_every_replica(secure, replicas):
+    boss = log_in(replicas[0], secure.create_user("boss", roles=["reader"]))
+    clerk = secure.create_user("clerk", Grant.on("default/shared", "read", "write"))
+    clerk = log_in(replicas[1], clerk)
+    for value, console in enumerate(replicas, 2):
+        assert b"a fortune" in console.request("/key?id=salaries&key=k", cookie=boss).body
+        assert console.request("/key?id=salaries&key=k", cookie=clerk).status == 403
+        assert b"salaries" not in console.request("/agents", cookie=clerk).body
+        form = fields_in(console.request(EDIT, cookie=clerk).body.decode())
+        form |= {"value": value, "reason": "to see", "actor": "boss"}
+        assert b"may not write" in post(console, EDIT, boss, **form).body
+        assert post(console, EDIT, clerk, origin="https://evil.example", **form).status == 403
+        assert post(console, EDIT, clerk, **form).status == 303
+    with secure.client() as admin:
+        _, *edits = admin.replay("shared")
+    assert [(edit.user, edit.metadata.actor) for edit in edits] == [("clerk", "clerk")] * 2
+
+
+def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(secure, replicas):
+    console = replicas[0]
+
+    def page(cookie, path):
+        def finished():
+            response = console.request(path, cookie=cookie)
+            assert response.status == 200, path
+            return b"<progress" not in response.body and response.body.decode()
+
+        return eventually(finished)
+
+    def trace(cookie):
+        return post(console, f"/trace?id={thread}", cookie, text=WRONG_TEXT).headers["location"]
+
+    with secure.client() as admin:
+        truth = play(Bot(StatehouseSaver(admin), StatehouseStore(admin)), customers=2)
+    thread = next(iter(truth.told))
+    reader = log_in(console, secure.create_user("auditor", roles=["reader"]))
+    grants = Grant.on("default/*", "read"), Grant.on("default/store/notes", "write")
+    editor = log_in(console, secure.create_user("editor", *grants))
+
+    address = trace(reader)
+    assert "A message from mallory" in page(reader, address)
+    memory = "id=store/faq&key=:return-window"
+    for path in (
+        *(address, "/threads?where=user_id=ada", "/memories?in=notes/ada"),
+        *(f"/agent?id={thread}", f"/agent?id={thread}&raw=1", f"/key?{memory}"),
+    ):
+        # The label of each control that opens a form ends with an ellipsis.
+        controls = re.findall(r'class="(?:button|more)[^>]*>([^<]*…)<', page(reader, path))
+        assert controls == [], path
+    for path in ("/trace?", "/trace/download?", "/trace/repair?"):
+        assert console.request(address.replace("/trace?", path), cookie=editor).status == 404
+
+    address = trace(editor)
+    assert "Repair…" in page(editor, address)
+    repair = address.replace("/trace?", "/trace/repair?")
+    assert post(console, repair, reader, replacement=RIGHT_TEXT).status == 404
+    preview = post(console, repair, editor, replacement=RIGHT_TEXT).body.decode()
+    choices = dict(re.findall(r'name="(action-\d+)" value="(\w+)" checked', preview))
+    post(console, repair, editor, **fields_in(preview), **choices, reason="planted")
+    outcome = text_of(page(editor, address))
+    assert f"Repaired {len(truth.memories) - 1} memories" in outcome
+    assert "1 memory still has the text. faq/return-window" in outcome
+
+    with secure.client() as admin:
+        admin.auth.set_role("of-editor", [Grant.on(f"default/{thread}", "read")])
+    narrowed = page(editor, address)
+    assert ("head office" in narrowed, "You may not read all" in narrowed) == (False, True)
+    assert "outcome-of-repair verified" not in narrowed
+
+
+def test_revocation_ends_a_login_and_its_stream(secure, replicas):
+    token = secure.create_user("leaver", roles=["reader"])
+    cookie = log_in(replicas[0], token)
+    assert [console.request("/cluster", cookie=cookie).status for console in replicas] == [200] * 2
+    with closing(replicas[0].connect()) as connection, secure.client() as admin:
+        connection.request("GET", "/events", headers={"cookie": cookie})
+        stream = connection.getresponse()
+        assert any(line == b"data: {}\n" for line in stream)
+        admin.auth.revoke_token(token.split("_")[1])
+        admin.put("afterwards", "k", 1)
+        for console in replicas:
+            assert console.request("/cluster", cookie=cookie).status == 401
+        rest = [stream.readline() for _ in range(100)]
+        assert rest[-1] == b""
+        assert b"afterwards" not in b"".join(rest)
+
+
+def test_health_needs_no_login_and_follows_the_cluster(secure, replicas):
+    def statuses():
+        return [each.request("/v1/health", host="10.1.2.3:8600").status for each in replicas]
+
+    assert statuses() == [200, 200]
+    (node,) = secure.nodes
+    node.signal(signal.SIGKILL)
+    assert node.wait_for_exit(20)
+    eventually(lambda: statuses() == [503, 503])
+    secure.start(node)
+    eventually(lambda: statuses() == [200, 200])
