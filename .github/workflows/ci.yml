@@ -19,6 +19,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-24.04, macos-15]
+        python: ["3.11", "3.14"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
@@ -27,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: requirements-dev.lock
       - run: scripts/test
@@ -52,10 +53,35 @@ jobs:
           python -m pytest tests/unit/sdk/test_client.py tests/unit/sdk/test_async_client.py
           tests/unit/sdk/test_shared_loop.py tests/unit/console/test_formatting.py
 
-  # Everything. The chaos tests need root for network namespaces.
-  full:
+  typescript:
+    strategy:
+      fail-fast: false
+      matrix:
+        node: [20, 24]
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: ${{ matrix.node }}
+      - run: scripts/environment.py --dev
+      - run: scripts/tools/check_typescript
+
+  # One job for each part of .ci/run. The chaos tests need root for network namespaces.
+  ci:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [tests, frameworks, packaging]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
         with:
@@ -65,4 +91,4 @@ jobs:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
       # Ubuntu's chromium package is a snap, so use the browser that the runner already has.
-      - run: sudo env "PATH=$PATH" "CHROMIUM=$(command -v google-chrome)" .ci/run
+      - run: sudo env "PATH=$PATH" "CHROMIUM=$(command -v google-chrome)" .ci/run ${{ matrix.part }}

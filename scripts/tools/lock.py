@@ -20,7 +20,9 @@ COMPILE = (
     *("--universal", "--python-version=3.11", "--no-annotate"),
     *("--no-emit-package=statehouse-client", "--custom-compile-command=scripts/tools/lock.py"),
 )
+# scripts/conformance installs these pins together with the frameworks'.
 DEPLOYMENT = (
+    "--constraints=tests/frameworks/requirements.txt",
     "--group=build",
     "--group=image",
     "--generate-hashes",
