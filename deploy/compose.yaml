@@ -5,7 +5,7 @@
 #   docker compose -f deploy/compose.yaml up --build one-node
 # `certs` creates certificates in a volume, and renews them on every `up`. To add an agent,
 # give its service that volume and STATEHOUSE_CREDENTIALS as below. Clients on the host use the
-# published ports. For that, and to restore a backup, see docs/operations.md#containers.
+# published ports. For that, and to restore a backup, see docs/operations/containers.md.
 x-image: &image
   build: {context: .., dockerfile: deploy/Dockerfile}
 x-node: &node

@@ -1,5 +1,5 @@
 # Deletes idle threads every night, once you set --idle and remove `suspend`.
-# docs/operations.md#kubernetes creates the secret.
+# docs/operations/kubernetes.md creates the secret.
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: statehouse-expire}

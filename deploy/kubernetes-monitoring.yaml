@@ -1,5 +1,5 @@
 # Lets the Prometheus Operator scrape the nodes, gateways and consoles.
-# docs/operations.md#kubernetes creates the secret.
+# docs/operations/kubernetes.md creates the secret.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata: {name: statehouse}

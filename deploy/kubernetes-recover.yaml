@@ -1,5 +1,5 @@
 # Creates a single-node cluster from the only surviving volume, after the loss of a quorum.
-# docs/operations.md#kubernetes replaces SURVIVOR with the name of its pod, and has the other steps.
+# docs/operations/kubernetes.md replaces SURVIVOR with the name of its pod, and has the other steps.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: statehouse-recover}

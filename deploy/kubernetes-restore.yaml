@@ -1,4 +1,4 @@
-# Restores a backup into the volume of statehouse-0. Follow docs/operations.md#kubernetes.
+# Restores a backup into the volume of statehouse-0. Follow docs/operations/kubernetes.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 # The StatefulSet adopts the claim with this name. Keep the size the same as in kubernetes.yaml.

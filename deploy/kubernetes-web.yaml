@@ -1,4 +1,4 @@
-# The HTTP gateway and the web console. docs/operations.md#kubernetes creates their two secrets.
+# The HTTP gateway and the web console. docs/operations/kubernetes.md creates their two secrets.
 # They store nothing and have no credentials: each request acts with its own token. /v1/health fails
 # while the cluster is down, so it must not be a liveness probe.
 apiVersion: v1

@@ -1,4 +1,4 @@
-# A three-node cluster. docs/operations.md#kubernetes creates its secrets, initializes it, and covers
+# A three-node cluster. docs/operations/kubernetes.md creates its secrets, initializes it, and covers
 # backups, upgrades, lost volumes and restores. Set your image and volume size below.
 apiVersion: v1
 kind: Service

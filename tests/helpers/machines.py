@@ -15,7 +15,7 @@ from tests.helpers import markdown
 from tests.helpers.platforms import IS_LINUX
 from tests.helpers.waiting import eventually
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/operations.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/operations"
 
 # Start each node in the background and wait until it is up, as an operator would.
 START_WRAPPER = """
@@ -38,9 +38,16 @@ data_dir = "{data}"
 """
 
 
+def text_after(words):
+    """Return the rest of the page after these words, which occur once in the operations guide."""
+    pages = (page.read_text("utf-8") for page in GUIDE.glob("*.md"))
+    [text] = (rest for page in pages for rest in page.split(words)[1:])
+    return text
+
+
 def section(heading):
     """Return the snippets under a heading of the operations guide."""
-    body = PAGE.read_text("utf-8").partition(f"\n## {heading}\n")[2]
+    body = text_after(f"# {heading}\n")
     return markdown.snippets(heading, re.split(r"^## ", body, flags=re.MULTILINE)[0])
 
 

@@ -12,7 +12,7 @@ import pytest
 from tests.chaos import sandbox
 from tests.chaos.network import address
 from tests.helpers import markdown
-from tests.helpers.machines import PAGE
+from tests.helpers.machines import text_after
 from tests.helpers.prerequisites import skip_if
 from tests.unit.deploy.stand_ins import packages
 from tests.unit.deploy.stand_ins.ssh import HOSTS
@@ -30,8 +30,7 @@ COMPOSE = "docker compose -f deploy/compose.yaml"
 
 def guide(lead_in: str) -> str:
     """Return the first code block after these words of the operations guide."""
-    _, text = PAGE.read_text("utf-8").split(lead_in)
-    return markdown.snippets(PAGE.name, text)[0].code
+    return markdown.snippets(lead_in, text_after(lead_in))[0].code
 
 
 @pytest.fixture
