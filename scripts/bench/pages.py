@@ -1,7 +1,7 @@
 """Fills the generated blocks of the docs from the saved results.
 
 A block starts with `<!-- results: NAME -->`, where NAME is a section or one of the summaries:
-`headline`, `targets`, `losses`, `wins`, `sizing` and `environment`.
+`headline`, `readme`, `targets`, `losses`, `wins`, `sizing`, `throughput` and `environment`.
 """
 
 import re
@@ -28,6 +28,13 @@ HEADLINE: Final = (
     ("Embedded: (commit|get) latency, p50", "SQLite"),
 )
 """The rows that open the main page, as patterns, and the peer that each is compared with."""
+README: Final = (
+    ("Support agent, 1 ms round trip: a turn", "PostgreSQL with standbys"),
+    ("Support agent, 1 ms round trip: a turn", "PostgreSQL"),
+    ("Conversation of 200 turns: a turn, (warm|cold) saver", "PostgreSQL"),
+    ("Chat of .*: storage per node", "PostgreSQL"),
+)
+SELECTIONS: Final = {"headline": HEADLINE, "readme": README}
 
 
 def results_file(root: Path, section: str) -> Path:
@@ -39,7 +46,8 @@ def outdated(root: Path) -> dict[Path, str]:
     """Return the correct text of each page that does not match the saved results."""
     docs = root / "docs"
     files = sorted(results_file(root, "any").parent.glob("*.json"))
-    texts = {page: page.read_text("utf-8") for page in sorted(docs.rglob("*.md"))}
+    pages = sorted([*root.glob("*.md"), *docs.rglob("*.md")])
+    texts = {page: page.read_text("utf-8") for page in pages}
     # The summaries follow the order in which the main page shows the sections.
     order = [match[2] for match in BLOCK.finditer(texts[docs / "performance.md"])]
     files.sort(key=lambda file: order.index(file.stem) if file.stem in order else len(order))
@@ -60,10 +68,10 @@ def update(root: Path) -> None:
 
 def _block(name: str, reports: Mapping[str, Report]) -> str:
     rows = [row for report in reports.values() for row in report.rows]
-    if name == "headline":
+    if name in SELECTIONS:
         return tables.headline(
             (row, peer)
-            for pattern, peer in HEADLINE
+            for pattern, peer in SELECTIONS[name]
             for row in rows
             if re.fullmatch(pattern, row.name) and peer in row.peers
         )
@@ -78,6 +86,8 @@ def _block(name: str, reports: Mapping[str, Report]) -> str:
         return tables.caveats(peer_reports) + tables.comparisons(rows, wins=name == "wins")
     if name == "sizing":
         return sizing.figures(reports)
+    if name == "throughput":
+        return sizing.throughput(reports)
     if name == "environment":
         return tables.environment(reports)
     return tables.section(reports[name]) if name in reports else "Not measured."

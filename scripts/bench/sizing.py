@@ -1,4 +1,4 @@
-"""Derives the sizing figures of docs/capacity.md from the saved results of other sections."""
+"""Derives the sizing figures of docs/capacity.md and docs/production.md from the saved results."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -23,27 +23,36 @@ def figures(reports: Mapping[str, Report]) -> str:
     return "\n".join(lines) or "Not measured."
 
 
+def throughput(reports: Mapping[str, Report]) -> str:
+    """Return a paragraph on how many turns of a support agent a cluster serves."""
+    return _support_turn(reports["turn"]) if "turn" in reports else "Not measured."
+
+
+def _support_turn(report: Report) -> str:
+    [row] = _rows(report, "Leader CPU per create_agent turn, one at a time")
+    cost_ms = median(row.values)
+    rate = _CPU_BUDGET_MS / cost_ms
+    caveat = f" These results are {report.caveat}." if report.caveat else ""
+    return (
+        "A turn of `create_agent` with a tool, summaries and memories costs the leader "
+        f"{cost_ms:.1f} ms of CPU time. Half a core then serves **{rate:.0f} turns per second**, "
+        f"or **{_rounded(rate * _TURN_INTERVAL_S)} active conversations** that each take a turn "
+        f"every {_TURN_INTERVAL_S} s.{caveat}"
+    )
+
+
 def _turns(report: Report) -> Iterator[str]:
+    yield _support_turn(report)
     costs_ms = [median(row.values) for row in _rows(report, "Leader CPU per LangGraph turn.*")]
     low_ms, high_ms = min(costs_ms), max(costs_ms)
     rates = _CPU_BUDGET_MS / high_ms, _CPU_BUDGET_MS / low_ms
     yield (
-        f"A LangGraph turn costs the leader {low_ms:.1f} to {high_ms:.1f} ms of CPU time. "
-        "Concurrent turns share work, and cost less."
-    )
-    yield (
+        f"A turn of a graph without middleware or memories costs {low_ms:.1f} to {high_ms:.1f} ms. "
+        "Concurrent turns share work, and cost less. "
         f"By extrapolation, half a core serves **{_range(*rates)} turns per second**, or "
         f"**{_range(*(rate * _TURN_INTERVAL_S for rate in rates))} agents** that each take a turn "
         f"every {_TURN_INTERVAL_S} s."
     )
-    for row in report.rows:
-        if row.name.startswith("Leader CPU per create_agent turn"):
-            cost_ms = median(row.values)
-            yield (
-                "A turn of `create_agent` with a tool, summaries and memories has more "
-                f"commits and reads. It costs **{cost_ms:.1f} ms**, so half a core serves "
-                f"**{_CPU_BUDGET_MS / cost_ms:.0f} turns per second**."
-            )
 
 
 def _watches(report: Report) -> Iterator[str]:
@@ -69,5 +78,9 @@ def _rows(report: Report, pattern: str) -> list[Row]:
 
 
 def _range(low: float, high: float) -> str:
+    return f"{_rounded(low)} to {_rounded(high)}"
+
+
+def _rounded(value: float) -> str:
     """Format with two significant digits."""
-    return " to ".join(f"{float(f'{value:.2g}'):,.0f}" for value in (low, high))
+    return f"{float(f'{value:.2g}'):,.0f}"

@@ -25,10 +25,12 @@ def test_figures_are_derived_from_the_results():
     )
     for figure in ("42 to 120 turns per second", "830 to 2,500 agents", "uses 11% of", "7.5 kB"):
         assert figure in text
-    assert "**25.0 ms**, so half a core serves **20 turns per second**" in text
+    throughput = sizing.throughput({"turn": report(turn_results)})
+    assert "**20 turns per second**, or **400 active conversations**" in throughput
+    assert text.startswith(f"- {throughput}\n")
 
 
 def test_missing_results_are_not_hidden():
-    assert sizing.figures({}) == "Not measured."
+    assert sizing.figures({}) == sizing.throughput({}) == "Not measured."
     with pytest.raises(LookupError, match="Leader CPU"):
         sizing.figures({"turn": report({"A renamed row": 1.0})})
