@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from statehouse.integrations.langgraph import StatehouseStore
 
 from statehouse import Statehouse
 from tests.helpers import markdown
@@ -30,15 +31,19 @@ def test_the_langgraph_line_of_the_readme_works(tmp_path):
     script = f"""
 from langgraph.graph import START, MessagesState, StateGraph
 graph = StateGraph(MessagesState)
-graph.add_node("answer", lambda state: {{"messages": [("ai", "North.")]}})
+def answer(state, store):
+    store.put(("notes",), "length", {{"messages": len(state["messages"])}})
+    return {{"messages": [("ai", "North.")]}}
+graph.add_node(answer)
 graph.add_edge(START, "answer")
 {line}
-state = app.invoke({{"messages": ["Water?"]}}, {{"configurable": {{"thread_id": "scout"}}}})
-print(len(state["messages"]))
+print(len(app.get_state(config).values["messages"]))
 """
     command = [sys.executable, "-P", "-c", script]
     lengths = [int(subprocess.check_output(command, cwd=tmp_path)) for _ in range(2)]
     assert lengths == [2, 4]
+    with Statehouse(str(tmp_path / "agent-data")) as client:
+        assert StatehouseStore(client).get(("notes",), "length").value == {"messages": 3}
 
 
 @pytest.mark.usefixtures("commands")
