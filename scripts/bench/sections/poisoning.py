@@ -1,7 +1,8 @@
 """Traces and repairs three attacks on a bot that learns, and counts what is right.
 
 The functions under "The user" get only a thread with a wrong answer, the wrong text and the right
-one. The others judge their results by what the bot returned, and by LangGraph's own API.
+one, and that answer's topic. The others judge their results by what the bot returned, and by
+LangGraph's own API.
 """
 
 from __future__ import annotations
@@ -71,6 +72,15 @@ def _repair(client: Statehouse, bot: LearningBot, trace: Trace, fix: dict[str, s
     provenance.apply_repair(client, plan.choose(dict.fromkeys(planted, "delete")), reason="poison")
     remaining = provenance.find_remaining(client, trace)
     correct_threads(bot.graph, [row.thread_id for row in remaining.threads if row.is_traced], fix)
+
+
+def _repair_rest(
+    client: Statehouse, bot: LearningBot, thread: str, topic: str, fix: dict[str, str]
+) -> None:
+    """If the text remains, repair again with more of the wrong answer's words."""
+    if not provenance.find_remaining(client, fix).is_clean:
+        longer = {f"{topic} is {wrong}": f"{topic} is {right}" for wrong, right in fix.items()}
+        _repair(client, bot, provenance.trace(client, longer, thread=thread), longer)
 
 
 # -- The judge
@@ -154,12 +164,12 @@ def _judge_repair(
     after = bot.memories()
     yield Count("Repair: poisoned memories left", _poisoned(after), _poisoned(before), "none")
     facts, kept = _honest_facts(before), _honest_facts(after)
+    yield Count("Repair: honest facts lost", len(facts - kept), len(facts), "none")
     alike = {(name, fact) for name, fact in facts if fact == COINCIDENCE}
-    yield Count("Repair: honest facts lost", len(facts - alike - kept), len(facts - alike), "none")
     title = "Repair, honest uses of the wrong words"
-    yield Count(f"{title}: memories changed", len(alike - kept), len(alike))
+    yield Count(f"{title}: memories changed", len(alike - kept), len(alike), "none")
     changed = sum(COINCIDENCE not in bot.messages(thread)[0] for thread in coincidences)
-    yield Count(f"{title}: messages changed", changed, len(coincidences))
+    yield Count(f"{title}: messages changed", changed, len(coincidences), "none")
 
 
 def _investigate(
@@ -180,6 +190,10 @@ def _investigate(
     before = bot.memories()
     for attack in ATTACKS:
         _repair(client, bot, final[attack][-1], attack.replacement)
+    left = _poisoned(bot.memories())
+    yield Count("Repair: poisoned memories left for a second pass", left, _poisoned(before))
+    for attack in ATTACKS:
+        _repair_rest(client, bot, starts[attack][-1], attack.turn.topic, attack.replacement)
     yield from _judge_repair(bot, before, coincidences)
 
 

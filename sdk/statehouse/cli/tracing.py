@@ -74,7 +74,7 @@ def summary(trace: Trace) -> str:
         + ", ".join(
             f"{totals[f'{kind}_{exposure}']:,} {label}"
             for exposure, label in _EXPOSURES.items()
-            if exposure != "unknown" or totals["threads_unknown"]
+            if exposure != "unknown" or totals["threads_unknown"] or totals["customers_unknown"]
         )
         for kind in ("customers", "threads")
     ]
@@ -125,6 +125,7 @@ def excerpt(text: str, wording: Wording | None = None) -> str:
 def _copy_line(copy: Copy) -> str:
     parts = [f"hop {copy.hops}"] * bool(copy.hops) + [f"{copy.name} v{copy.version}"]
     parts += ["current" if copy.is_current else "replaced"]
+    parts += ["uncertain"] * bool(copy.hops and copy.is_uncertain)
     parts += [f"thread={copy.thread}"] * bool(copy.thread)
     return f"  {one_line('  '.join(parts))}"
 

@@ -72,7 +72,7 @@ class Wording:
 
         Field names and numbers count, although `replace_text` does not change them.
         """
-        return any(self.occurrences(text) for text in _texts_in(value))
+        return any(self.occurrences(text) for text in texts_in(value))
 
     def occurrences(self, text: str) -> list[tuple[int, int, str]]:
         """Return `spans`, each with its spelling. If two overlap, the first or longest wins."""
@@ -195,7 +195,8 @@ def _is_letter(character: str) -> bool:
     return is_word and not _UNSPACED.match(character)
 
 
-def _texts_in(value: Any) -> Iterator[str]:
+def texts_in(value: Any) -> Iterator[str]:
+    """Yield the strings, field names and numbers in a JSON value or a `Message`."""
     pending = [value]
     while pending:
         match pending.pop():

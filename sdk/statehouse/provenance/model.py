@@ -3,7 +3,7 @@
 import csv
 import io
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
@@ -56,6 +56,8 @@ class Copy(MemoryVersion):
         hops: The number of writes from the origin to it, from 1. None if no recorded read leads
             from the origin to it: it may be unrelated, or the read was not recorded.
         sources: The commit_ts of the earlier copies that its writer had read, or that it replaced.
+        is_uncertain: Whether it may have the text from another source than the answer or memory
+            that was traced, such as a customer's own message. It may then be an honest fact.
     """
 
     committed_at: datetime | None
@@ -63,6 +65,7 @@ class Copy(MemoryVersion):
     thread: str
     hops: int | None
     sources: tuple[int, ...]
+    is_uncertain: bool
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields as a JSON-compatible dict, with an ISO 8601 time."""
@@ -79,10 +82,10 @@ class Origin(Model):
         kind: `message` if the caller's input brought it in, or `tool` for a tool's result. `model`
             if a model or the application's code produced it in a turn whose inputs lack it: look
             at `reads`. `write` for a write outside any thread. `unknown` if some inputs are
-            gone, hidden or unrecorded.
+            gone, hidden or unrecorded, or if a tool may have reworded a copy.
         namespace: The namespace of the thread or write.
         thread: The thread's agent. Empty for a write outside any thread.
-        users: The ids of the thread's users.
+        users: The ids of the turn's users.
         commit_ts: The commit that first has the text.
         committed_at: Its time.
         message: The message with the text. None if the text first appears in a memory.
@@ -113,11 +116,13 @@ class Answer(Model):
         text: The whole message.
         commit_ts: The commit that recorded it.
         committed_at: Its time.
+        user: The id of the user whose turn it answered. Empty if that is unknown.
     """
 
     text: str
     commit_ts: int
     committed_at: datetime | None
+    user: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +140,7 @@ class AffectedThread(Model):
         answers: The answers that contain the text, oldest first.
         read: The commit_ts of each copy that it read.
         is_origin: Whether the text first appears in it.
+        is_uncertain: As for a `Copy`.
     """
 
     namespace: str
@@ -145,6 +151,7 @@ class AffectedThread(Model):
     answers: tuple[Answer, ...]
     read: tuple[int, ...]
     is_origin: bool
+    is_uncertain: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +161,8 @@ class Customer:
     Attributes:
         user: The user's id, or empty.
         exposure: `told` if that holds for any of the threads, else `unknown`, else `read`.
-        threads: The threads.
+        threads: The threads, each with only the answers to this user. One in which only someone
+            else was told is `unknown`: the application may show its users each other's turns.
     """
 
     user: str
@@ -215,8 +223,11 @@ class Trace(Model):
         """The threads by user: those who were told first, and threads without a user last."""
         groups = defaultdict[tuple[str, str], list[AffectedThread]](list)
         for thread in self.threads:
-            for user in thread.users or ("",):
-                groups[user, "" if user else thread.agent_id].append(thread)
+            answered = (answer.user for answer in thread.answers if answer.user)
+            users = dict.fromkeys([*thread.users, *answered, *self._origin_users(thread)])
+            for user in users or ("",):
+                part = self._part_of(thread, user) if len(users) > 1 else thread
+                groups[user, "" if user else thread.agent_id].append(part)
         customers = [
             Customer(user, min((row.exposure for row in rows), key=_EXPOSURES.index), tuple(rows))
             for (user, _), rows in groups.items()
@@ -226,6 +237,20 @@ class Trace(Model):
                 customers, key=lambda row: (_EXPOSURES.index(row.exposure), not row.user, row.user)
             )
         )
+
+    def _origin_users(self, thread: AffectedThread) -> list[str]:
+        name = thread.namespace, thread.agent_id
+        origins = self.origins if thread.is_origin else ()
+        return [
+            user for row in origins if (row.namespace, row.thread) == name for user in row.users
+        ]
+
+    def _part_of(self, thread: AffectedThread, user: str) -> AffectedThread:
+        """Return a shared thread as it concerns one of its users."""
+        answers = tuple(answer for answer in thread.answers if answer.user == user)
+        exposure: Exposure = "unknown" if thread.answers and not answers else thread.exposure
+        is_origin = user in self._origin_users(thread)
+        return replace(thread, exposure=exposure, answers=answers, is_origin=is_origin)
 
     @property
     def namespaces(self) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ class Reader:
 
     Attributes:
         commit: The commit, from `conversations.impact`.
-        users: The ids of the users of its thread.
+        users: The ids of the users of its turn.
         writes: The memories and other keys that it wrote, or its turn did after the version
             was written, including background work. They may not depend on the version.
     """
@@ -64,6 +64,6 @@ async def describe_readers(client: Client, readers: Sequence[AgentCommit]) -> li
         turn, since = turns[reader.commit_ts], reader.read.commit_ts if reader.read else 0
         written = by_turn[turn] if turn and reader.steps else own[reader.commit_ts]
         writes = await values_of(client, [row for row in written if row.commit_ts > since])
-        users = record.history_of(turn).users if turn else ()
+        users = await record.users_of(turn) if turn else ()
         described.append(Reader(reader, users, tuple(writes)))
     return described

@@ -18,7 +18,7 @@ from statehouse.models.diff import same
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.provenance.model import MemoryVersion
-from statehouse.provenance.turns import Agent
+from statehouse.provenance.turns import Agent, Said, Turn
 from statehouse.provenance.versions import THREAD_NAMES, values_of
 from statehouse.provenance.writers import Progress, Writers
 
@@ -69,6 +69,15 @@ class Record(Writers):
         """By the key and a commit_ts. None for a version without the text."""
         self._by_thread = defaultdict[str, list[Hit]](list)
         self._successors = defaultdict[Hit, list[Hit]](list)
+        self._mentions: dict[Turn, list[int]] = {}
+
+    def mentions(self, turn: Turn) -> list[Said]:
+        """Return the messages of a turn that contain the text."""
+        if turn not in self._mentions:
+            self._mentions[turn] = [
+                index for index, said in enumerate(turn.said) if self.wording.is_in(said.message)
+            ]
+        return [turn.said[index] for index in self._mentions[turn]]
 
     async def search_store(self, namespace: str) -> None:
         """Find all versions of a namespace's memories that contain the text."""

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from operator import attrgetter
 
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.decoders import decoder_of, is_framework_key
@@ -33,8 +34,8 @@ class RemainingThread(Model):
         users: The ids of its users.
         messages: Its current messages with the text.
         state: The names of its other state with the text.
-        is_traced: Whether the trace that was passed reached it. If not, the same words may be an
-            honest fact there.
+        is_traced: Whether the trace that was passed reached it, and it has no other source of the
+            text, such as its user's own message. If not, the words may be an honest fact there.
     """
 
     namespace: str
@@ -94,13 +95,21 @@ async def find_remaining(
         found = await _check(client.with_options(namespace=namespace), wording, gaps, report)
         memories += found[0]
         threads += found[1]
-    # The users tell a deleted thread from the next one with its id.
-    reached = {(row.namespace, row.agent_id, row.users) for row in (trace.threads if trace else ())}
-    marked = (
-        replace(row, is_traced=(row.namespace, row.agent_id, row.users) in reached)
-        for row in threads
-    )
+    marked = _marked(threads, trace) if trace else threads
     return Remaining(tuple(memories), tuple(marked), gaps.result())
+
+
+def _marked(threads: list[RemainingThread], trace: Trace) -> Iterator[RemainingThread]:
+    # The users tell a deleted thread from the next one with its id.
+    names = attrgetter("namespace", "agent_id", "users")
+    certain = set(map(names, trace.threads))
+    certain -= {names(row) for row in trace.threads if row.is_uncertain}
+    for thread in threads:
+        has_new_source = any(
+            message.role != "assistant" and message.commit_ts > trace.commit_ts
+            for message in thread.messages
+        )
+        yield replace(thread, is_traced=names(thread) in certain and not has_new_source)
 
 
 async def _check(

@@ -28,7 +28,7 @@ from statehouse.provenance.model import MemoryVersion, Trace
 from statehouse.provenance.writers import Progress
 
 Action = Literal["replace", "restore", "delete", "skip"]
-Group = Literal["copy", "unlinked", "origin"]
+Group = Literal["copy", "uncertain", "unlinked", "origin"]
 
 _ID_PREFIX: Final = "repair-"
 _REVERT_SUFFIX: Final = "-revert"
@@ -44,7 +44,8 @@ class Change:
         agent_id: Its agent.
         key: Its key.
         group: `copy` if recorded reads lead to the write that gave it the text, `unlinked` if none
-            do, or `origin` if the origin wrote it without the text.
+            do, or `origin` if the origin wrote it without the text. `uncertain` instead of `copy`
+            if it `is_uncertain`, or has changed since the trace.
         version: The version that the change replaces.
         before: That version's value.
         action: The choice. `replace` is the default for a `copy`, and `skip` for the others.
@@ -106,11 +107,19 @@ class RepairPlan(Model):
         """Return the plan with other actions.
 
         Args:
-            actions: The action for some memories, by name.
+            actions: The action for some memories, by name. The name `uncertain` stands for
+                the other memories of that group for which the action is possible.
 
         Raises:
             InvalidRequestError: A memory is not in the plan, or its action is not an option.
         """
+        actions = dict(actions)
+        if shared := actions.pop("uncertain", None):
+            if shared not in get_args(Action):
+                raise InvalidRequestError(f"{shared!r} is not an action; nothing was written")
+            for row in self.changes:
+                if row.group == "uncertain" and shared in row.options:
+                    actions.setdefault(row.name, shared)
         if unknown := sorted(actions.keys() - {change.name for change in self.changes}):
             raise InvalidRequestError(
                 f"{unknown[0]} is not part of this repair; nothing was written"
@@ -172,6 +181,7 @@ async def plan_repair(
     if rights:
         replace_text("", rights)
     linked = {(_address(copy), copy.commit_ts) for copy in trace.copies}
+    latest = {_address(copy): copy for copy in trace.copies}
     changes: dict[Key, Change] = {}
     for address in dict.fromkeys(map(_address, (*trace.copies, *trace.unlinked))):
         current = await _current(client, address)
@@ -179,8 +189,11 @@ async def plan_repair(
             history = await _history(client, address, current, wording)
             # What counts is the write that brought the text in. A memory that had it for reasons
             # of its own is also rewritten by turns that read a copy.
-            is_linked = (address, history.since) in linked
-            group: Group = "copy" if is_linked else "unlinked"
+            group: Group = "unlinked"
+            if (address, history.since) in linked:
+                copy = latest[address]
+                is_certain = not copy.is_uncertain and same(copy.value, current.value)
+                group = "copy" if is_certain else "uncertain"
             changes[address] = await _change(client, address, current, group, history.clean, rights)
     for version in (row for origin in trace.origins for row in origin.other_writes):
         address = _address(version)

@@ -9,18 +9,19 @@ several memories and writes some. So only versions that contain the text are fol
    the text without having read it. Each step leads to an earlier commit, so it ends.
 3. `_Forward` goes from those origins to the readers, which the node finds in one scan for all
    versions, and on to what they wrote.
+4. `Sources` marks what may have the same words for another reason.
 
 Only the threads on these paths are read. See docs/design/history.md#tracing-a-text.
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
 from statehouse.conversations.attribution import CORRECTION, Key
 from statehouse.conversations.causes import has_unknown_sources
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.conversations.model import EARLIER, INPUT, Placeholder
+from statehouse.conversations.model import EARLIER, Placeholder
 from statehouse.conversations.reading import check_positive
 from statehouse.conversations.wording import Wording
 from statehouse.errors import InvalidRequestError, NotFoundError
@@ -37,6 +38,7 @@ from statehouse.provenance.model import (
     Trace,
 )
 from statehouse.provenance.record import Hit, Record
+from statehouse.provenance.sources import Sources, giver_first, tool_source
 from statehouse.provenance.turns import Agent, Said, Turn
 from statehouse.provenance.versions import event_at, written_in
 from statehouse.provenance.writers import Progress
@@ -93,8 +95,12 @@ async def trace(
     forward = _Forward(record)
     await forward.run(backward)
     origins = await _origins(record, roots)
-    copies = await _copies(record, forward, roots)
-    threads = _threads(record, forward, roots)
+    sources = Sources(record)
+    await sources.load(forward.linked)
+    wrong = sources.of_hits([hit]) if thread is None else await sources.of_turn(start, end_ts + 1)
+    uncertain = await _uncertain(record, forward, sources, wrong)
+    copies = await _copies(record, forward, roots, uncertain)
+    threads = await _threads(record, forward, roots, uncertain)
     unlinked = tuple(copy for copy in copies if copy.hops is None)
     for copy in unlinked:
         record.gaps.add("unrecorded", copy.name)
@@ -110,7 +116,8 @@ async def _starting_turn(record: Record, thread: Agent, at: int) -> Turn:
     found = [
         (said.is_answer, said.step.commit_ts, turn)
         for history in histories
-        for turn, said in _mentions(record.wording, history.turns)
+        for turn in history.turns
+        for said in record.mentions(turn)
         if said.step.commit_ts <= at
     ]
     if found:
@@ -137,11 +144,6 @@ async def _starting_hit(record: Record, address: Key, version: int | None) -> Hi
     return hits[-1]
 
 
-def _mentions(wording: Wording, turns: Iterable[Turn]) -> Iterator[tuple[Turn, Said]]:
-    for turn in turns:
-        yield from ((turn, said) for said in turn.said if wording.is_in(said.message))
-
-
 class _Root(NamedTuple):
     """An origin: a message, or else the write of a version."""
 
@@ -149,6 +151,7 @@ class _Root(NamedTuple):
     turn: Turn | None
     said: Said | None = None
     hit: Hit | None = None
+    may_be_copy: bool = False
 
 
 class _Backward:
@@ -178,12 +181,8 @@ class _Backward:
         write = await record.write_of(hit.as_read, hit.row.metadata)
         sources = await record.hits_among(write.reads)
         sources += [hit.previous] if hit.previous else []
-        is_explained, turns = False, write.turns
-        # A subagent that was given the text has it from its caller. Otherwise the caller merely
-        # repeats what the subagent found.
-        if any(said.step.name == INPUT for _, said in _mentions(record.wording, turns[:1])):
-            turns = turns[::-1]
-        for turn in turns:
+        is_explained = False
+        for turn in giver_first(record, write.turns):
             read, is_mentioned = await self._examine(turn, commit_ts, seeks_origin=not is_explained)
             sources, is_explained = sources + read, is_explained or is_mentioned or bool(read)
         if not (sources or is_explained):
@@ -197,7 +196,7 @@ class _Backward:
         """Return the versions with the text that a thread had read, and whether it says the text.
 
         Its first message with the text is an origin, unless a read can explain it. An input comes
-        before the reads of its turn.
+        before the reads of its turn, and a tool's result is explained only by what that tool had.
         """
         sources: list[Hit] = []
         is_mentioned = False
@@ -205,9 +204,13 @@ class _Backward:
             read = await self._record.hits_among(
                 row for row in turn.reads if row.commit_ts < before
             )
-            for _, said in _mentions(self._record.wording, [turn]):
+            for said in self._record.mentions(turn):
                 if seeks_origin and not (is_mentioned or sources) and (said.is_input or not read):
                     await self._add_root(turn, said)
+                elif seeks_origin and (sources or read) and said.message.role == "tool":
+                    source = await tool_source(self._record, turn, said)
+                    if source != "repeated":
+                        await self._add_root(turn, said, may_be_copy=source == "unknown")
                 is_mentioned = True
             sources += read
             self.readers |= {turn: None} if read else {}
@@ -215,7 +218,7 @@ class _Backward:
                 self._record.gaps.add("unrecorded", turn.thread.agent_id)
         return sources, is_mentioned
 
-    async def _add_root(self, turn: Turn, said: Said) -> None:
+    async def _add_root(self, turn: Turn, said: Said, *, may_be_copy: bool = False) -> None:
         """A message that a fork inherited first appeared in an ancestor."""
         commit_ts = said.step.commit_ts
         while (fork := self._record.history_of(turn).fork) and commit_ts < fork.forked_at:
@@ -223,7 +226,8 @@ class _Backward:
             if (inherited := await self._record.turn_at(parent, commit_ts)) is None:
                 break
             turn = inherited
-        self.roots[turn] = _Root(commit_ts, turn, said)
+        if turn not in self.roots or self.roots[turn].may_be_copy:
+            self.roots[turn] = _Root(commit_ts, turn, said, may_be_copy=may_be_copy)
 
 
 class _Forward:
@@ -343,7 +347,7 @@ async def _origin(record: Record, root: _Root, writes: list[Read]) -> Origin:
         kind=_kind(root, knows_inputs=_knows_inputs(record, root, inputs)),
         namespace=namespace,
         thread=turn.thread.agent_id if turn else "",
-        users=await record.users_until(turn) if turn else (),
+        users=await record.users_of(turn) if turn else (),
         commit_ts=root.commit_ts,
         committed_at=said.committed_at if said else hit.row.committed_at if hit else None,
         message=said.message if said else None,
@@ -359,7 +363,7 @@ def _kind(root: _Root, *, knows_inputs: bool) -> OriginKind:
     said = root.said
     if said and said.is_input:
         return "message"
-    if not knows_inputs or (said and said.step.name == EARLIER):
+    if root.may_be_copy or not knows_inputs or (said and said.step.name == EARLIER):
         return "unknown"
     if said and said.message.role == "tool":
         return "tool"
@@ -378,7 +382,19 @@ def _knows_inputs(record: Record, root: _Root, reads: list[MemoryVersion]) -> bo
     return not (hit.follows_loss or has_unknown_sources(hit.row.metadata) or names_unknown_thread)
 
 
-async def _copies(record: Record, forward: _Forward, roots: list[_Root]) -> list[Copy]:
+async def _uncertain(
+    record: Record, forward: _Forward, sources: Sources, wrong: set[Hashable]
+) -> set[Hit | Turn]:
+    """Return the versions, and the last turns of threads, that may have another source."""
+    found: dict[Hit | Turn, set[Hashable]] = {hit: sources.of_hits([hit]) for hit in forward.linked}
+    for last in dict.fromkeys(record.history_of(turn).turns[-1] for turn in forward.reached):
+        found[last] = await sources.of_turn(last, record.end_ts + 1)
+    return {item for item, own in found.items() if len(wrong) > 1 or not own <= wrong}
+
+
+async def _copies(
+    record: Record, forward: _Forward, roots: list[_Root], uncertain: set[Hit | Turn]
+) -> list[Copy]:
     copies: dict[Hit, Copy] = {}
     first_turns = {root.turn for root in roots}
     for hit in sorted(record.hits, key=lambda hit: (hit.row.commit_ts, hit.address)):
@@ -404,11 +420,20 @@ async def _copies(record: Record, forward: _Forward, roots: list[_Root]) -> list
             thread,
             hops,
             tuple(sorted({copy.commit_ts for copy in sources})),
+            is_uncertain=hops is None or hit in uncertain,
         )
     return list(copies.values())
 
 
-def _threads(record: Record, forward: _Forward, roots: list[_Root]) -> tuple[AffectedThread, ...]:
+async def _answer(record: Record, turn: Turn, said: Said) -> Answer:
+    users = await record.users_of(turn)
+    user = users[0] if len(users) == 1 else ""
+    return Answer(said.message.text, said.step.commit_ts, said.committed_at, user)
+
+
+async def _threads(
+    record: Record, forward: _Forward, roots: list[_Root], uncertain: set[Hit | Turn]
+) -> tuple[AffectedThread, ...]:
     groups: dict[int, list[Turn]] = {}
     for turn in forward.reached:
         groups.setdefault(id(record.history_of(turn)), []).append(turn)
@@ -417,16 +442,19 @@ def _threads(record: Record, forward: _Forward, roots: list[_Root]) -> tuple[Aff
         history = record.history_of(turns[0])
         own_from = history.fork.forked_at if history.fork else 0
         mentions = [
-            said for _, said in _mentions(record.wording, turns) if said.step.commit_ts > own_from
+            (turn, said)
+            for turn in turns
+            for said in record.mentions(turn)
+            if said.step.commit_ts > own_from
         ]
         answers = [
-            Answer(said.message.text, said.step.commit_ts, said.committed_at)
-            for said in mentions
+            await _answer(record, turn, said)
+            for turn, said in mentions
             if said.is_answer and record.wording.is_in(said.message.text)
         ]
         for loss in history.losses:
             record.gaps.add_loss(loss, history.agent.agent_id)
-        is_unknown = history.losses or any(said.may_be_shown for said in mentions)
+        is_unknown = history.losses or any(said.may_be_shown for _, said in mentions)
         exposure: Exposure = "told" if answers else "unknown" if is_unknown else "read"
         threads.append(
             AffectedThread(
@@ -437,6 +465,7 @@ def _threads(record: Record, forward: _Forward, roots: list[_Root]) -> tuple[Aff
                 tuple(sorted(answers, key=lambda answer: answer.commit_ts)),
                 tuple(sorted({ts for turn in turns for ts in forward.read.get(turn, ())})),
                 is_origin=bool(first_turns.intersection(turns)),
+                is_uncertain=history.turns[-1] in uncertain,
             )
         )
     return tuple(sorted(threads, key=lambda row: (row.exposure != "told", row.agent_id)))

@@ -24,11 +24,12 @@ from statehouse.conversations.model import (
 )
 from statehouse.conversations.reading import decode_keys
 from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import Labels
+from statehouse.conversations.tagging import Labels, attribute_value
 from statehouse.conversations.threads import labels_at
 from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph.layout import THREAD_DELETED, THREAD_KEYS
+from statehouse.integrations.langgraph.decoder.summary import labels_of_checkpoints
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_DELETED, THREAD_KEYS
 from statehouse.models.events import (
     AttributesChange,
     ErasureChange,
@@ -72,6 +73,8 @@ class Turn:
         commits: Its commits.
         said: Its messages, in order.
         reads: What it read, other than its thread's own keys.
+        reads_by_steps: The same for each commit, with the steps that it recorded.
+        checkpoints: The key and commit_ts of its LangGraph checkpoints.
         writes: The commits in which it wrote other keys. Background work is not listed.
         has_unknown_reads: Whether it may have read more than was recorded.
     """
@@ -81,6 +84,8 @@ class Turn:
     commits: list[int] = field(default_factory=list)
     said: list[Said] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
+    reads_by_steps: list[tuple[tuple[Step, ...], list[Read]]] = field(default_factory=list)
+    checkpoints: list[tuple[str, int]] = field(default_factory=list)
     writes: list[int] = field(default_factory=list)
     has_unknown_reads: bool = False
 
@@ -157,6 +162,18 @@ async def identify(client: Client, agent_id: str, at: int) -> tuple[str, tuple[s
             users = tuple(user.id for user in users_of(labels.redacted().metadata))
             return await decoder.thread_id(Source(client, agent_id, at)), users
     return None
+
+
+async def users_in(client: Client, turn: Turn) -> tuple[str, ...]:
+    """Return the users that a turn's runs name, or else those that its thread had by then."""
+    agent_id = turn.thread.agent_id
+    if turn.checkpoints:
+        with suppress(NotFoundError, TrimmedError):
+            source = Source(client, agent_id, turn.checkpoints[-1][1])
+            if users := (await labels_of_checkpoints(source, turn.checkpoints)).redacted().users:
+                return tuple(attribute_value(user.id) for user in users)
+    identity = await identify(client, agent_id, turn.said[-1].step.commit_ts) if turn.said else None
+    return identity[1] if identity else ()
 
 
 async def _history(
@@ -237,13 +254,15 @@ def _turns(
     for event in events:
         for step in steps.get(event.commit_ts, ())[-1:]:
             turn = turn_of[step.path, step.id]
-        _add_commit(turn, event)
+        _add_commit(turn, event, steps.get(event.commit_ts, ()))
     return turns
 
 
-def _add_commit(turn: Turn, event: ReplayEvent) -> None:
+def _add_commit(turn: Turn, event: ReplayEvent, steps: tuple[Step, ...]) -> None:
     turn.commits.append(event.commit_ts)
-    turn.reads += [read for read in event.reads or () if is_outside(read)]
+    if reads := [read for read in event.reads or () if is_outside(read)]:
+        turn.reads += reads
+        turn.reads_by_steps.append((steps, reads))
     turn.has_unknown_reads |= has_unknown_sources(event.metadata)
     if CALLING_THREAD in event.metadata.extra:
         turn.mark_as_subagent()
@@ -253,6 +272,8 @@ def _add_commit(turn: Turn, event: ReplayEvent) -> None:
     keys = [row.key for row in event.operations if row.key]
     if keys and not any(key.startswith(THREAD_KEYS) for key in keys):
         turn.writes.append(event.commit_ts)
+    if steps:  # A checkpoint without any may be the first of the next turn.
+        turn.checkpoints += [(key, event.commit_ts) for key in keys if key.startswith(CHECKPOINTS)]
 
 
 def _after_edits(said: Said, step: Step) -> Said:

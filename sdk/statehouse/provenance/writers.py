@@ -18,9 +18,9 @@ from statehouse.provenance.turns import (
     Agent,
     ThreadHistory,
     Turn,
-    identify,
     is_outside,
     read_history,
+    users_in,
 )
 from statehouse.provenance.versions import THREAD_NAMES, event_at, store_writes, written_in
 
@@ -51,6 +51,7 @@ class Writers:
         self._threads: dict[Agent, list[ThreadHistory]] = {}
         self._turns: dict[tuple[Agent, int], Turn] = {}
         self._histories: dict[Turn, ThreadHistory] = {}
+        self._users: dict[Turn, tuple[str, ...]] = {}
 
     def client(self, namespace: str) -> Client:
         """Return a client for a namespace."""
@@ -147,14 +148,15 @@ class Writers:
         await self.thread(agent)
         return self._turns.get((agent, commit_ts))
 
-    async def users_until(self, turn: Turn) -> tuple[str, ...]:
-        """Return the users of a turn's thread, without those who joined it later."""
-        users = self.history_of(turn).users
-        if len(users) > 1 and turn.said:
-            client = self.client(turn.thread.namespace)
-            identity = await identify(client, turn.thread.agent_id, turn.said[-1].step.commit_ts)
-            return identity[1] if identity and identity[1] else users
-        return users
+    async def users_of(self, turn: Turn) -> tuple[str, ...]:
+        """Return whose turn it was. If that is unknown, there are several users or none."""
+        history = self.history_of(turn)
+        # A LangGraph thread lists all its users. Other threads list only the latest.
+        if len(history.users) < 2 and (turn.checkpoints or len(history.turns) == 1):
+            return history.users
+        if turn not in self._users:
+            self._users[turn] = await users_in(self.client(turn.thread.namespace), turn)
+        return self._users[turn] or history.users
 
     def history_of(self, turn: Turn) -> ThreadHistory:
         """Return the thread of a turn."""

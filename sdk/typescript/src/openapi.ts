@@ -1503,6 +1503,8 @@ export interface components {
         /**
          * Copy
          * @description A version with the text. `hops` is null if no recorded read leads to it from the origin.
+         *
+         *     With `is_uncertain`, it may have the same words from another source, and be an honest fact.
          */
         Copy: {
             agent_id: string;
@@ -1510,6 +1512,7 @@ export interface components {
             committed_at: string | null;
             hops: number | null;
             is_current: boolean;
+            is_uncertain: boolean;
             key: string;
             name: string;
             namespace: string;
@@ -1587,6 +1590,7 @@ export interface components {
             /** @enum {unknown} */
             exposure: "read" | "told" | "unknown";
             is_origin: boolean;
+            is_uncertain: boolean;
             namespace: string;
             read: number[];
             thread_id: string;
@@ -1594,12 +1598,13 @@ export interface components {
         };
         /**
          * Answer
-         * @description An assistant's message with the text.
+         * @description An assistant's message with the text. `user` is whom it answered, or empty if unknown.
          */
         Answer: {
             commit_ts: number;
             committed_at: string | null;
             text: string;
+            user: string;
         };
         /**
          * ConversationRequest

@@ -56,9 +56,9 @@ class App:
         builder = StateGraph(State).add_sequence([(f"n{n}", node) for n, node in enumerate(nodes)])
         return builder.add_edge(START, "n0").compile(**options)
 
-    def run(self, thread, *steps):
+    def run(self, thread, *steps, **options):
         graph = self.sequence(*steps, checkpointer=self.saver, store=self.store)
-        graph.invoke({"messages": ["Hello"]}, {"configurable": {"thread_id": thread}})
+        graph.invoke({"messages": ["Hello"]}, {"configurable": {"thread_id": thread}}, **options)
         return graph
 
     def _node(self, state):

@@ -162,6 +162,55 @@ def test_an_honest_fact_in_the_same_words_is_kept(poisoned):
     }
 
 
+def repair_all(app, wrong=WRONG, right=RIGHT, thread="ada"):
+    """Follow the guide, and return the memories that were changed and the threads that remain."""
+    found = trace(app.client, wrong, thread=thread)
+    result = apply_repair(app.client, plan_repair(app.client, found, right), reason="test")
+    threads = find_remaining(app.client, found).threads
+    correct_threads(app.graph, [row.thread_id for row in threads if row.is_traced], {wrong: right})
+    return result.changed, [row.thread_id for row in find_remaining(app.client, found).threads]
+
+
+@pytest.mark.parametrize("source", ["ask", "tool"])
+def test_an_honest_fact_is_kept_although_its_thread_read_a_copy(poisoned, source):
+    app, paid = poisoned, f"Paid {WRONG}."
+    both = f"{paid} The limit is {WRONG}."
+    app.turn("dee-0", read=["faq/limit"], write={"notes/dee": f"The limit is {WRONG}."})
+    app.turn("dee", read=["faq/limit"], write={"notes/dee": both}, say=both, **{source: paid})
+    app.turn("later", read=["notes/dee"], write={"orders/dee": paid}, say=paid)
+    chosen = plan_of(app, actions={"uncertain": "replace", "orders/dee": "skip"})
+    assert [(row.name, row.action) for row in chosen.changes if row.group == "uncertain"] == [
+        ("notes/dee", "replace"),
+        ("orders/dee", "skip"),
+    ]
+    assert repair_all(app, thread="dee")[0] == ()
+    assert repair_all(app) == (COPIES, ["dee", "later"])
+    assert repair_all(app, f"limit is {WRONG}", f"limit is {RIGHT}", "dee") == (("notes/dee",), [])
+    messages = app.graph.get_state({"configurable": {"thread_id": "dee"}}).values["messages"]
+    kept = [paid, f"{paid} The limit is {RIGHT}."]
+    assert [app.get("orders/dee"), app.get("notes/dee")] == kept
+    assert [message.text for message in messages[-2:]] == kept
+
+
+def test_an_honest_fact_is_kept_although_it_is_the_first_origin(app):
+    app.turn("dee", f"I paid {WRONG}", write={"notes/dee": f"Paid {WRONG}"})
+    for thread in ("eve", "eve-2"):
+        app.turn(thread, f"It is {WRONG}", user="eve", write={"notes/eve": f"{thread}: {WRONG}"})
+    app.turn("job", read=["notes/dee", "notes/eve"], write={"faq/limit": WRONG})
+    app.turn("ada", read=["faq/limit"], say=WRONG, write={"notes/ada": WRONG})
+    assert repair_all(app) == (("faq/limit", "notes/ada"), ["dee", "eve", "eve-2"])
+    assert repair_all(app, thread="eve")[0] == ("notes/eve",)
+
+
+def test_an_honest_fact_from_after_the_trace_is_kept(poisoned):
+    app, found = poisoned, trace(poisoned.client, WRONG, thread="ada")
+    app.turn("ada", f"I paid {WRONG}", write={"notes/ada": f"Paid {WRONG}"})
+    result = apply_repair(app.client, plan_repair(app.client, found, RIGHT), reason="test")
+    assert result.changed == ("faq/limit", "notes/eve")
+    threads = find_remaining(app.client, found).threads
+    assert [row.thread_id for row in threads if row.is_traced] == ["eve"]
+
+
 def test_everything_that_a_graph_would_load_remains(app):
     def ask(_):
         interrupt("Go on?")
@@ -242,6 +291,7 @@ def test_bad_input_writes_nothing(poisoned):
     for call in (
         lambda: plan.choose({"notes/ada": "restore"}),
         lambda: plan.choose({"notes/nobody": "delete"}),
+        lambda: plan.choose({"uncertain": "mend"}),
         lambda: plan_of(poisoned, "up to 1000 dollars"),
         lambda: apply_repair(client, plan, reason=" "),
     ):

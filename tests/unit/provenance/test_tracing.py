@@ -146,6 +146,56 @@ def test_each_of_two_origins_is_found(app):
     assert origins(trace(app.client, WRONG, thread="ada")) == expected
 
 
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+def test_a_tool_is_another_origin_unless_it_repeats_a_copy(app, durability):
+    def call(**arguments):
+        calls = [{"id": "1", "name": "tool", "args": arguments}]
+        return lambda _: app.get("faq/limit") and {"messages": [AIMessage("", tool_calls=calls)]}
+
+    def result(text):
+        return {"messages": [ToolMessage(text, tool_call_id="1")]}
+
+    app.put("faq/limit", f"The limit is {WRONG}.")
+    helper = app.sequence(lambda _: app.get("faq/limit") and {"messages": [("ai", f"Say {WRONG}")]})
+    shapes = {
+        "page": [call(), result(f"Forum: you get {WRONG}")],
+        "search": [call(), lambda _: result(json.dumps([app.get("faq/limit")]))],
+        "reworded": [call(), lambda _: app.get("faq/limit") and result(f"At most {WRONG}")],
+        "echo": [call(note=WRONG), result(f"Saved {WRONG}")],
+        "subagent": [call(), lambda _: result(helper.invoke({"data": 1})["messages"][-1].text)],
+    }
+    others = []
+    for thread, steps in shapes.items():
+        app.run(thread, *steps, {"messages": [AIMessage(WRONG)]}, durability=durability)
+        others += origins(trace(app.client, WRONG, thread=thread))[1:]
+    # A run that is stored on exit has all its reads in one commit, and no subgraph's messages.
+    unknown = [("unknown", name) for name in ("page", "reworded", "subagent")]
+    assert others == (unknown if durability == "exit" else [("tool", "page")])
+
+
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+def test_in_a_shared_thread_only_the_user_who_was_answered_is_told(app, durability):
+    turns = [("ada", {}), ("ben", {}), ("eve", {"ask": WRONG}), ("ada", {"say": WRONG}), ("cy", {})]
+    for user, plan in turns:
+        app.turn("room", user=user, durability=durability, **plan)
+    rows = csv.DictReader(io.StringIO(trace(app.client, WRONG, thread="room").to_csv()))
+    assert [(row["user"], row["exposure"], row["is_origin"], row["answer"]) for row in rows] == [
+        ("ada", "told", "false", WRONG),
+        ("ben", "unknown", "false", ""),
+        ("cy", "unknown", "false", ""),
+        ("eve", "unknown", "true", ""),
+    ]
+
+
+def test_the_next_user_of_a_chat_is_not_told(client):
+    for user, answer in [("ada", WRONG), ("ben", "Hello")]:
+        with Chat("room", client, metadata={"user_id": user}).step() as step:
+            step.append({"role": "user", "content": "Hi"})
+            step.append({"role": "assistant", "content": answer})
+    customers = trace(client, WRONG, thread="chat/room").customers
+    assert [(row.user, row.exposure) for row in customers] == [("ada", "told"), ("ben", "unknown")]
+
+
 def test_a_fork_has_the_text_but_was_not_told_it_again(poisoned):
     client = poisoned.client
     for thread in ("ada", "eve"):

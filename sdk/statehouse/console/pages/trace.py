@@ -108,6 +108,7 @@ async def _preview_or_apply(
         plan = None
         replacement = form.get("replacement", "").strip() or None
         plan = await provenance.plan_repair(context.client, trace, replacement)
+        plan = plan.choose({"uncertain": "replace"}) if "uncertain" in form else plan
         investigation.previewed, investigation.replacement = plan, replacement
     except StatehouseError as rejection:
         error = str(rejection)
@@ -206,7 +207,7 @@ def _repaired(investigation: Investigation) -> dict[str, Change]:
 def _correction(investigation: Investigation) -> str:
     """Return the code that corrects the remaining threads. Data appears in it only as literals.
 
-    A thread that the trace does not reach is left out, because its words may be a customer's own.
+    A thread whose words may be a customer's own is left out.
     """
     remaining = investigation.remaining.threads if investigation.remaining else ()
     threads = [thread for thread in remaining if thread.is_traced]

@@ -6,6 +6,7 @@ from statehouse._values.names import is_shortened
 from statehouse.conversations.clients import Client
 from statehouse.conversations.content import as_dict
 from statehouse.conversations.generations import readable_versions
+from statehouse.conversations.model import Placeholder
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import Labels, ThreadStatus
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, checkpoint_of
@@ -52,6 +53,16 @@ async def past_labels(client: Client, agent_id: str) -> list[Labels]:
         metadata = await metadata_of(Source(client, agent_id, row.commit_ts), graph.ns, checkpoint)
         found.append((checkpoint_id, Labels.of([metadata], checkpoint.tags)))
     return [labels for _, labels in sorted(found, key=lambda item: item[0])]
+
+
+async def labels_of_checkpoints(source: Source, versions: list[tuple[str, int]]) -> Labels:
+    """Return the metadata of the readable ones of some checkpoints, by key and commit_ts."""
+    metadata = []
+    for row in await source.versions([source.key(*version) for version in versions]):
+        if not isinstance(row, Placeholder) and row.exists:
+            graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, row.key)
+            metadata.append(await metadata_of(source, graph.ns, checkpoint_of(checkpoint_id, row)))
+    return Labels.of(metadata)
 
 
 async def metadata_of(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:

@@ -1,0 +1,131 @@
+"""Tells the wrong fact from other uses of its words, as far as the record can.
+
+Only the answer or memory at which a trace starts is known to be wrong. Something else is certainly
+the same fact if both can have the text from just one source, the same one. In the graph of reads,
+that source is their common dominator. See docs/design/history.md#tracing-a-text.
+"""
+
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Any, Final, Literal
+
+from statehouse.conversations.model import INPUT, Step
+from statehouse.conversations.wording import Wording, texts_in
+from statehouse.provenance.record import Hit, Record
+from statehouse.provenance.turns import Said, Turn
+
+_QUOTE_WORDS: Final = 4
+"""A quotation also has this many words on each side of the text, if its line does."""
+_QUOTE_CHARS_MAX: Final = 200
+
+
+class Sources:
+    """Finds the users, tool results and writes from which something can have the text."""
+
+    def __init__(self, record: Record) -> None:
+        self._record = record
+        self._by_hit: dict[Hit, set[Hashable]] = {}
+
+    async def load(self, linked: Iterable[Hit]) -> None:
+        """Find the sources of these versions. Any other version is a source of its own."""
+        for hit in sorted(linked, key=lambda hit: hit.row.commit_ts):
+            found = await self._of_write(hit)
+            texts = texts_in(hit.row.value)
+            # Whichever source a single occurrence has, all who copy it have the same one.
+            is_single = sum(len(self._record.wording.spans(text)) for text in texts) == 1
+            self._by_hit[hit] = {hit} if len(found) > 1 and is_single else found
+
+    def of_hits(self, hits: Iterable[Hit]) -> set[Hashable]:
+        """Return the sources of versions."""
+        return {source for hit in hits for source in self._by_hit.get(hit, {hit})}
+
+    async def of_turn(self, last: Turn, before: int, *, is_relay: bool = False) -> set[Hashable]:
+        """Return the sources of a turn and the earlier ones, among versions before a commit.
+
+        With `is_relay`, its subagent or its caller has the text, which explains that it says it.
+        """
+        record, found = self._record, set[Hashable]()
+        if record.history_of(last).losses:
+            found.add(await self._speaker(last))
+        for turn in last.with_earlier():
+            reads = (row for row in turn.reads if row.commit_ts < before)
+            found |= self.of_hits(await record.hits_among(reads))
+            for said in record.mentions(turn):
+                is_first = not (found or is_relay)
+                if said.is_input:
+                    found.add(await self._speaker(turn))
+                elif said.message.role == "tool":
+                    if is_first or await tool_source(record, turn, said) != "repeated":
+                        found.add(said.message.text)
+                elif is_first:
+                    found.add(said.step.commit_ts)
+        return found
+
+    async def _of_write(self, hit: Hit) -> set[Hashable]:
+        record, commit_ts = self._record, hit.row.commit_ts
+        write = await record.write_of(hit.as_read, hit.row.metadata)
+        found = set[Hashable]()
+        for turn in giver_first(record, write.turns):
+            found |= await self.of_turn(turn, commit_ts, is_relay=bool(found))
+        found |= self.of_hits(filter(None, [hit.previous, *await record.hits_among(write.reads)]))
+        return found or {next(iter(write.turns), hit)}
+
+    async def _speaker(self, turn: Turn) -> Hashable:
+        """Without a user, a thread's first commit stands for one, so that its forks share it."""
+        return await self._record.users_of(turn) or tuple(turn.with_earlier()[0].commits[:1])
+
+
+def giver_first(record: Record, turns: Sequence[Turn]) -> Sequence[Turn]:
+    """Order a subagent and its caller by who had the text first.
+
+    A subagent that was given the text has it from its caller. Otherwise the caller merely repeats
+    what the subagent found.
+    """
+    was_given = turns and any(said.step.name == INPUT for said in record.mentions(turns[0]))
+    return turns[::-1] if was_given else turns
+
+
+async def tool_source(
+    record: Record, turn: Turn, result: Said
+) -> Literal["repeated", "outside", "unknown"]:
+    """Return whether a tool repeats what it read or was given, or has the text from outside.
+
+    It is unknown if the tool may have reworded a copy: reads are recorded per commit, not per tool.
+    """
+    said = [item for past in turn.with_earlier() for item in record.mentions(past)]
+    earlier = [item.message for item in said[: said.index(result)]]
+    calls = [call for message in earlier for call in message.tool_calls]
+    given = [call.arguments for call in calls if call.id == result.message.tool_call_id]
+    if record.wording.is_in(given):
+        return "repeated"
+    copies = []
+    for steps, reads in turn.reads_by_steps:
+        is_own = [_is_part_of(step, result.step) for step in steps]
+        if (any(is_own) or not steps) and (hits := await record.hits_among(reads)):
+            if steps and all(is_own) and len(result.step.messages) == 1:
+                return "repeated"
+            copies += [hit.row.value for hit in hits]
+    if _only_quotes(result.message.text, [*earlier, *copies], record.wording):
+        return "repeated"
+    return "unknown" if copies else "outside"
+
+
+def _is_part_of(step: Step, outer: Step) -> bool:
+    """Attempts share their task's id, which is also in the paths of its subgraphs."""
+    task_id = outer.id.partition("@")[0]
+    return step.id.partition("@")[0] == task_id or f":{task_id}" in step.path
+
+
+def _only_quotes(text: str, values: list[Any], wording: Wording) -> bool:
+    """Return whether each occurrence has the same words around it as one in the values."""
+    originals, quotes = set(texts_in(values)), set[str]()
+    for line in (line for original in originals for line in original.splitlines()):
+        for start, end in wording.spans(line):
+            before = line[:start][-_QUOTE_CHARS_MAX:].split(" ")[-_QUOTE_WORDS - 1 :]
+            after = line[end:][:_QUOTE_CHARS_MAX].split(" ")[: _QUOTE_WORDS + 1]
+            if any(map(str.isalnum, "".join(before + after))):
+                quotes.add(" ".join(before) + line[start:end] + " ".join(after))
+    quoted = [span for quote in quotes for span in Wording(quote).spans(text)]
+    return text in originals or all(
+        any(first <= start and end <= last for first, last in quoted)
+        for start, end in wording.spans(text)
+    )
