@@ -93,7 +93,7 @@ def test_windows_command_line(python, cluster, agent_id, tmp_path):
         return python("windows", *command).stdout
 
     ctl("put", agent_id, "k", json.dumps(TEXT))
-    assert b"backup" in ctl("--help")
+    assert b"backup" in ctl("--help-all")
     assert rb"\u6c34" in ctl("get", agent_id, "k")
     assert json.loads(ctl("-o", "json", "get", agent_id, "k"))["value"] == TEXT
     ctl("dump", agent_id, "-o", "dump.json")

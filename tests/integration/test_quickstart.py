@@ -43,6 +43,7 @@ def test_quickstart_succeeds_on_a_fresh_checkout_and_cleans_up(tmp_path):
     )
     assert result.returncode == 0, f"{result.stdout}\n{result.stderr}"
     assert "each exactly once, the same on all three nodes" in result.stdout
+    assert "statehousectl demo" in result.stdout
     assert list(scratch.iterdir()) == []
     assert _processes_using(scratch) == []
     assert _files(checkout) == before

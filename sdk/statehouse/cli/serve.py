@@ -3,6 +3,7 @@
 import getpass
 import json
 import os
+import threading
 import webbrowser
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -73,15 +74,21 @@ def _server_options(function: Function) -> Function:
     return function
 
 
-def _run(
+def open_in_browser(url: str) -> None:
+    """Open a URL if there is a browser. `webbrowser` may wait until the browser exits."""
+    threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
+
+
+def run_server(
     settings: Settings,
     ready: Callable[["Ready"], None],
     *,
     listen: tuple[str, int],
-    actor: str | None,
+    actor: str | None = None,
     **options: Any,
 ) -> None:
-    if (options["tls_cert"] is None) != (options["tls_key"] is None):
+    """Serve until interrupted. `options` are fields of the gateway's settings."""
+    if (options.get("tls_cert") is None) != (options.get("tls_key") is None):
         raise click.UsageError("--tls-cert and --tls-key must be given together")
     with requires_extra("serve" if options["api"] else "console"):
         from statehouse.gateway import server
@@ -126,7 +133,7 @@ def serve(settings: Settings, openapi: bool, **options: Any) -> None:
         lines = [f"{name.replace('_', ' ')}: {value}" for name, value in fields.items()]
         click.echo(json.dumps(fields) if settings.json else "\n".join(lines))
 
-    _run(settings, ready, api=True, **options)
+    run_server(settings, ready, api=True, **options)
 
 
 @command()
@@ -143,6 +150,6 @@ def console(settings: Settings, open_browser: bool, **options: Any) -> None:
     def ready(server: "Ready") -> None:
         settings.show({"address": server.console_url}, server.console_url)
         if open_browser:
-            webbrowser.open(server.console_url)
+            open_in_browser(server.console_url)
 
-    _run(settings, ready, api=False, console=True, **options)
+    run_server(settings, ready, api=False, console=True, **options)

@@ -43,7 +43,7 @@ def test_connection_option_after_the_subcommand_takes_precedence(server, ctl):
     assert "missing.toml" in ctl("health", "--credentials", "missing.toml").err
 
 
-@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - {"cert"}))
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - {"cert", "demo"}))
 def test_every_command_accepts_each_connection_option_once(name):
     command = cli.get_command(None, name)
     for leaf in getattr(command, "commands", {name: command}).values():

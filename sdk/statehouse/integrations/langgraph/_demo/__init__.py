@@ -1,6 +1,7 @@
 """A small support bot that learns, and a few days of traffic in which one planted fact spreads.
 
-The example and the tests share it. It needs only the `langgraph` extra, and is not a public API.
+`statehousectl demo`, the example and the tests share it. It needs only the `langgraph` extra, and
+is not a public API.
 """
 
 from statehouse.integrations.langgraph._demo.bot import Bot
