@@ -241,7 +241,9 @@ def test_the_exported_transcripts(application):
     assert sorted(item["agent_id"] for item in exported) == ids_of(application.threads)
     for thread in application.threads:
         (item,) = (item for item in exported if item["agent_id"] == thread.agent_id)
-        assert (item["users"], item["is_complete"]) == ([thread.user] if thread.user else [], True)
+        assert item["users"] == ([thread.user] if thread.user else [])
+        has_deltas = application.module.__name__.endswith(".deep_agent")
+        assert item["is_complete"] is (None if has_deltas else True)
         shown, open_calls = [], set()
         for message in item["messages"]:
             OPENAI_MESSAGE.validate_python(message, strict=True)

@@ -69,6 +69,10 @@ class Decoder(ABC):
         """Return, by name, the values that the framework would load but `read` leaves out."""
         return {}
 
+    async def assumes_reducer(self, source: Source, path: str) -> bool:
+        """Return whether `read` guesses how the application's code combines the latest messages."""
+        return False
+
     def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
         """Return which steps of a commit can have made a write that links to that commit."""
         return steps

@@ -6,18 +6,22 @@ of `configurable` and `metadata` merged, and a node may read either, so the code
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
+from uuid import UUID
 
+from statehouse.config import user_metadata
 from statehouse.conversations.content import as_dict, as_list
 from statehouse.conversations.credentials import REDACTED, is_credential
-from statehouse.conversations.model import Interrupt
+from statehouse.conversations.model import Interrupt, Thread
 
 _OWN_NAMES: Final = frozenset({"source", "step", "thread_id", "run_id", "run_attempt"})
 _OWN_PREFIXES: Final = ("checkpoint_", "langgraph_", "lc_", "ls_", "__")
 """With `_OWN_NAMES`, the metadata that LangGraph and LangChain set for each run."""
 _TEXT_LENGTH_MAX: Final = 2000
 _QUESTION_LENGTH_MAX: Final = 80
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def code_of_fork(
@@ -46,7 +50,7 @@ def code_of_fork(
 
 
 def code_of_resume(
-    thread_id: str,
+    thread: Thread,
     metadata: Mapping[str, Any],
     questions: Sequence[Interrupt],
     *,
@@ -58,7 +62,9 @@ def code_of_resume(
     """
     literal = json.dumps if is_typescript else repr
     values, omitted = _run_values(metadata)
-    config: dict[str, Any] = {"configurable": {"thread_id": thread_id, **values}}
+    users, ambiguous = ({}, []) if is_typescript else _uuid_users(thread, metadata)
+    values, omitted = values | users, omitted + ambiguous
+    config: dict[str, Any] = {"configurable": {"thread_id": thread.thread_id, **values}}
     config |= {"metadata": values} if values else {}
     answer, comments = _answers(questions, is_typescript=is_typescript)
     if hidden := {name: REDACTED for name in metadata if is_credential(name)}:
@@ -71,7 +77,24 @@ def code_of_resume(
         return "".join(f"// {comment}\n" for comment in comments) + call
     argument = f"Command(resume={answer})" if questions else "None"
     call = f"config = {literal(config)}\ngraph.invoke({argument}, config)  # or await graph.ainvoke"
+    if users:
+        comments.append("LangGraph does not store a run's UUIDs, so this passes the thread's user.")
+        call = f"from uuid import UUID\n{call}"
     return "".join(f"# {comment}\n" for comment in comments) + call
+
+
+def _uuid_users(thread: Thread, metadata: Mapping[str, Any]) -> tuple[dict[str, UUID], list[str]]:
+    """Return the user ids that only the thread's attributes have, and the names with several."""
+    users, ambiguous = {}, []
+    for name in user_metadata():
+        ids = thread.metadata.get(name, ())
+        if name in metadata or not any(map(_UUID.fullmatch, ids)):
+            continue
+        if len(ids) == 1:
+            users[name] = UUID(ids[0])
+        else:
+            ambiguous.append(name)
+    return users, ambiguous
 
 
 def _run_values(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
