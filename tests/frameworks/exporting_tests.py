@@ -24,7 +24,7 @@ from langgraph.types import Command, Send, interrupt
 from statehouse.integrations.importers import cli
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph.exporter import procedure, savers
-from statehouse.integrations.langgraph.layout import CHANNELS, GraphKeys
+from statehouse.integrations.langgraph.layout import CHANNELS, TRANSCRIPTS, GraphKeys
 
 from statehouse import UnavailableError
 from tests.compat import frozen
@@ -63,6 +63,10 @@ class Target:
 
     def store(self):
         return (SqliteStore if self.is_sqlite else PostgresStore).from_conn_string(self.location)
+
+    def stored_values(self):
+        values = "checkpoint FROM checkpoints" if self.is_sqlite else "blob FROM checkpoint_blobs"
+        return b"".join(row[0] for row in self.rows(f"SELECT {values}"))
 
     def rows(self, query):
         connect = sqlite3.connect if self.is_sqlite else psycopg.connect
@@ -164,11 +168,35 @@ def test_threads_continue_in_the_official_savers(statehouse, target, serde):
                 result = finish(theirs, thread, remaining)
                 assert result == finish(ours, thread, remaining)
                 assert result["messages"][-1].endswith(remaining[-1])
-    column, table = (
-        ("checkpoint", "checkpoints") if target.is_sqlite else ("blob", "checkpoint_blobs")
-    )
-    stored = b"".join(row[0] for row in target.rows(f"SELECT {column} FROM {table}"))
-    assert (b"Refund?" in stored) == (serde is None)
+    assert (b"Refund?" in target.stored_values()) == (serde is None)
+
+
+@pytest.mark.parametrize("serde", [None, SERDE], ids=["plain", "encrypted"])
+def test_a_transcript_continues_as_a_list(statehouse, target, serde):
+    options = WITH_SERDE if serde else ()
+    with StatehouseSaver(serde=serde) as saver, target.saver(serde) as official:
+        ours, theirs = data.refund_graph(saver, "transcript"), data.refund_graph(official, "list")
+        data.refund(saver, "t", "transcript")  # Its last edit forks the transcript.
+        if serde:
+            assert "pass your serializer as --serde" in target.export()[1]
+        assert "replace it with add_messages" in target.export(*options)[1]
+        ours.invoke({"messages": ["And the other?"]}, config("t"))
+        for summary in ("1 threads exported", "1 already present"):
+            code, output = target.export(*options)
+            assert (code, summary in output) == (0, True), output
+        assert history(theirs, "t") == history(ours, "t")
+        for graph in (ours, theirs):
+            with pytest.raises(RuntimeError, match="bank is closed"):
+                graph.invoke(Command(resume=True), config("t"))
+        assert texts(theirs.invoke(None, config("t"))) == texts(ours.invoke(None, config("t")))
+    assert (b"parcel is lost" in target.stored_values()) == (serde is None)
+
+
+def test_a_thread_whose_transcript_is_erased_is_not_copied(statehouse, saver, tmp_path):
+    data.chat(saver, "t", 1, "transcript")
+    statehouse.erase("t", prefix=TRANSCRIPTS, timeout=0)
+    code, output = Target(tmp_path / "export.db", True).export()
+    assert (code, "thread t: not copied" in output) == (1, True)
 
 
 @pytest.fixture(scope="module")
@@ -190,10 +218,10 @@ def test_threads_of_0_3_0_are_converted(old_data, target, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", "langgraph")
     serde = "tests.frameworks.exporting_tests:OLD_SERDE"
     code, output = target.export("--url", old_data, "--serde", serde)
-    assert (code, output.count("not copied"), output.count("TranscriptChannel")) == (1, 3, 2)
+    assert (code, output.count("not copied"), output.count("TranscriptChannel")) == (1, 1, 1)
     assert "the embeddings of 2 store items were not copied" in output
     with target.saver(OLD_SERDE) as official:
-        for channel in ("list", "delta"):
+        for channel in data.CHANNELS:
             graph = data.refund_graph(official, channel)
             with pytest.raises(RuntimeError, match="bank is closed"):
                 graph.invoke(Command(resume=True), config(f"waiting-{channel}"))

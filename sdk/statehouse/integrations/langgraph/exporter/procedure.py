@@ -65,7 +65,7 @@ async def _copy_threads(
     """Copy the agents that are threads, and return whether LangGraph.js wrote any."""
     counts, thread_ids = Counts(), set[str]()
     target: TargetSaver | None = None
-    lost, others, has_javascript = 0, 0, False
+    lost, others, converted, has_javascript = 0, 0, 0, False
     with migration.progress(agents) as progress:
         for agent_id in progress:
             try:
@@ -83,10 +83,16 @@ async def _copy_threads(
             counts.new += is_new
             counts.present += not is_new
             lost += thread.lost
+            converted += thread.has_transcripts
     if counts != Counts():
         migration.report("threads", counts)
     if lost:
         migration.note(f"{lost} earlier checkpoints were not copied: they were erased or trimmed")
+    if converted:
+        migration.note(
+            f"{converted} threads have a TranscriptChannel, which was copied as a list; replace it"
+            " with add_messages in your graph, because LangGraph's SQL savers cannot start one"
+        )
     if others:
         migration.note(f"{others} other agents were not copied: they are not LangGraph's")
     if target and (extra := set(target.tables.threads()) - thread_ids - set(agents)):

@@ -4,7 +4,7 @@ import base64
 import json
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
 import msgspec
@@ -13,7 +13,13 @@ from langgraph.checkpoint.serde.base import CipherProtocol
 from statehouse import AsyncStatehouse, TrimmedError
 from statehouse._values.names import is_shortened
 from statehouse.errors import LostValueError
-from statehouse.integrations.langgraph.exporter.values import CODECS, decrypted, official
+from statehouse.integrations.langgraph.exporter.transcripts import inlined
+from statehouse.integrations.langgraph.exporter.values import (
+    CODECS,
+    decrypted,
+    is_encrypted,
+    official,
+)
 from statehouse.integrations.langgraph.layout import (
     CHECKPOINTS,
     LANGUAGE,
@@ -89,6 +95,7 @@ class SourceThread:
             if graph.thread_id != agent_id:
                 self.thread_id = graph.thread_id
         self.is_javascript = any(LANGUAGE in row.value for row in rows)
+        self.has_transcripts = False
         self.lost = 0
 
     @classmethod
@@ -111,8 +118,8 @@ class SourceThread:
         latest = {GraphKeys(agent_id, ns).newest: last for ns, last in thread.latest.items()}
         if any(row.value > latest.get(row.key, "") for row in pointers):
             raise LostValueError("its latest checkpoint was erased or trimmed")
-        if await client.list_keys(agent_id, prefix=TRANSCRIPTS, limit=1, at=at):
-            raise ValueError("it uses a TranscriptChannel, which LangGraph's SQL savers lack")
+        transcripts = await client.list_keys(agent_id, prefix=TRANSCRIPTS, limit=1, at=at)
+        thread.has_transcripts = bool(transcripts)
         if is_shortened(thread.thread_id):
             raise ValueError("it is a copy whose full id is not stored yet; run one turn in it")
         return thread
@@ -164,6 +171,19 @@ class SourceThread:
                 needed[key].add(channel)
             yield checkpoint
 
+    def encrypted_as(self, copy: SavedCheckpoint, checkpoint: SavedCheckpoint) -> SavedCheckpoint:
+        """Take equal values from an earlier copy, because each export encrypts transcripts anew."""
+        if not self.has_transcripts:
+            return checkpoint
+        equal = {
+            name: value
+            for name, value in copy.values.items()
+            if is_encrypted(value)
+            and name in checkpoint.values
+            and decrypted(value, self._cipher) == decrypted(checkpoint.values[name], self._cipher)
+        }
+        return replace(checkpoint, values=checkpoint.values | equal)
+
     async def _values(self, ns: str, record: Any) -> dict[str, Serialized]:
         graph = self._graph(ns)
         try:
@@ -171,7 +191,13 @@ class SourceThread:
         except TrimmedError as error:
             raise LostValueError(f"checkpoint {record.value['id']} was trimmed") from error
         channels = read_channels(_CODEC, graph, record, rows)
-        return {name: value for name, (_, value) in channels.items()}
+        return {name: await self._inlined(ns, value) for name, (_, value) in channels.items()}
+
+    async def _inlined(self, ns: str, value: Serialized) -> Serialized:
+        # A pointer may have outlived its erased transcript, so look wherever that needs no key.
+        if not (self.has_transcripts or value.kind == "msgpack"):
+            return value
+        return await inlined(self._client, self._graph(ns), value, self._cipher)
 
     async def _delta_history(self, checkpoint: SavedCheckpoint) -> AsyncIterator[tuple[str, str]]:
         """Yield the key of each ancestor that a delta channel is rebuilt from, and the channel."""
@@ -210,7 +236,8 @@ class SourceThread:
         return checkpoint
 
     async def _channel(self, ns: str, record: Any, name: str, at: int) -> Any:
-        return await load_channel(self._client, _CODEC, self._graph(ns), record, name, at)
+        value = await load_channel(self._client, _CODEC, self._graph(ns), record, name, at)
+        return await self._inlined(ns, value)
 
     def _converted(self, ns: str, record: Any, values: dict[str, Serialized]) -> SavedCheckpoint:
         stored = record.value

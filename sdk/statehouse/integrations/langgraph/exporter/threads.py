@@ -28,9 +28,11 @@ async def copy_thread(thread: SourceThread, target: TargetSaver) -> bool:
         is_ahead = await _is_ahead(thread, target, stored)
         has_written, expected = False, []
         async for checkpoint in thread.checkpoints():
-            prepared = target.prepare(checkpoint)
             is_stored = (checkpoint.ns, checkpoint.id) in stored
             found = target.read(checkpoint.ns, checkpoint.id) if is_stored else None
+            prepared = target.prepare(
+                thread.encrypted_as(found, checkpoint) if found else checkpoint
+            )
             if found and checkpoint.metadata.get(INCOMPLETE) and found.writes == prepared.writes:
                 prepared = found  # It was copied before its values were trimmed.
             if found != prepared:
