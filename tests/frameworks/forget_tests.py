@@ -401,12 +401,16 @@ def test_the_write_of_a_subagent_is_its_callers_too(client):
     assert names(plan, "proposed") == ["t"]
 
 
-def test_a_checked_user_id_enters_no_hash(ctl, client):
+def test_a_checked_user_id_enters_no_hash(ctl, client, url, capsys):
     talk(client, "t", {"user_id": EMAIL})
     head, command = client.head().commit_ts, (f"user_id={EMAIL}", f"--check={EMAIL.upper()}", *JSON)
     assert names(ctl(*command), "erased") == ["t"]
     assert {event.metadata.run_id for event in client.replay(start_ts=head + 1)} == {""}
-    assert "cannot be told from a mistyped filter" in ctl(*command, code=1)["problems"][0]
+    (problem,) = ctl(*command, code=1)["problems"]
+    assert "cannot be told from a mistyped filter" in problem
+    assert run(["--url", url, *problem.split("`")[1].split()[1:]]) == 0
+    listed = json.loads(capsys.readouterr().out)["erasures"]
+    assert "t" in [row["agent"] for row in listed if row["namespace"] == client.namespace]
 
 
 @pytest.mark.parametrize("kind", ["js:json+aes", "sealed"])

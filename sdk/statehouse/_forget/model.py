@@ -289,7 +289,10 @@ class Report:
                 f"no thread matches {self.request.filter}; check the filter"
                 if self.request.is_marked
                 else "no thread matches. The filter has a checked text, so it is not recorded, and"
-                " an earlier erasure cannot be told from a mistyped filter"
+                " an earlier erasure cannot be told from a mistyped filter. If an earlier run"
+                " exited with 0, it was complete; `statehousectl erasures` lists what it erased,"
+                " with its reason. Otherwise check the filter, and pass any memories that it left"
+                " as --memories"
             )
         if count := len(self.having("selected")):
             yield f"{count:,} item(s) were written after the preview; repeat the request"
