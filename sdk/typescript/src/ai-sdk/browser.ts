@@ -34,6 +34,8 @@ export interface Submission {
   isComplete: boolean;
   isRegeneration: boolean;
   messageId: unknown;
+  /** The ids of the page's messages before an edit or `regenerate` dropped some, if it sent them. */
+  shownIds: Set<string> | undefined;
   body: Fields;
 }
 
@@ -54,12 +56,17 @@ export async function submissionIn(request: Request): Promise<Submission> {
   if (!Array.isArray(messages) || messages.length === 0 || !messages.every(isMessage)) {
     throw new Refusal(400, "The request needs messages, each with an id, a role and parts.");
   }
+  const { shownIds } = body;
+  if (shownIds !== undefined && !(Array.isArray(shownIds) && shownIds.every(isName))) {
+    throw new Refusal(400, "The request's shownIds must be a list of message ids.");
+  }
   return {
     chatId: body.id,
     messages,
     isComplete: messages === body.messages,
     isRegeneration: body.trigger === "regenerate-message",
     messageId: body.messageId,
+    shownIds: shownIds && new Set(shownIds),
     body,
   };
 }

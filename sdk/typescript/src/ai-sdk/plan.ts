@@ -23,7 +23,7 @@ import {
   type Transcript,
   Turn,
 } from "./transcript.js";
-import { questionOf } from "./ui-messages.js";
+import { questionOf, uiMessagesOf } from "./ui-messages.js";
 
 const RELOAD = "Nothing was stored; reload the chat.";
 
@@ -52,11 +52,7 @@ export class Plan {
     if (isRepeat && !submission.isRegeneration && submission.messageId !== last.id) {
       throw new Refusal(409, `The chat already has this message. ${RELOAD}`);
     }
-    // Without a `messageId`, `regenerate` means the last turn that the page knows.
     const isLast = stored === turns.at(-1);
-    if (submission.isRegeneration && submission.messageId == null && stored && !isLast) {
-      throw new Refusal(409, `The chat has later messages than the page shows. ${RELOAD}`);
-    }
     // `regenerate` is also how a browser retries. Finished tools must not run again then.
     const retried = isRepeat && isLast ? stored.beforeFailure() : undefined;
     this.needsReplay = retried?.isCutShort ?? false;
@@ -68,6 +64,9 @@ export class Plan {
     const changed = new Set([continued, ...this.#questions.map((each) => transcript.turnOf(each))]);
     const index = turns.findIndex((turn) => changed.has(turn));
     const [before, rest] = index < 0 ? [turns, []] : [turns.slice(0, index), turns.slice(index)];
+    if (!continued && hasMissed(submission, rest)) {
+      throw new Refusal(409, `The chat has later messages than the page shows. ${RELOAD}`);
+    }
     const history = submission.messages.slice(0, -this.#questions.length || undefined);
     const shown = shownTurns(transcript, history);
     this.#earlier = before.filter(
@@ -162,6 +161,15 @@ function newQuestions(transcript: Transcript, messages: BrowserMessage[]): Brows
     throw new Refusal(400, "Two messages have the same id.");
   }
   return questions;
+}
+
+/** Whether a request reveals that its page has not seen all the turns that it would replace. */
+function hasMissed({ shownIds, messageId }: Submission, replaced: Turn[]): boolean {
+  if (shownIds) return replaced.flatMap(uiMessagesOf).some(({ id }) => !shownIds.has(id));
+  // A request that names no message means the last turn that the page knows.
+  if (messageId == null) return replaced.length > 1;
+  const isNamed = ({ id, question }: Turn) => id === messageId || question?.id === messageId;
+  return replaced.length > 0 && !replaced.some(isNamed);
 }
 
 function shownTurns(transcript: Transcript, history: BrowserMessage[]): Set<Turn | undefined> {

@@ -364,6 +364,43 @@ test("a tab that retries its last turn does not remove another's later ones", as
   await expectReloadToShow(one);
 });
 
+test.each(["edit", "regenerate"])("%s removes only turns that are in shownIds", async (kind) => {
+  const replaceFirst = (tab: Tab) => {
+    const body = { shownIds: tab.messages.map(({ id }) => id) };
+    return kind === "edit"
+      ? tab.sendMessage({ text: "Q0", messageId: tab.messages[0]!.id }, { body })
+      : tab.regenerate({ messageId: tab.messages[1]!.id, body });
+  };
+  const one = await Tab.open(route);
+  await ask(one, "Q1", "A1");
+  const two = await Tab.open(route, one.id);
+  await ask(one, "Q2", "A2");
+  await replaceFirst(two);
+  expect(two.error?.message).toContain("reload");
+  await expectReloadToShow(one);
+  // The refused edit is still on the page, and is sent again with the next message.
+  await ask(two, "Q3", ...(kind === "edit" ? [] : ["A3"]));
+  const reloaded = await Tab.open(route, one.id);
+  expect(texts(reloaded).slice(0, 4)).toEqual(texts(one));
+  script.push("A0");
+  await replaceFirst(reloaded);
+  expect(texts(reloaded).slice(1)).toEqual(["A0"]);
+  await expectReloadToShow(reloaded);
+  const invalid = { id: one.id, messages: reloaded.messages, shownIds: 7 };
+  expect((await post(route, invalid)).status).toBe(400);
+});
+
+test("a tab cannot regenerate an answer that another has replaced", async () => {
+  const one = await Tab.open(route);
+  await ask(one, "Q1", "A1");
+  const two = await Tab.open(route, one.id);
+  script.push("A0");
+  await one.sendMessage({ text: "Q0", messageId: one.messages[0]!.id });
+  await two.regenerate({ messageId: two.messages[1]!.id });
+  expect(two.error?.message).toContain("reload");
+  await expectReloadToShow(one);
+});
+
 test("what a callback writes after the last step is stored", async () => {
   const counting = routeWith((turn) => ({ onFinish: ({ text }) => turn.put("last", "ben", text) }));
   const tab = await Tab.open(counting);
