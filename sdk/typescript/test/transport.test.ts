@@ -1,6 +1,11 @@
 import { once } from "node:events";
+import { readFileSync, rmSync } from "node:fs";
 import { createServer, globalAgent } from "node:http";
+import https from "node:https";
 import { type AddressInfo, Socket } from "node:net";
+import { join } from "node:path";
+import { pipeline } from "node:stream";
+import tls from "node:tls";
 import { expect, onTestFinished, test, vi } from "vitest";
 import {
   Chat,
@@ -11,7 +16,15 @@ import {
   Statehouse,
   UnavailableError,
 } from "../src/index.js";
-import { connect, type Fault, gateway, withFaults } from "./helpers.js";
+import {
+  connect,
+  type Fault,
+  gateway,
+  PYTHON,
+  run,
+  temporaryDirectory,
+  withFaults,
+} from "./helpers.js";
 
 const lostResponse: Fault = async (send) => {
   await (await send()).text();
@@ -257,6 +270,33 @@ test("node:http gives up on a host that does not answer, having written nothing"
   void write.then((result) => (error = result));
   await vi.waitUntil(() => error, { timeout: 60_000 });
   expect(error).toMatchObject({ reason: "Protocol", written: "no" });
+});
+
+test("node:https calls a gateway only once its certificate is trusted", async () => {
+  const cwd = temporaryDirectory();
+  onTestFinished(() => rmSync(cwd, { recursive: true }));
+  await run(PYTHON, ["-P", "-m", "statehouse.cli", "cert", "init", "n1=127.0.0.1"], { cwd });
+  const [ca, cert, key] = ["ca.crt", "node.crt", "node.key"].map((name) =>
+    readFileSync(join(cwd, "certs/n1", name)),
+  );
+  const proxy = tls.createServer({ cert, key }, (socket) => {
+    const upstream = new Socket().connect(Number(new URL(gateway.url).port), "127.0.0.1");
+    pipeline(socket, upstream, socket, () => {});
+  });
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  onTestFinished(() => {
+    delete https.globalAgent.options.ca;
+    https.globalAgent.destroy();
+    proxy.close();
+  });
+  const direct = connect();
+  const url = `https://127.0.0.1:${(proxy.address() as AddressInfo).port}`;
+  const client = new Statehouse(url, { namespace: direct.namespace, token: gateway.token });
+  await expect(client.put("a", "k", 1)).rejects.toThrow("check the URL and the certificate");
+  // `fetch` does not use this agent.
+  https.globalAgent.options.ca = ca;
+  expect((await client.put("a", "k", "€")).version).toBe(1);
+  expect([await client.get("a", "k"), await direct.get("a", "k")]).toEqual(["€", "€"]);
 });
 
 test("node:https fails at once on a port without TLS", async () => {
