@@ -1,6 +1,7 @@
 """Describes the public interfaces as lines of text. A compatible change only adds lines.
 
-`python -m tests.compat.interfaces` prints them.
+`python -m tests.compat.interfaces` prints them. Of the provisional interfaces, they have the
+HTTP API and the exported names, so that those do not change by accident.
 """
 
 import re
@@ -12,6 +13,7 @@ from statehouse.gateway import openapi
 from statehouse_proto import services
 
 import statehouse
+from tests.compat import operations, signatures
 
 _Field = descriptor_pb2.FieldDescriptorProto
 _TYPESCRIPT = Path(__file__).parents[2] / "sdk/typescript/src"
@@ -20,17 +22,20 @@ _REQUIRES = " requires "
 
 def describe() -> list[str]:
     python = (f"python {name}" for name in statehouse.__all__)
-    return sorted({*_grpc(), *_http(), *_typescript(), *python})
+    stable = (*signatures.describe(), *operations.describe())
+    return sorted({*_grpc(), *_http(), *_typescript(), *python, *stable})
 
 
 def breaking_changes(frozen: list[str], current: list[str]) -> list[str]:
     """Return what a client of the frozen interfaces could no longer rely on."""
     removed = sorted(line for line in set(frozen) - set(current) if _REQUIRES not in line)
-    # The exception to the rule: an existing request may lose required fields, but not gain them.
+    # The exception to the rule: an existing request, function or command may lose required
+    # parameters, but not gain them.
+    existing = {line.partition(": ")[0] for line in frozen}
     required = sorted(
         line
         for line in set(current) - set(frozen)
-        if _REQUIRES in line and f"{line.partition(_REQUIRES)[0]}: object" in frozen
+        if _REQUIRES in line and line.partition(_REQUIRES)[0] in existing
     )
     return [f"removed or changed: {line}" for line in removed] + [f"new: {x}" for x in required]
 

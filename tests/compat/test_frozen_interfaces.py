@@ -1,11 +1,13 @@
 """The APIs and the peer protocol of every release still work."""
 
 from pathlib import Path
+from typing import TypedDict, Unpack
 
+import click
 import pytest
 from statehouse_cluster.network.wire import FrameReader
 
-from tests.compat import frozen, interfaces, peer_messages
+from tests.compat import frozen, interfaces, operations, peer_messages, signatures
 
 INCOMPATIBLE_CHANGES = Path(__file__).with_name("incompatible_changes.txt")
 
@@ -44,3 +46,68 @@ def test_breaking_changes_are_found():
         "removed or changed: http Get.key: string",
         "new: http Get requires at",
     ]
+
+
+def is_compatible(describe, old, new):
+    return not interfaces.breaking_changes(list(describe("it", old)), list(describe("it", new)))
+
+
+def test_a_signature_may_only_accept_more():
+    def may_become(new):
+        return is_compatible(signatures.describe_object, lambda a, b=1, *, c=None: 0, new)
+
+    async def awaited(a, b=1, *, c=None): ...
+
+    assert may_become(lambda a, b=1, d=2, *, e=3, c=None: 0)
+    assert may_become(lambda a=0, b=1, c=None: 0)
+    assert not may_become(lambda a, b=1: 0)
+    assert not may_become(lambda z, b=1, *, c=None: 0)
+    assert not may_become(lambda a, b=2, *, c=None: 0)
+    assert not may_become(lambda a, d=2, b=1, *, c=None: 0)
+    assert not may_become(lambda a, *, b=1, c=None: 0)
+    assert not may_become(lambda a, /, b=1, *, c=None: 0)
+    assert not may_become(lambda a, b=1, *, c=None, d: 0)
+    assert not may_become(awaited)
+
+
+def test_a_result_may_gain_members_but_not_lose_them():
+    class Options(TypedDict, total=False):
+        at: int
+
+    class Old:
+        def __init__(self):
+            self.key = ""
+
+        def read(self): ...
+
+    class New:
+        key = property()
+
+        def __init__(self, size):
+            self.size = size
+
+        def read(self, **options: Unpack[Options]): ...
+
+    old, new = (list(signatures.describe_object("it", cls)) for cls in (Old, New))
+    assert interfaces.breaking_changes(old, new) == []
+    assert interfaces.breaking_changes(new, old) == [
+        "removed or changed: it.read takes at",
+        "removed or changed: it.size: attribute",
+    ]
+
+
+def test_a_command_may_only_accept_more():
+    key, mode = click.Argument(["key"]), click.Option(["--mode"], type=click.Choice("ab"))
+
+    def may_become(*parameters, name="get"):
+        old = click.Group(commands=[click.Command("get", params=[key, mode])])
+        new = click.Group(commands=[click.Command(name, params=list(parameters), hidden=True)])
+        return is_compatible(operations.describe_command, old, new)
+
+    assert may_become(click.Option(["--new"]), click.Argument(["name"], required=False), mode)
+    assert may_become(key, click.Option(["-m", "--mode"], type=click.Choice("abc")))
+    assert not may_become(key)
+    assert not may_become(key, mode, name="read")
+    assert not may_become(key, click.Option(["--mode"], type=click.Choice("a")))
+    assert not may_become(key, mode, click.Option(["--new"], required=True))
+    assert not may_become(key, mode, click.Argument(["more"]))

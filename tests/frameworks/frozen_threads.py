@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock, patch
 
 from google.adk.memory.memory_entry import MemoryEntry
 from google.genai import types
@@ -15,7 +16,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, current
 from statehouse.integrations.mcp_server.graph import Graph
 from statehouse.integrations.mcp_server.memory import Memory
 
@@ -50,6 +51,23 @@ def memory_graph(client):
     return graph.compile(StatehouseSaver(client), store=StatehouseStore(client, index=INDEX))
 
 
+def write_edited_thread(client):
+    saver = StatehouseSaver(client)
+    data.chat(saver, "edited-delta", 7, "delta")
+    edited = data.chat_graph(saver, "delta")
+    # So far back that the edit does not end in a snapshot of its own.
+    before_a_snapshot = list(edited.get_state_history(data.config("edited-delta")))[12]
+    edited.invoke({"messages": [("user", "edited question")]}, before_a_snapshot.config)
+
+
+def write_retained(client):
+    """Like 0.3.0, store no seed again, so that only the node's rule protects it from retention."""
+    with patch.object(current, "seeds_of", AsyncMock(return_value=current.Seeds())):
+        write_edited_thread(client)
+    for label in client.labels.list("edited-delta"):
+        client.labels.delete("edited-delta", label.name)
+
+
 def write_langgraph(client):
     saver = StatehouseSaver(client)
     for channel in data.CHANNELS:
@@ -57,10 +75,7 @@ def write_langgraph(client):
         question = {"messages": [HumanMessage("parcel is lost")]}
         data.refund_graph(saver, channel).invoke(question, data.config(f"waiting-{channel}"))
     data.chat(saver, "chat-delta", 6, "delta", durability="exit")
-    data.chat(saver, "edited-delta", 7, "delta")
-    edited = data.chat_graph(saver, "delta")
-    before_a_snapshot = list(edited.get_state_history(data.config("edited-delta")))[9]
-    edited.invoke({"messages": [("user", "edited question")]}, before_a_snapshot.config)
+    write_edited_thread(client)
     data.chat(saver, LONG_NAME, 1)
     data.chat(saver, "store/memories", 1)
     data.chat(encrypting_saver(client), "encrypted", 1)
@@ -135,6 +150,7 @@ def write(url, now):
     for namespace, writer in (
         ("chat", write_chat),
         ("langgraph", write_langgraph),
+        ("retained", write_retained),  # features.py gives this namespace a retention rule.
         ("anthropic_memory", write_memory_tool),
     ):
         with Statehouse(url, namespace) as client:
