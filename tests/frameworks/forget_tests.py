@@ -196,6 +196,42 @@ def test_nothing_is_erased_after_a_typo_or_without_confirmation(ctl, client):
     assert client.list_keys("store/memories") == ["u1/:note"]
 
 
+@pytest.mark.parametrize("conditions", ["userid=u1", "user_id=u7", "user_id=u1 plan=fre"])
+def test_named_memories_and_a_clean_check_do_not_hide_a_mistyped_filter(ctl, client, conditions):
+    talk(client, "t", {"user_id": "u1", "plan": "free"})
+    StatehouseStore(client).put(("memories", "u1"), "note", {"text": "imported"})
+    options = ["--memories=memories/u1", "--check=ada@example.com", *CONFIRMED]
+    for _ in range(2):
+        assert "no thread matches" in ctl(*conditions.split(), *options, code=1)
+    assert threads_in(client) == ["t"]
+
+
+def test_a_customer_without_threads_can_be_forgotten(ctl, client):
+    StatehouseStore(client).put(("memories", "u1"), "note", {"text": "ada@example.com"})
+    for _ in range(2):
+        ctl(*BOTH, "--check=ada@example.com", *CONFIRMED)
+    assert "ada@example.com" not in history_of(client)
+
+
+def test_a_proposal_says_that_other_threads_wrote_the_memory_too(client):
+    chat(client, "t", "u1", elsewhere="shared")
+    chat(client, "t2", "u1", elsewhere="own")
+    chat(client, "other", "u2", elsewhere="shared")
+    proposed = plan_of(client, "user_id=u1").having("proposed")
+    assert [item.name for item in proposed if "other thread" in item.why] == ["tips/shared"]
+
+
+def test_a_forgotten_threads_id_works_after_a_restart(tmp_path):
+    with LocalCluster(tmp_path / "node", nodes=1) as cluster, cluster.client() as client:
+        chat(client, "t", "u1", "before")
+        forget_now(client, Request(U1.filter))
+        cluster.stop()  # A node checks an agent's versions only at its first verified read.
+        cluster.start()
+        chat(client, "t", "u1", "after")
+        checkpoint = StatehouseSaver(client).get({"configurable": {"thread_id": "t"}})
+    assert [message.text for message in checkpoint["channel_values"]["messages"]] == ["after"]
+
+
 def test_the_namespace_of_all_customers_is_not_erased_with_one_of_them(client):
     chat(client, "t", "u1")
     chat(client, "other", "u2")

@@ -281,12 +281,27 @@ class Report:
         """After `forget`: why the request is not complete. Empty if it is."""
         return list(self._problems())
 
+    def _has_match(self) -> bool:
+        """Return whether the filter has found the customer, and so is not mistyped."""
+        request, chosen = self.request, self.having("selected", "erased", "failed")
+        if self.having("shared") or any(item.kind == "thread" for item in chosen):
+            return True
+        # The threads may have expired. Only a user's id also finds memories, and those that the
+        # request names would have been selected with any filter.
+        by_user = ThreadFilter(where=tuple(map("=".join, request.user.items())))
+        if not self.check or request.filter.query() != by_user.query():
+            return False
+        ids = set(request.user.values())
+        return any(
+            item.name not in request.memories or ids & set(map(unquote, item.name.split("/")))
+            for item in chosen
+        )
+
     def _problems(self) -> Iterator[str]:
-        chosen = self.having("selected", "erased", "failed")
-        has_thread = self.having("shared") or any(item.kind == "thread" for item in chosen)
-        if self.request.filter and not has_thread and not (chosen and self.check):
+        if self.request.filter and not self._has_match():
             yield (
-                f"no thread matches {self.request.filter}; check the filter"
+                f"no thread matches {self.request.filter}; check the filter, or leave it out to"
+                " erase only the memories that you name"
                 if self.request.is_marked
                 else "no thread matches. The filter has a checked text, so it is not recorded, and"
                 " an earlier erasure cannot be told from a mistyped filter. If an earlier run"
