@@ -7,7 +7,7 @@ import os
 import tomllib
 from pathlib import Path
 
-from hypothesis import core, settings
+from hypothesis import core, given, settings, strategies
 from hypothesis.internal.conjecture import providers
 
 FIXED_SEEDS = Path(__file__).resolve().parents[1] / "data" / "fixed_seeds.toml"
@@ -44,3 +44,11 @@ def configure_hypothesis() -> None:
     # depend on which tests ran before. It has no setting for that.
     if hasattr(providers, "_get_local_constants"):
         providers._get_local_constants = lambda: providers._local_constants
+
+
+def start_hypothesis() -> None:
+    """Makes Hypothesis register its random generator, as it does before its first test.
+
+    It checks that something refers to the generator. On Python 3.14, that fails after `gc.freeze`.
+    """
+    given(value=strategies.none())(lambda value: None)()
