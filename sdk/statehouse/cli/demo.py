@@ -86,8 +86,8 @@ def _isolate_environment() -> None:
 
 def _interrupt_on_termination() -> None:
     """Treat `kill` and a closed terminal like Ctrl-C, so that the directory is deleted."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:
+    for number in signal.Signals:
+        if number.name in ("SIGTERM", "SIGHUP") and signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, lambda *_: signal.raise_signal(signal.SIGINT))
 
 
