@@ -155,10 +155,11 @@ jobs:
         with:
           name: image
       - env:
+          IMAGE: ${{ vars.IMAGE }}
           TOKEN: ${{ github.token }}
         run: |
-          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
+          image=${IMAGE:?set the repository variable IMAGE}:${GITHUB_REF_NAME#v}
           docker load --input image.tar
           docker tag statehouse "$image"
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          docker login "${IMAGE%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
           docker push "$image"
