@@ -57,10 +57,7 @@ async def framework_keys(client: Client, agent_id: str, keys: Sequence[str], at:
 
 
 async def _is_tagged(source: Source, decoder: Decoder) -> bool:
-    with suppress(TrimmedError):
-        reply = source.client.get_attributes(source.agent_id, at=source.commit_ts)
-        return decoder.framework in (await resolved(reply)).get(FRAMEWORK, ())
-    return False
+    return decoder.framework in (await source.attributes()).get(FRAMEWORK, ())
 
 
 async def _decodes(source: Source, decoder: Decoder, paths: list[str]) -> bool:
