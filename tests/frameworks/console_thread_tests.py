@@ -6,7 +6,7 @@ import html
 import json
 import os
 import re
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import UTC, date, datetime
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -217,8 +217,7 @@ def search(client, text):
     return found, partial, decoded
 
 
-def test_the_nodes_search_rules_out_only_threads_without_a_hit(client, monkeypatch):
-    monkeypatch.setattr(conversations.text_search, "_THREADS_BEFORE_SCAN", 0)
+def test_the_nodes_search_rules_out_only_threads_without_a_hit(client):
     arguments = {"count": 7, "id": 918273, "price": 49.99, "day": date(2031, 1, 5), "rush": True}
     call = {"id": "c", "name": "refund", "args": arguments}
     nested = json.dumps({"note": "Grüße aus\nKöln"})
@@ -247,6 +246,28 @@ def test_the_nodes_search_rules_out_only_threads_without_a_hit(client, monkeypat
     graph.checkpointer = StatehouseSaver(client, serde=serde)
     say(graph, "encrypted", "zebra")
     assert search(client, "zebra") == (set(), {"encrypted"}, {"encrypted"})
+
+
+def test_a_search_reads_only_the_threads_that_it_has_reached(client, monkeypatch):
+    monkeypatch.setattr(conversations.text_search, "_THREADS_PER_READ", 10)
+    graph = graph_of(client)
+    for number in range(40):
+        say(graph, f"thread-{number:02}", "zebra" if number == 12 else "horse")
+
+    @for_both_clients
+    async def versions_before_the_hit(client):
+        async with aclosing(candidates(client, TextQuery("zebra"))) as items:
+            progress = []
+            async for item in items:
+                if not isinstance(item, Candidate):
+                    progress.append(item.versions)
+                elif item.thread.agent_id == "thread-12":
+                    return max(progress), item.may_match
+
+    stored = sum(page.searched for page in client.find_text("zebra", history=True, commits=False))
+    searched_at_once, may_match = versions_before_the_hit(client)
+    assert may_match
+    assert 0 < searched_at_once < stored / 2
 
 
 def test_search_covers_the_current_memories(node, client, page, capsys):
@@ -484,7 +505,9 @@ def test_forks_are_listed_and_erased_text_is_neither_shown_nor_found(client, pag
     client.erase("original", prefix="langgraph/", reason="asked to")
     for shown in (page("/"), page("/inbox"), page("/threads", q="approve")):
         assert "secret" not in shown
-    assert "2 could not be read in full" in page("/threads", q="approve")
+    assert "Found in 0 of 2 threads.</p>" in page("/threads", q="approve")
+    for name in ("original", "copy"):
+        assert "Some messages could not be read" in page("/search", id=name, q="approve")
     client.erase("original", everything=True, reason="asked to")
     assert ids_in(page("/threads", where="user_id=ada")) == []
 

@@ -72,6 +72,10 @@ def test_search_for_a_text_says_that_permissions_limit_it(cluster):
         assert pages[-1].is_limited
         assert not any(page.is_limited for page in ada.find_text("needle", prefix="a"))
         assert not any(page.is_limited for page in admin.find_text("needle"))
+        for agent_ids, is_limited in ((["a-own"], False), (["hidden"], True), (["missing"], True)):
+            pages = list(ada.find_text("needle", agent_ids=agent_ids))
+            assert pages[-1].is_limited == is_limited
+            assert any(page.matches for page in pages) != is_limited
 
 
 def test_user_cannot_take_the_op_ids_of_another(connect):

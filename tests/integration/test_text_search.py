@@ -53,6 +53,8 @@ def test_only_history_has_replaced_deleted_and_removed_values(client):
         ("removed", "k", 1, (0,), False),
     ]
     assert places(client, history=True, prefix="rem") == [("removed", "k", "value")]
+    assert places(client, history=True, agent_ids=["removed"]) == [("removed", "k", "value")]
+    assert places(client, history=True, agent_ids=["a", "rem"], prefix="rem") == []
 
 
 def test_erasure_leaves_names_labels_and_metadata(client):
@@ -147,6 +149,7 @@ def test_cursor_continues_at_the_same_commit(server, client):
         {"texts": [EMAIL.encode()]},
         {"texts": EMAIL, "cursor": "zz"},
         {"texts": EMAIL, "cursor": "91ff"},
+        *({"texts": EMAIL, "agent_ids": ids} for ids in ([], "a", 1, [1], [""], ["a"] * 1025)),
     ],
 )
 def test_invalid_search_is_rejected_without_quoting_the_text(client, arguments):

@@ -8,7 +8,7 @@ import re
 import string
 import unicodedata
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -23,8 +23,6 @@ from statehouse.errors import InvalidRequestError
 _TERMS_MAX: Final = 32
 _STEPS_PER_READ: Final = 200
 _THREADS_PER_READ: Final = 100
-_THREADS_BEFORE_SCAN: Final = 25
-"""These are decoded at once, so that recent hits and narrow filters need not wait for the node."""
 _EXCERPT_LENGTH: Final = 240
 _EXCERPT_LEAD: Final = 60
 """An excerpt starts this many characters before the first match."""
@@ -150,7 +148,7 @@ class Candidate(NamedTuple):
 
 
 class ScanProgress(NamedTuple):
-    """How many stored versions the node has searched so far."""
+    """How many stored versions of the next threads the node has searched so far."""
 
     versions: int
 
@@ -207,34 +205,43 @@ async def candidates(
     client: Client, query: TextQuery, cursor: str | None = None, **filters: Any
 ) -> AsyncGenerator[Candidate | ScanProgress, None]:
     """Yield a candidate for each of `threads_to_search`, and progress while the node searches."""
-    words, count = query.stored_words, 0
-    agents: set[str] | None = None
+    words, may_match = query.stored_words, dict[str, bool]()
     async with aclosing(threads_to_search(client, cursor, **filters)) as threads:
-        async for thread in threads:
-            if words and count == _THREADS_BEFORE_SCAN:
-                agents = set()
-                async with aclosing(_add_agents_with(client, words, agents)) as scan:
+        while page := await _next_page(threads):
+            # Some frameworks keep all threads in one agent, which is searched only once.
+            if words and (agent_ids := {t.agent_id for t in page if t.agent_id not in may_match}):
+                async with aclosing(_scan(client, words, agent_ids, may_match)) as scan:
                     async for progress in scan:
                         yield progress
-            count += 1
-            yield Candidate(thread, agents is None or thread.agent_id in agents)
+            for thread in page:
+                yield Candidate(thread, may_match.get(thread.agent_id, True))
 
 
-async def _add_agents_with(
-    client: Client, words: list[str], agents: set[str]
+async def _next_page(threads: AsyncIterator[Thread]) -> list[Thread]:
+    page: list[Thread] = []
+    while len(page) < _THREADS_PER_READ and (thread := await anext(threads, None)):
+        page.append(thread)
+    return page
+
+
+async def _scan(
+    client: Client, words: list[str], agent_ids: set[str], may_match: dict[str, bool]
 ) -> AsyncGenerator[ScanProgress, None]:
-    """Add the agents that ever stored all the words, and those whose data only a decoder reads."""
-    found, versions = defaultdict[str, set[int]](set), 0
-    yield ScanProgress(versions)
-    search = client.find_text(words, history=True, commits=False, ignore_punctuation=True)
+    """Record which agents ever stored all the words, or could not be searched by the node."""
+    found, unsearched, versions = defaultdict[str, set[int]](set), set[str](), 0
+    search = client.find_text(
+        words, agent_ids=agent_ids, history=True, commits=False, ignore_punctuation=True
+    )
     async with aclosing(each(search)) as pages:
         async for page in pages:
             for match in page.matches:
                 found[match.agent_id].update(match.texts)
-            agents.update(row.agent_id for row in page.unsearchable if row.reason == "opaque")
+            unsearched.update(row.agent_id for row in page.unsearchable if row.reason == "opaque")
+            unsearched.update(agent_ids if page.is_limited else ())
             versions += page.searched
             yield ScanProgress(versions)
-    agents.update(agent_id for agent_id, texts in found.items() if len(texts) == len(words))
+    for agent_id in agent_ids:
+        may_match[agent_id] = agent_id in unsearched or len(found[agent_id]) == len(words)
 
 
 async def threads_to_search(
