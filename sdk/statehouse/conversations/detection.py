@@ -57,7 +57,10 @@ async def framework_keys(client: Client, agent_id: str, keys: Sequence[str], at:
 
 
 async def _is_tagged(source: Source, decoder: Decoder) -> bool:
-    return decoder.framework in (await source.attributes()).get(FRAMEWORK, ())
+    with suppress(TrimmedError):
+        reply = source.client.get_attributes(source.agent_id, at=source.commit_ts)
+        return decoder.framework in (await resolved(reply)).get(FRAMEWORK, ())
+    return False
 
 
 async def _decodes(source: Source, decoder: Decoder, paths: list[str]) -> bool:

@@ -90,13 +90,6 @@ class Source:
         """Read keys, and leave out those that were trimmed."""
         return [row for row in await self._read_each(queries) if isinstance(row, StateResult)]
 
-    async def attributes(self) -> dict[str, list[str]]:
-        """Read the agent's attributes, or none if they were trimmed."""
-        try:
-            return await resolved(self.client.get_attributes(self.agent_id, at=self.commit_ts))
-        except TrimmedError:
-            return {}
-
     async def keys(self, prefix: str) -> list[str]:
         """List the keys with a prefix."""
         (rows,) = await self._read([self.prefix(prefix)], preview_bytes=0)

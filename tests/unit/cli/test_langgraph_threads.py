@@ -10,8 +10,6 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import conversations
-
 CONFIG = {"configurable": {"thread_id": "t"}}
 
 
@@ -78,23 +76,4 @@ def test_the_resume_code_passes_a_uuid_user_unless_there_are_several(ctl, client
     assert graph.get_state(CONFIG).values["messages"][-1].text == repr(user)
     shared = code_after_question_of(uuid4())
     assert 'such as "user_id"' in shared
-    assert "UUID" not in shared
-
-
-def test_the_code_of_a_fork_passes_a_uuid_user_unless_there_are_several(client):
-    def greet(state, config):
-        return {"messages": [AIMessage(repr(config["configurable"].get("user_id")))]}
-
-    def point_after_turn_of(user):
-        graph.invoke({"messages": ["Hi"]}, {"configurable": {"thread_id": "t", "user_id": user}})
-        return conversations.read(client, "t").steps[-1].resume
-
-    graph, user = graph_of(client, MessagesState, greet), uuid4()
-    point = point_after_turn_of(user)
-    client.fork("t", "fork", at=point.commit_ts)
-    exec(point.code("fork"), {"graph": graph, "new_input": {"messages": ["Again"]}})
-    messages = graph.get_state({"configurable": {"thread_id": "fork"}}).values["messages"]
-    assert [message.text for message in messages[-2:]] == ["Again", repr(user)]
-    shared = point_after_turn_of(uuid4()).code("other")
-    assert 'pass the run\'s "user_id"' in shared
     assert "UUID" not in shared

@@ -15,7 +15,6 @@ from statehouse.config import user_metadata
 from statehouse.conversations.content import as_dict, as_list
 from statehouse.conversations.credentials import REDACTED, is_credential
 from statehouse.conversations.model import Interrupt, Thread
-from statehouse.conversations.tagging import Labels
 
 _OWN_NAMES: Final = frozenset({"source", "step", "thread_id", "run_id", "run_attempt"})
 _OWN_PREFIXES: Final = ("checkpoint_", "langgraph_", "lc_", "ls_", "__")
@@ -27,7 +26,6 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 def code_of_fork(
     metadata: Mapping[str, Any],
-    labels: Labels | None,
     *,
     is_interrupted: bool,
     has_work: bool,
@@ -36,8 +34,6 @@ def code_of_fork(
 ) -> tuple[str, str]:
     """Return the code before and after the id of a forked thread."""
     quoted_id, (values, _) = json.dumps(checkpoint_id), _run_values(metadata)
-    users, ambiguous = _uuid_users(labels, metadata) if labels and not is_typescript else ({}, [])
-    values |= users
     literal = json.dumps(values) if is_typescript else repr(values)
     fields = f", {literal[1:-1]}" if values else ""
     if is_typescript:
@@ -50,9 +46,7 @@ def code_of_fork(
     argument = "Command(resume=...)" if is_interrupted else argument
     fields += f', "checkpoint_id": {quoted_id}' if checkpoint_id else ""
     end = f'}}, "metadata": {literal}}})' if values else "}})"
-    start = "".join(f"# Also pass the run's {json.dumps(name)}.\n" for name in ambiguous)
-    start += "from uuid import UUID\n" if users else ""
-    return f'{start}graph.invoke({argument}, {{"configurable": {{"thread_id": ', fields + end
+    return f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', fields + end
 
 
 def code_of_resume(
@@ -89,9 +83,7 @@ def code_of_resume(
     return "".join(f"# {comment}\n" for comment in comments) + call
 
 
-def _uuid_users(
-    thread: Thread | Labels, metadata: Mapping[str, Any]
-) -> tuple[dict[str, UUID], list[str]]:
+def _uuid_users(thread: Thread, metadata: Mapping[str, Any]) -> tuple[dict[str, UUID], list[str]]:
     """Return the user ids that only the thread's attributes have, and the names with several."""
     users, ambiguous = {}, []
     for name in user_metadata():

@@ -20,7 +20,6 @@ from statehouse.conversations.model import (
     Status,
     Step,
 )
-from statehouse.conversations.tagging import Labels
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph.decoder.changes import Change, Edge, MessageChannel
 from statehouse.integrations.langgraph.decoder.functional import (
@@ -231,9 +230,8 @@ async def _changed_state(
 class StepBuilder:
     """Builds the steps of consecutive transitions, and tracks which step added each message."""
 
-    def __init__(self, path: str, channel: str, labels: Labels | None = None) -> None:
+    def __init__(self, path: str, channel: str) -> None:
         self._path = path
-        self._labels = labels
         self._channel = channel
         self._tail: list[Message | None] = []
         """The end of the message list. None is a message from before the first transition."""
@@ -493,7 +491,6 @@ class StepBuilder:
         passes_checkpoint_id = reruns and has_work and not self._path
         code = code_of_fork(
             checkpoint.metadata,
-            self._labels,
             is_interrupted=status == "interrupted",
             has_work=bool(has_work or status == "failed"),
             checkpoint_id=checkpoint.id if passes_checkpoint_id else None,
