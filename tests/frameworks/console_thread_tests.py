@@ -497,6 +497,13 @@ async def test_adk_and_claude_sessions_show_their_question_or_error(async_client
     assert re.search("Failed Hello there .* Overloaded .* resume='t'", text_of(page("/inbox")))
 
 
+async def test_search_counts_a_thread_whose_subagent_has_not_returned(async_client, page):
+    store, key = StatehouseSessionStore(async_client), {"project_key": "p", "session_id": "t"}
+    for text, where in (("Hello", key), ("zebra", key | {"subpath": "subagents/agent-b"})):
+        await store.append(where, [{"type": "user", "message": {"role": "user", "content": text}}])
+    assert "1 could not be read in full" in page("/threads", q="zebra")
+
+
 def test_forks_are_listed_and_erased_text_is_neither_shown_nor_found(client, page):
     say(graph_of(client), "original", "approve my secret", user_id="ada")
     client.fork("original", "copy")

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.model import Message, Placeholder, Step, Thread
 from statehouse.conversations.overview import UNREADABLE
-from statehouse.conversations.reading import read
+from statehouse.conversations.reading import list_paths, read
 from statehouse.conversations.threads import find_threads, position_of
 from statehouse.errors import InvalidRequestError
 
@@ -158,13 +158,21 @@ async def search_conversation(
     client: Client, agent_id: str, path: str | None, query: TextQuery, limit: int
 ) -> Matches:
     """Search the messages, tool calls, state, errors, questions and answers of a conversation."""
-    matches, seen = Matches(), set()
+    matches, seen, paths = Matches(), set(), {""}
     at, before = None, None
     while True:
         page = await resolved(
             read(client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before)
         )
+        if any(inner.earlier for step in _newest_first(page.steps) for inner in step.subgraphs):
+            # The limit applies to subgraphs too, and no later page has their earlier steps.
+            page = await resolved(
+                read(client, agent_id, page.commit_ts, path=path, limit=None, before=before)
+            )
         for step in _newest_first(page.steps):
+            paths.update(inner.path for inner in step.subgraphs)
+            values = [*step.updates.values(), *step.answers, *(i.value for i in step.interrupts)]
+            matches.is_partial |= _has_placeholder(values)
             for identity, source, text in _texts_of(step):
                 if isinstance(text, Placeholder):
                     matches.is_partial = True
@@ -176,8 +184,13 @@ async def search_conversation(
                     seen.add((identity, text))
                     matches.hits.append(Hit(source, excerpt, step))
         if not page.earlier:
-            return matches
+            break
         at, before = page.commit_ts, page.earlier
+    if not (matches.hits or page.path):
+        # No step leads to a subagent that has not returned yet, for example.
+        stored = await resolved(list_paths(client, agent_id, page.commit_ts))
+        matches.is_partial |= not paths.issuperset(stored)
+    return matches
 
 
 @for_both_clients
@@ -298,6 +311,12 @@ def _texts_of(step: Step) -> Iterator[tuple[str, str, str]]:
         yield message.id or step.id, message.role, _content_of(message)
     for answer in reversed(step.answers):
         yield step.id, "answer", _text_of(answer)
+
+
+def _has_placeholder(value: Any) -> bool:
+    if isinstance(value, dict | list):
+        return any(map(_has_placeholder, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, Placeholder)
 
 
 def _content_of(message: Message) -> str:
