@@ -1,13 +1,13 @@
 """What to forget, and the report of what is erased and what remains."""
 
 import json
-import unicodedata
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import unquote
 
+from statehouse._text_matching import letters_and_digits
 from statehouse.config import user_metadata
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
@@ -71,7 +71,7 @@ class Request:
             )
         if both := self.erase & self.keep:
             raise InvalidRequestError(f"{min(both)} cannot be both erased and kept")
-        if not all(_letters(text) and len(text) <= _CHECK_CHARS_MAX for text in self.checks):
+        if not all(letters_and_digits(t) and len(t) <= _CHECK_CHARS_MAX for t in self.checks):
             raise InvalidRequestError(
                 f"a text to check needs a letter or digit, and at most {_CHECK_CHARS_MAX}"
                 " characters; nothing was erased"
@@ -104,7 +104,7 @@ class Request:
 
     def mentions_check(self, text: str) -> bool:
         """Return whether a text contains one of `checks`, whatever its case and punctuation."""
-        return any(_letters(check) in _letters(text) for check in self.checks)
+        return any(letters_and_digits(check) in letters_and_digits(text) for check in self.checks)
 
     def check_reason(self, reason: str, actor: str) -> None:
         """Raise InvalidRequestError if the erasures would themselves store one of `checks`."""
@@ -113,10 +113,6 @@ class Request:
                 "the reason and the actor are kept permanently, so they must not contain a text to"
                 " check; nothing was erased"
             )
-
-
-def _letters(text: str) -> str:
-    return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", text).casefold()))
 
 
 class Address(NamedTuple):

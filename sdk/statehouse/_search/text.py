@@ -4,6 +4,7 @@ import re
 import unicodedata
 from typing import Any, Final, NamedTuple
 
+from statehouse._text_matching import UNSPACED_RUN, normalize
 from statehouse.models.state import StateResult
 
 TERMS_MAX: Final = 128
@@ -18,12 +19,6 @@ _STOP_WORDS: Final = frozenset(
         was we were what when where which who whom whose why will with would you your""",
     )
 )
-_UNSPACED_SCRIPTS: Final = re.compile(
-    "([\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3005\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af"
-    "\U00020000-\U0003ffff]+)"
-)
-"""Thai, Lao, Myanmar, Khmer, Japanese, Chinese and Korean, where spaces do not delimit words."""
-_NUL_OR_SURROGATE: Final = re.compile("[\0\ud800-\udfff]")
 _SUBSTRING_LENGTH_MIN: Final = 3
 
 
@@ -59,18 +54,13 @@ def key_and_value(record: StateResult) -> str | None:
     return f"{record.key}\n{text_of(record.value)}"
 
 
-def normalize(text: str) -> str:
-    """Fold case and compatibility forms, such as full-width letters and ligatures."""
-    return unicodedata.normalize("NFKC", _NUL_OR_SURROGATE.sub(" ", text)).casefold()
-
-
 def terms_of(query: str) -> Terms:
     """Split any text into terms. Only a blank query has none."""
     query = normalize(query)
     without_punctuation = "".join(
         char if unicodedata.category(char)[0] in "LMN" else " " for char in query
     )
-    parts = _UNSPACED_SCRIPTS.split(without_punctuation)
+    parts = UNSPACED_RUN.split(without_punctuation)
     words = " ".join(parts[::2]).split()
     # Overlapping pairs of characters stand in for words, as in Lucene's CJKBigramFilter.
     bigrams = [

@@ -8,7 +8,8 @@ from itertools import count
 from typing import Final
 
 from statehouse._search.substrings import SubstringIndex
-from statehouse._search.text import normalize, terms_of
+from statehouse._search.text import terms_of
+from statehouse._text_matching import normalize
 from statehouse.errors import StatehouseError
 
 _CONNECTION_BYTES: Final = 60_000

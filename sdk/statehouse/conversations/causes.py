@@ -5,7 +5,6 @@ callers show every memory, and call the order a guess.
 """
 
 import json
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
@@ -13,6 +12,7 @@ from itertools import takewhile
 from typing import Any, Final
 
 from statehouse import ABSENT
+from statehouse._text_matching import WORD, words_in
 from statehouse.conversations.attribution import written_by
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.model import (
@@ -51,9 +51,6 @@ _VERSIONS_COMPARED_MAX: Final = 100
 _TURN_LOOKBACK_STEPS: Final = (16, 256)
 _READ_ERRORS: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
 _TEXT_FIELDS: Final = ("", "text", "content", "memory")
-_UNSPACED: Final = "\u0e00-\u0e7f\u3040-\u30ff\u3400-\u9fff"
-"""Thai, Japanese and Chinese have no spaces between words, so each character counts as one."""
-_WORD: Final = re.compile(rf"[{_UNSPACED}]|[^\W{_UNSPACED}]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +91,7 @@ class MemoryLine:
         """
         found = [
             (match.span(), word)
-            for match in _WORD.finditer(self.text)
+            for match in WORD.finditer(self.text)
             if (word := match[0].casefold()) in self.shared_words
         ]
         start = _best_start(found, len(self.text), width_max)
@@ -136,7 +133,7 @@ async def memory_line(
     text = await _text_read(scoped, read)
     line = MemoryLine(read, text)
     if not isinstance(text, Placeholder):
-        line = replace(line, shared_words=_words(text) & _words(answer) - _words(question))
+        line = replace(line, shared_words=words_in(text) & words_in(answer) - words_in(question))
     with suppress(*_READ_ERRORS):
         writer = await resolved(written_by(scoped, read.agent_id, read.key, read.version))
         if writer is not None and (write := await _write_of(scoped, read)) is not None:
@@ -188,10 +185,6 @@ def _fields(value: Any, name: str) -> Iterator[str]:
     else:
         text = value if isinstance(value, str) else json.dumps(value)
     yield f"{name}: {text}" if name else text
-
-
-def _words(text: str) -> frozenset[str]:
-    return frozenset(word.casefold() for word in _WORD.findall(text))
 
 
 @for_both_clients

@@ -105,7 +105,7 @@ class TextQuery:
 
 
 @dataclass(frozen=True, slots=True)
-class Hit:
+class MatchedText:
     """A text that matches.
 
     Attributes:
@@ -135,7 +135,7 @@ class Matches:
         is_partial: Whether something could not be read, for example because it is encrypted.
     """
 
-    hits: list[Hit] = field(default_factory=list)
+    hits: list[MatchedText] = field(default_factory=list)
     has_more: bool = False
     is_partial: bool = False
 
@@ -182,7 +182,7 @@ async def search_conversation(
                         matches.has_more = True
                         return matches
                     seen.add((identity, text))
-                    matches.hits.append(Hit(source, excerpt, step))
+                    matches.hits.append(MatchedText(source, excerpt, step))
         if not page.earlier:
             break
         at, before = page.commit_ts, page.earlier
@@ -210,7 +210,7 @@ async def search_thread(
     # Only whole values count, because any short number occurs in some UUID.
     label = next(filter(query.equals, [thread.thread_id, *values, *thread.tags]), None)
     if label and not matches.hits:
-        matches.hits.append(Hit("thread", ((label, True),)))
+        matches.hits.append(MatchedText("thread", ((label, True),)))
     return matches
 
 

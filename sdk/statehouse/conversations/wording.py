@@ -6,15 +6,11 @@ import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from statehouse._text_matching import UNSPACED_RUN
 from statehouse.conversations.model import Message
 from statehouse.errors import InvalidRequestError
 from statehouse.limits import SEARCH_TEXTS_MAX
 
-_UNSPACED: Final = re.compile(
-    "[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3005\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af"
-    "\U00020000-\U0003ffff]"
-)
-"""Thai, Lao, Myanmar, Khmer, Japanese, Chinese and Korean, where spaces do not delimit words."""
 _BACKSLASHES: Final = r"\\{1,4}"
 """A tool's result is often JSON in a string, and each level of nesting doubles them."""
 _ESCAPE: Final = re.compile(rf"{_BACKSLASHES}(?:[nrt]|u([0-9a-fA-F]{{4}}))")
@@ -192,7 +188,7 @@ def _unescaped(escape: re.Match[str] | None) -> str:
 
 def _is_letter(character: str) -> bool:
     is_word = unicodedata.category(character)[0] in "LMN"
-    return is_word and not _UNSPACED.match(character)
+    return is_word and not UNSPACED_RUN.match(character)
 
 
 def texts_in(value: Any) -> Iterator[str]:
