@@ -69,7 +69,7 @@ async def langgraph(client, url):
     assert len(list(saver.list(None, filter={"api_key": SECRET}))) == 2
 
 
-async def langgraph_as_indexed_by_the_first_release(client, url):
+async def langgraph_with_a_credential_in_its_attributes(client, url):
     run_graph(client)
     with client.begin_transaction() as tx:
         tx.update_attributes("ticket", add={"api_key": SECRET})
@@ -154,7 +154,7 @@ def pages(browser, client, agent):
     "write",
     [
         langgraph,
-        langgraph_as_indexed_by_the_first_release,
+        langgraph_with_a_credential_in_its_attributes,
         langgraph_with_metadata_that_is_not_json,
         langgraph_with_large_metadata,
         chat,

@@ -165,9 +165,11 @@ def with_retention(tmp_path, monkeypatch):
     return lambda scenario: run(partial(serve, scenario))
 
 
-@pytest.mark.parametrize("release", ["current", "0.3.0"])
-def test_retention_keeps_the_latest_state_and_its_messages(with_retention, monkeypatch, release):
-    if release == "0.3.0":  # It stored no seed again, and set no label.
+@pytest.mark.parametrize("protected_by", ["the saver", "the node alone"])
+def test_retention_keeps_the_latest_state_and_its_messages(
+    with_retention, monkeypatch, protected_by
+):
+    if protected_by == "the node alone":  # The saver stores no seed again, and sets no label.
         monkeypatch.setattr(current, "seeds_of", AsyncMock(return_value=current.Seeds()))
         for module in ("saver", "deletion"):
             monkeypatch.setattr(f"{current.__package__}.{module}.label_latest", AsyncMock())

@@ -201,8 +201,7 @@ def test_a_thread_whose_transcript_is_erased_is_not_copied(statehouse, saver, tm
 
 @pytest.fixture(scope="module")
 def old_data(tmp_path_factory):
-    """The directory of 0.3.0, whose versions have 10 digits."""
-    copy = frozen.Frozen("0.3.0", tmp_path_factory.mktemp("frozen"))
+    copy = frozen.Frozen("0.4.0", tmp_path_factory.mktemp("frozen"))
     directory = str(copy.path / "embedded")
     with pytest.MonkeyPatch.context() as patches:
         copy.set_clock(patches)
@@ -214,7 +213,7 @@ def old_data(tmp_path_factory):
 OLD_SERDE = EncryptedSerializer(data.ReversingCipher())
 
 
-def test_threads_of_0_3_0_are_converted(old_data, target, monkeypatch):
+def test_threads_of_0_4_0_are_converted(old_data, target, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", "langgraph")
     serde = "tests.frameworks.exporting_tests:OLD_SERDE"
     code, output = target.export("--url", old_data, "--serde", serde)
@@ -231,6 +230,17 @@ def test_threads_of_0_3_0_are_converted(old_data, target, monkeypatch):
             graph = data.chat_graph(official, "delta" if count == 12 else "list")
             state = graph.invoke({"messages": ["more"]}, config(thread))
             assert texts(state)[count:] == ["more", "answer to more"]
+
+
+def test_narrow_versions_are_widened(saver, target, monkeypatch):
+    """Otherwise the official saver would run no node. 0.4.0 continued threads with 10 digits."""
+    with monkeypatch.context() as patch:
+        patch.setattr("statehouse.integrations.langgraph.versions.DIGITS", 10)
+        data.chat(saver, "t", 1)
+    assert target.export()[0] == 0
+    with target.saver() as official:
+        state = data.chat_graph(official).invoke({"messages": ["more"]}, config("t"))
+    assert texts(state)[2:] == ["more", "answer to more"]
 
 
 def test_the_database_that_was_imported_is_brought_up_to_date(saver, target):

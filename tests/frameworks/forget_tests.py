@@ -367,9 +367,7 @@ def test_deleted_threads_are_found_by_a_long_id(client, name):
 
 
 @pytest.mark.parametrize("user", ["ada", "a" * 400])
-def test_a_user_that_the_first_release_left_out_of_the_attributes_is_found(
-    client, monkeypatch, user
-):
+def test_a_user_that_the_attributes_lack_is_found(client, monkeypatch, user):
     def attributes(labels):
         pairs = sorted(labels.indexed_pairs(), key=lambda pair: pair[0] == "langfuse_user_id")
         return grouped(pairs[:26]) | ({"overflow": ["true"]} if pairs[26:] else {})

@@ -61,7 +61,7 @@ def write_edited_thread(client):
 
 
 def write_retained(client):
-    """Like 0.3.0, store no seed again, so that only the node's rule protects it from retention."""
+    """Store no seed again, so that only the node's rule protects it from retention."""
     with patch.object(current, "seeds_of", AsyncMock(return_value=current.Seeds())):
         write_edited_thread(client)
     for label in client.labels.list("edited-delta"):

@@ -2,7 +2,7 @@
 
 import pytest
 from statehouse.conversations import find_threads
-from statehouse.conversations.tagging import LABELS, attribute_value
+from statehouse.conversations.tagging import attribute_value
 from statehouse.integrations.chat import Chat
 from statehouse.models.attributes import AttributeHistory
 from statehouse.testing import Server
@@ -66,17 +66,6 @@ def test_labels_that_are_not_indexed_are_replaced_in_the_same_way(client):
     append(client, metadata={f"name{number}": "new" for number in range(99, -1, -1)})
     assert has(metadata={"name0": "new", "name99": "new"})
     assert not has(metadata={"name0": "old"})
-
-
-def test_unindexed_labels_of_the_first_release_hold_until_they_are_replaced(client):
-    with client.begin_transaction() as tx:
-        tx.put("chat/t", LABELS, {"metadata": {"request_id": "r1"}, "tags": ["a", LONG]})
-        tx.set_attributes("chat/t", {"framework": "chat", "unindexed": "true", "tag": "a"})
-    append(client, metadata={"plan": "pro"})
-    assert find_threads(client, metadata={"request_id": "r1", "plan": "pro"}, tags=[LONG])
-    append(client, tags=["b"])
-    assert find_threads(client, metadata={"request_id": "r1"}, tags=["b"])
-    assert not find_threads(client, tags=[LONG])
 
 
 def test_set_attributes_replaces_only_those_of_the_application(client):

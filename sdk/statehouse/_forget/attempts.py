@@ -4,7 +4,6 @@ from typing import Final, NamedTuple, cast, get_args
 
 from statehouse._forget.model import Address, Item, Kind, Request
 from statehouse.conversations.clients import Client, each
-from statehouse.integrations.langgraph import store_layout
 from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_conversation_id
 from statehouse.models.events import ErasureChange
 
@@ -33,14 +32,9 @@ async def earlier_erasures(client: Client, request: Request) -> list[Erased]:
             change = operation.system_change
             if isinstance(change, ErasureChange) and not change.before:
                 address = Address(operation.agent_id, change.key, change.prefix)
-                kind = event.metadata.extra.get(_KIND) or _kind_in_0_3(address)
+                kind = event.metadata.extra.get(_KIND)
                 if kind == "thread" and change.key.startswith(PYDANTIC_RECORDS):
                     address = Address(address.agent_id, path=pydantic_conversation_id(change.key))
                 if kind in get_args(Kind):
                     erased.append(Erased(Item(cast("Kind", kind), address), event.commit_ts))
     return erased
-
-
-def _kind_in_0_3(address: Address) -> Kind:
-    is_memory = address.prefix or address.agent_id.startswith(store_layout.AGENTS)
-    return "memory" if is_memory else "thread"

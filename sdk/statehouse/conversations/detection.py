@@ -1,7 +1,7 @@
 """Decides whether an integration wrote an agent. The names of its keys never prove that.
 
-The `framework` attribute does. An agent can lack it, as after `set_attributes` in 0.3.0 or when
-only its keys were copied, and then its values must decode as a conversation.
+The `framework` attribute does. An agent can lack it, as when only its keys were copied, and then
+its values must decode as a conversation.
 """
 
 from collections.abc import Sequence

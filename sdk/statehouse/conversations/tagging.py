@@ -107,7 +107,7 @@ class Labels:
         return users_of(self.metadata)
 
     def redacted(self) -> Self:
-        """Return the labels for display. Threads of 0.3.0 have credentials in their attributes."""
+        """Return the labels for display. The values of credentials are hidden."""
         hidden = {name: (REDACTED,) for name in self.metadata if is_credential(name)}
         return type(self)({**self.metadata, **hidden}, self.tags)
 
@@ -191,24 +191,6 @@ def tag_thread(
     tx.update_attributes(agent_id, set=own | stored, add=marker, remove=outdated, sort_key=sort_key)
 
 
-def tag_as_first_release(
-    tx: AsyncTransaction,
-    agent_id: str,
-    framework: str,
-    labels: Labels,
-    status: ThreadStatus | None,
-) -> None:
-    """Buffer what `tag_thread` did in release 0.3.0, to be compared with a commit of that time."""
-    own = {FRAMEWORK: [framework]} | ({STATUS: [status]} if status else {})
-    stored = labels.attributes()
-    stored.pop(USER_ATTRIBUTE, None)
-    if not Labels.of_attributes(stored).includes(labels):
-        own[UNINDEXED] = ["true"]
-        values = {name: value for name, (value,) in labels.metadata.items()}
-        tx.write(agent_id, LABELS, {"metadata": values, "tags": list(labels.tags)})
-    tx.set_attributes(agent_id, own | stored)
-
-
 def _replaced_names(metadata: Mapping[str, Any], stored: Mapping[str, Any]) -> list[str]:
     """Return the attributes that must go because their names' new values are not attributes."""
     users = user_metadata()
@@ -235,11 +217,7 @@ def merged_labels(attributes: Mapping[str, Sequence[str]], rows: Iterable[StateR
             case {"metadata": dict(values), "tags": list() | None as given}:
                 labels = Labels.of([values], given or ())
                 metadata |= labels.metadata
-                # Release 0.3.0 wrote one key and no marker. Its tags hold until others are given.
-                is_current = row.key == LABELS and [*indexed.tags] == labels.attributes().get(
-                    TAG, []
-                )
-                if given is not None and (UNINDEXED_TAGS in attributes or is_current):
+                if given is not None and UNINDEXED_TAGS in attributes:
                     tags = labels.tags
     for name, texts in indexed.metadata.items():
         if texts != tuple(map(attribute_value, metadata.get(name, ()))):

@@ -91,7 +91,7 @@ async def _past_users(
     names = user_attributes(declared[0].values if declared else {})
     history = await client.attribute_history(agent_id=thread, names=names)
     past: list[Mapping[str, Sequence[str]]] = [agent.values for agent in history]
-    # The attributes of release 0.3.0 may lack a user.
+    # The attributes may lack a user, if the writer did not know that the name identifies one.
     past += [labels.metadata for labels in await summary.past_labels(client, thread)]
     copies = []
     for name in names:

@@ -7,7 +7,7 @@ a thread whose versions become wider stops running its nodes, without an error.
 from typing import Any, Final
 
 DIGITS: Final = 32
-"""As in LangGraph's own savers. Statehouse 0.3.0 used 10."""
+"""The width of a new thread's counters, as in LangGraph's own savers."""
 
 
 def next_version(current: str | None, suffix: int) -> str:
