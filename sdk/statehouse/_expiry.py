@@ -9,7 +9,6 @@ See docs/design/data-lifecycle.md#expiry-of-idle-threads.
 
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
@@ -18,7 +17,6 @@ from statehouse.conversations import Thread, find_threads, read
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.conversations.overview import UNREADABLE
-from statehouse.conversations.tagging import FRAMEWORK, tagged_agents
 from statehouse.errors import (
     AgentNotFoundError,
     ConflictError,
@@ -26,23 +24,16 @@ from statehouse.errors import (
     StaleOwnerError,
     TransactionAbortedError,
 )
-from statehouse.integrations.pydantic_ai import expiry as pydantic_ai
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
 
 Progress = Callable[[str], None]
-Reason = Literal[
-    "active", "importing", "claimed", "waiting", "paused", "fork", "denied", "unsupported"
-]
+Reason = Literal["active", "importing", "claimed", "waiting", "paused", "fork", "denied"]
 """Why a thread is spared."""
-
-_Name = tuple[str, str]
-"""A thread's agent and path."""
 
 _PAGE_SIZE: Final = 500
 _LANGGRAPH: Final = "langgraph"
-_PYDANTIC_AI: Final = "pydantic-ai"
-_UNKNOWN_FORK: Final[_Name] = ("", "")
+_UNKNOWN_FORK: Final = ""
 _HISTORY_MIN: Final = timedelta(hours=1)
 """Retention never trims the last hour."""
 _IMPORT_PAUSE_MAX: Final = timedelta(minutes=1)
@@ -66,7 +57,7 @@ class Plan:
     since: int
     threads: list[Thread] = field(default_factory=list)
     spared: list[tuple[Thread, Reason]] = field(default_factory=list)
-    forks: dict[_Name, set[_Name]] = field(default_factory=dict)
+    forks: dict[str, set[str]] = field(default_factory=dict)
     postponed: int = 0
 
 
@@ -156,19 +147,14 @@ class _Examiner:
     plan: Plan
     cutoff: datetime
     now: datetime
-    _stores: dict[str, tuple[dict[str, list[str]], set[_Name]]] = field(default_factory=dict)
-    """For each Pydantic AI store, the forks of its conversations and those of its agent."""
     _on_namespace: dict[str, bool] = field(default_factory=dict)
     """Whether the user has a verb on all agents."""
 
     async def reason_to_spare(self, thread: Thread) -> Reason | None:
         # Found only by its commit, a denied thread would take a place within the limit of each run.
-        verbs = ["write", *["erase"] * self.plan.erase] if thread.path else ["erase"]
-        if not all([await self._may(verb, thread.agent_id) for verb in verbs]):
+        if not await self._may("erase", thread.agent_id):
             return "denied"
         try:
-            if thread.path:
-                return await self._examine_conversation(thread)
             return await self._examine_agent(thread)
         except PermissionDeniedError:
             return "denied"
@@ -194,7 +180,7 @@ class _Examiner:
                 return "importing"
         elif last:
             return "active"
-        self.plan.forks[_name_of(thread)] = await self._forks_of(thread.agent_id)
+        self.plan.forks[thread.agent_id] = await self._forks_of(thread.agent_id)
         return None
 
     async def _recent_commits(self, agent_id: str, last: int | None = None) -> list[ReplayEvent]:
@@ -203,23 +189,9 @@ class _Examiner:
         cutoff = self.cutoff
         return [event async for event in events if (event.committed_at or cutoff) >= cutoff]
 
-    async def _examine_conversation(self, thread: Thread) -> Reason | None:
-        if thread.framework != _PYDANTIC_AI:
-            return "unsupported"
-        agent_id = thread.agent_id
-        if agent_id not in self._stores:
-            # An erasure also reaches the conversation in each fork of the whole store.
-            copies = await self._forks_of(agent_id) if self.plan.erase else set()
-            by_source = await pydantic_ai.forks_by_source(self.client, agent_id)
-            self._stores[agent_id] = by_source, copies
-        by_source, copies = self._stores[agent_id]
-        forks = {(agent_id, fork) for fork in by_source.get(thread.path, ())}
-        self.plan.forks[_name_of(thread)] = forks | {(copy, thread.path) for copy, _ in copies}
-        return None
-
-    async def _forks_of(self, agent_id: str) -> set[_Name]:
+    async def _forks_of(self, agent_id: str) -> set[str]:
         client = self.client
-        forks = {(fork.agent_id, "") for fork in (await resolved(client.lineage(agent_id))).forks}
+        forks = {fork.agent_id for fork in (await resolved(client.lineage(agent_id))).forks}
         if not self.plan.erase and await self._may("read"):
             return forks
         # Unlike the lineage, this tells of forks that the user may not read. An erasure also
@@ -229,7 +201,7 @@ class _Examiner:
         )
         for name in _descendants(reach) if self.plan.erase else ():
             if await resolved(client.list_agents(prefix=name, limit=1)) == [name]:
-                forks.add((name, ""))
+                forks.add(name)
         return forks | ({_UNKNOWN_FORK} if reach.incomplete else set())
 
 
@@ -243,24 +215,20 @@ def _descendants(reach: ErasureStatus) -> set[str]:
 
 
 def _forks_first(
-    threads: list[Thread], forks: Mapping[_Name, set[_Name]]
+    threads: list[Thread], forks: Mapping[str, set[str]]
 ) -> tuple[list[Thread], list[Thread]]:
     """Return the threads that can go, each after its forks, and those with a fork that stays."""
-    ordered: dict[_Name, Thread] = {}
+    ordered: dict[str, Thread] = {}
     while True:
         blocked = []
         for thread in threads:
-            if ordered.keys() >= forks[_name_of(thread)]:
-                ordered[_name_of(thread)] = thread
+            if ordered.keys() >= forks[thread.agent_id]:
+                ordered[thread.agent_id] = thread
             else:
                 blocked.append(thread)
         if len(blocked) == len(threads):
             return list(ordered.values()), blocked
         threads = blocked
-
-
-def _name_of(thread: Thread) -> _Name:
-    return thread.agent_id, thread.path
 
 
 @for_both_clients
@@ -281,16 +249,15 @@ async def expire(
         StatehouseError: A call failed. A new plan has the threads that are left.
     """
     run = _Run(client.with_options(stale=False), plan, {"actor": actor, "reason": reason})
-    outcome, expired = Outcome(spared=list(plan.spared)), set[_Name]()
+    outcome, expired = Outcome(spared=list(plan.spared)), set[str]()
     for number, thread in enumerate(plan.threads, 1):
         progress(f"{'Erasing' if plan.erase else 'Deleting'} {number:,} of {len(plan.threads):,}")
-        has_fork = not expired >= plan.forks[_name_of(thread)]
+        has_fork = not expired >= plan.forks[thread.agent_id]
         if spared_for := "fork" if has_fork else await run.try_expire(thread):
             outcome.spared.append((thread, spared_for))
         else:
             outcome.threads.append(thread)
-            expired.add(_name_of(thread))
-    await run.delete_messages({thread.agent_id for thread in outcome.threads}, progress)
+            expired.add(thread.agent_id)
     outcome.waiting = await run.wait_for_disks(wait_s, progress)
     return outcome
 
@@ -304,10 +271,6 @@ class _Run:
     metadata: dict[str, Any]
     _last_erasure: dict[str, Any] | None = None
     """Arguments of `erase` that repeat the last erasure, and cover nothing newer."""
-
-    @property
-    def _run_id(self) -> str:
-        return "expire --erase" if self.plan.erase else "expire"
 
     async def try_expire(self, thread: Thread) -> Reason | None:
         try:
@@ -323,10 +286,7 @@ class _Run:
     async def _commit(self, thread: Thread) -> None:
         client, agent_id, since = self.client, thread.agent_id, self.plan.since
         try:
-            if thread.path:
-                metadata = self.metadata | {"run_id": self._run_id}
-                await pydantic_ai.delete_record(client, agent_id, thread.path, since, **metadata)
-            elif self.plan.erase:
+            if self.plan.erase:
                 scope: dict[str, Any] = {"agent_id": agent_id, "everything": True}
                 options: dict[str, Any] = {"remove": True, "if_unchanged_since": since}
                 options |= self.metadata
@@ -339,19 +299,6 @@ class _Run:
                 await resolved(tx.commit())
         except TransactionAbortedError as error:
             raise error.cause or error from None
-
-    async def delete_messages(self, changed: set[str], progress: Progress) -> None:
-        """Finish the conversations of Pydantic AI, including those of an interrupted run."""
-        options: dict[str, Any] = {"erase": self.plan.erase, "run_id": self._run_id}
-        options |= self.metadata
-        async for store in tagged_agents(self.client, [(FRAMEWORK, _PYDANTIC_AI)], None):
-            progress(f"Removing the messages in {store.agent_id}")
-            # Another user's interrupted run is not this one's failure.
-            with suppress(*[] if store.agent_id in changed else [PermissionDeniedError]):
-                async for scope in pydantic_ai.delete_messages(
-                    self.client, store.agent_id, **options
-                ):
-                    self._last_erasure = scope
 
     async def wait_for_disks(self, wait_s: float, progress: Progress) -> tuple[str, ...]:
         """A member that has purged one erasure has purged all earlier ones."""

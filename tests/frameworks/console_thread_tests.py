@@ -458,7 +458,7 @@ async def test_a_pydantic_ai_conversation_is_resumed_by_its_code(async_client, p
     classes = {item.__name__: item for item in (StatehouseConversationStore, DeferredToolResults)}
     await execute(code_in(inbox), agent=agent, client=async_client, **classes)
     assert ids_in(page("/inbox")) == []
-    assert ids_in(page("/threads", q="paid")) == ["pydantic-ai / c"]
+    assert ids_in(page("/threads", q="paid")) == ["pydantic-ai/c"]
 
 
 async def test_adk_and_claude_sessions_show_their_question_or_error(async_client, page):

@@ -26,7 +26,6 @@ from statehouse.integrations.langgraph import StatehouseSaver, current
 from statehouse.integrations.langgraph.importer.tables import SaverTables
 from statehouse.integrations.langgraph.importer.threads import copy_thread
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
-from statehouse.integrations.pydantic_ai import expiry as pydantic_expiry
 from statehouse_server.node import retention
 
 from statehouse import AsyncStatehouse, _expiry
@@ -275,11 +274,11 @@ async def say(store, name, text):
 
 async def expire(client, plan):
     outcome = await _expiry.expire(client, plan, print, wait_s=0, actor="test", reason="idle")
-    return {thread.path or thread.thread_id for thread in outcome.threads}
+    return {thread.thread_id for thread in outcome.threads}
 
 
 @pytest.mark.parametrize("erase", [False, True])
-async def test_threads_of_several_frameworks_expire(url, erase, monkeypatch):
+async def test_threads_of_several_frameworks_expire(url, erase):
     async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
         store, app = StatehouseConversationStore(client), bot(Plain, StatehouseSaver(client))
         for name in ("idle", "source", "late", "root"):
@@ -293,23 +292,17 @@ async def test_threads_of_several_frameworks_expire(url, erase, monkeypatch):
         await say(store, "active-fork", "text-active-fork")
         plan = await _expiry.preview(client, cutoff, {}, print, erase=erase)
         await say(store, "late", "text-late-again")
-        staying = {name: await store.load(name) for name in ("source", "active-fork", "late")}
-        with monkeypatch.context() as crash:
-            crash.setattr(pydantic_expiry, "_delete", None)
-            with pytest.raises(TypeError):
-                await expire(client, plan)
-        plan = await _expiry.preview(client, cutoff, {}, print, erase=erase)
-        assert await expire(client, plan) == set()
+        staying = {name: await store.load(name) for name in ("active-fork", "late")}
+        gone = {"idle", "source", "root", "idle-fork", "graph", "chat"}
+        assert await expire(client, plan) == gone
 
-        assert {thread.path for thread in await find_threads(client)} == staying.keys()
+        assert {thread.thread_id for thread in await find_threads(client)} == staying.keys()
         for name, conversation in staying.items():
             assert (await store.load(name)).messages == conversation.messages
-        current = str(await client.scan_prefix("pydantic-ai", ""))
         history = str([event.to_dict() async for event in client.replay()])
         for name in ("idle", "root", "idle-fork", "chat"):
-            assert f"text-{name}" not in current
+            assert await store.load(name) is None
             assert (f"text-{name}" in history) != erase
-        assert len(await client.list_keys("pydantic-ai", prefix="entry/")) == 8
         assert await ask(app, config_of("graph"), "again") == ["again", "answer 1"]
 
 

@@ -641,7 +641,10 @@ def test_adks_state_and_memory_of_the_user_are_proposed(url, ctl, client):
 
 
 @pytest.mark.parametrize("condition", ["user_id=u1", "scope=u1"])
-def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition):
+def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition, monkeypatch):
+    if condition.startswith("scope"):
+        monkeypatch.setenv("STATEHOUSE_USER_METADATA", "scope")
+
     def turn(text):
         return [ModelRequest.user_text_prompt(text), ModelResponse([TextPart("Noted.")])]
 
@@ -653,8 +656,10 @@ def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition):
         for name, user in (("live", "u1"), ("deleted", "u1"), ("other", "u10")):
             text = EMAIL if user == "u1" else "hello"
             await store.save(Conversation(conversation_id=name, messages=turn(text)), scope=user)
+            await store.update(name, metadata={"user_id": user})
         await store.delete("deleted", scope="u1")
         await store.fork("live", new_conversation_id="copy", scope="u2", source_scope="u1")
+        await store.update("copy", metadata={"user_id": "u2"})
 
     def first_text(name, scope):
         conversation = asyncio.run(with_store(lambda store: store.load(name, scope=scope)))
@@ -664,10 +669,10 @@ def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition):
     for _ in range(2):
         report = ctl(condition, *JSON, code=1)
         assert names(report, "erased") == ["pydantic-ai/deleted", "pydantic-ai/live"]
-        assert names(report, "proposed") == ["pydantic-ai/copy"]
+        assert names(report, "shared") == ["pydantic-ai/copy"]
     assert (first_text("copy", "u2"), history_of(client).count(EMAIL)) == (EMAIL, 1)
     for options in (["--dry-run", "-o", "json"], JSON, JSON):
-        report = ctl(condition, "--erase=pydantic-ai/copy", f"--check={EMAIL}", *options)
+        report = ctl(condition, "--include-shared", f"--check={EMAIL}", *options)
         assert report["check"]["findings"] == []
     assert EMAIL not in history_of(client)
     assert first_text("other", "u10") == "hello"

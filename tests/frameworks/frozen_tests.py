@@ -1,5 +1,7 @@
 """The frameworks resume the threads that every release stored."""
 
+from datetime import UTC, datetime
+
 import agents
 import pydantic_ai
 import pytest
@@ -10,6 +12,10 @@ from google.genai import types
 from langgraph.types import Command
 from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
+from statehouse._forget.model import Request
+from statehouse._forget.procedure import preview
+from statehouse.conversations.filters import ThreadFilter
+from statehouse.errors import InvalidRequestError
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
@@ -144,9 +150,27 @@ async def test_google_adk(url):
         assert [item.content.parts[0].text for item in found.memories] == ["walks her dog"]
 
 
+async def check_shared_store_is_rejected(client, store):
+    """Up to 0.4.0, all conversations were in one agent."""
+    for read in (store.load("refund"), store.list_conversations()):
+        with pytest.raises(InvalidRequestError, match=r"layout of release 0\.4\.0"):
+            await read
+    (text,) = await stored_texts(client, "pydantic-ai")
+    assert "layout of release 0.4.0" in text
+    request, now = Request(ThreadFilter(where=("user_id=ada",))), datetime.now(UTC)
+    report = await preview(client, request, now, print)
+    assert any("layout of release 0.4.0" in problem for problem in report.problems)
+    await client.erase("pydantic-ai", everything=True, remove=True, timeout=0)
+    assert await store.load("refund") is None
+    assert (await preview(client, request, now, print)).unknown == ()
+
+
 async def test_pydantic_ai(url):
     async with AsyncStatehouse(url, "pydantic_ai") as client:
         store = StatehouseConversationStore(client)
+        if await client.list_agents() == ["pydantic-ai"]:
+            await check_shared_store_is_rejected(client, store)
+            return
         conversation = await store.load("refund")
         (call,) = conversation.messages[-1].tool_calls
         agent = pydantic_ai.Agent(
@@ -155,7 +179,7 @@ async def test_pydantic_ai(url):
         )
         approval = pydantic_ai.DeferredToolResults(approvals={call.tool_call_id: True})
         await store.save(await agent.run(conversation=conversation, deferred_tool_results=approval))
-        messages = await stored_texts(client, "pydantic-ai")
+        messages = await stored_texts(client, "pydantic-ai/refund")
         assert (messages[:4], messages[-1]) == (REFUND, "approved")
 
 

@@ -139,24 +139,24 @@ class ClaudeSubagent(Claude):
 
 
 class Pydantic(Driver):
-    items = "line/"
+    prefix, items = "pydantic-ai/", "line/"
 
     def store(self):
-        return StatehouseConversationStore(self.client, self.agent_id, **self.options)
+        return StatehouseConversationStore(self.client, **self.options)
 
     async def add(self, text):
-        conversation = await self.store().load("c") or Conversation(conversation_id="c")
+        conversation = await self.store().load(self.name) or Conversation(conversation_id=self.name)
         conversation.messages.append(ModelRequest(parts=[UserPromptPart(content=text)]))
         await self.store().save(conversation)
 
     async def read(self):
-        conversation = await self.store().load("c")
+        conversation = await self.store().load(self.name)
         return (
             [message.parts[0].content for message in conversation.messages] if conversation else []
         )
 
     async def delete(self):
-        await self.store().delete("c")
+        await self.store().delete(self.name)
 
 
 class AnthropicFiles(Driver):
@@ -355,9 +355,7 @@ async def test_a_plain_delete_keeps_history(client, kind):
     assert (await driver.read(), await past.read()) == ([], ["a"])
 
 
-@pytest.mark.parametrize(
-    "kind", [ChatPop, OpenAIPop, ClaudeSubagent, Pydantic, AnthropicFiles, McpGraph]
-)
+@pytest.mark.parametrize("kind", [ChatPop, OpenAIPop, ClaudeSubagent, AnthropicFiles, McpGraph])
 async def test_the_next_delete_finishes_an_interrupted_erasure(
     statehouse, client, kind, monkeypatch
 ):

@@ -155,10 +155,9 @@ async def test_pydantic_ai(statehouse):
             )
         )
         assert (await store.load(LONG_NAME)).messages[0].parts[0].content == LARGE_TEXT
-        assert (
-            conversations.read(statehouse, "pydantic-ai", path=LONG_NAME).messages[0].text
-            == LARGE_TEXT
-        )
+        (thread,) = conversations.find_threads(statehouse)
+        assert conversations.read(statehouse, thread.agent_id).messages[0].text == LARGE_TEXT
+        assert [item.conversation_id for item in await store.list_conversations()] == [LONG_NAME]
         await store.delete(LONG_NAME)
 
 

@@ -121,8 +121,29 @@ def test_long_conversation_is_saved_in_one_call(statehouse):
             store = StatehouseConversationStore(client)
             await store.save(Conversation(conversation_id="c", messages=messages))
             assert (await store.load("c")).messages == messages
+            await store.fork("c", new_conversation_id="fork")
+            assert (await store.load("fork")).messages == messages
 
     asyncio.run(run())
+
+
+async def test_an_entry_is_found_by_its_id_alone(statehouse):
+    async with StatehouseConversationStore() as store:
+        await store.save(Conversation(conversation_id="a", messages=turn(0)))
+        entries = await store.save(Conversation(conversation_id="b", messages=turn(1)))
+        assert await store.read_entry(entries[0].id) == entries[0]
+        assert await store.read_history(entries[1].id) == entries
+        await store.delete("b")
+        with pytest.raises(LookupError):
+            await store.read_entry(entries[0].id)
+
+
+async def test_loading_saving_and_forking_search_no_other_conversation(statehouse, monkeypatch):
+    monkeypatch.setattr(StatehouseConversationStore, "read_history", None)
+    async with StatehouseConversationStore() as store:
+        for kind in ("turn", "turn", "rewrite", "branch", "fork"):
+            await step(store, kind, "a", 2, turn(0))
+        assert len((await store.load("a/")).messages) == 2
 
 
 def test_large_file_round_trips(statehouse):
@@ -143,7 +164,7 @@ def stored_questions(statehouse):
 
 
 @pytest.mark.parametrize(("first", "remaining"), [("a", [0, 3]), ("b", [0, 1, 2])])
-async def test_erase_on_delete_keeps_exactly_the_shared_messages(statehouse, first, remaining):
+async def test_erase_on_delete_leaves_the_other_side_of_a_fork(statehouse, first, remaining):
     async with AsyncStatehouse() as client:
         store = StatehouseConversationStore(client, erase_on_delete=True)
         await store.save(Conversation(conversation_id="a", messages=[*turn(0), *turn(1)]))

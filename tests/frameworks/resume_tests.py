@@ -105,7 +105,7 @@ async def test_google_adk(statehouse, client):
 )
 async def test_pydantic_ai_leaves_out_the_rest_of_the_run(statehouse, client, step, kept):
     await data.write_pydantic(client)
-    code, messages = fork(statehouse, "pydantic-ai", step)
+    code, messages = fork(statehouse, "pydantic-ai/refund", step)
     names = {"StatehouseConversationStore": StatehouseConversationStore, "client": client}
     await eval(code, names)
     agent = pydantic_ai.Agent(FunctionModel(lambda *_: ModelResponse([TextPart("done")])))

@@ -399,7 +399,7 @@ async def test_pydantic_ai_conversations_are_paged_among_other_threads(client, a
     await store.save(Conversation(conversation_id="p2"), scope="ada")
     assert status_of(client, "p1") == "waiting"
     (thread,) = await find_threads(async_client, metadata={"scope": "ada"})
-    assert (thread.agent_id, thread.path) == ("pydantic-ai", "p2")
+    assert (thread.agent_id, thread.thread_id) == ("pydantic-ai/p2", "p2")
     paged, cursor = [], None
     while page := find_threads(client, limit=1, cursor=cursor):
         paged, cursor = paged + page, page[0].cursor

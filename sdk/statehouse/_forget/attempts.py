@@ -4,12 +4,9 @@ from typing import Final, NamedTuple, cast, get_args
 
 from statehouse._forget.model import Address, Item, Kind, Request
 from statehouse.conversations.clients import Client, each
-from statehouse.integrations.pydantic_ai.layout import PYDANTIC_RECORDS, pydantic_conversation_id
 from statehouse.models.events import ErasureChange
 
 _KIND: Final = "forget"
-PART: Final = {_KIND: "part"}
-"""The `extra` of an erasure that does not complete an item."""
 
 
 class Erased(NamedTuple):
@@ -33,8 +30,6 @@ async def earlier_erasures(client: Client, request: Request) -> list[Erased]:
             if isinstance(change, ErasureChange) and not change.before:
                 address = Address(operation.agent_id, change.key, change.prefix)
                 kind = event.metadata.extra.get(_KIND)
-                if kind == "thread" and change.key.startswith(PYDANTIC_RECORDS):
-                    address = Address(address.agent_id, path=pydantic_conversation_id(change.key))
                 if kind in get_args(Kind):
                     erased.append(Erased(Item(cast("Kind", kind), address), event.commit_ts))
     return erased

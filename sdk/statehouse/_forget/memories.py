@@ -27,7 +27,7 @@ _SEARCHED_CHARS_MAX: Final = 250
 
 def erase_arguments(address: Address) -> dict[str, Any]:
     """Return the arguments of `erase` that select an address."""
-    agent_id, key, prefix, _ = address
+    agent_id, key, prefix = address
     return {"agent_id": agent_id, "key": key, "prefix": prefix, "everything": not (key or prefix)}
 
 

@@ -116,12 +116,11 @@ class Request:
 
 
 class Address(NamedTuple):
-    """An agent, or in it one key, the keys with a prefix, or one of several conversations."""
+    """An agent, or in it one key or the keys with a prefix."""
 
     agent_id: str
     key: str = ""
     prefix: str = ""
-    path: str = ""
 
     @property
     def name(self) -> str:
@@ -131,11 +130,11 @@ class Address(NamedTuple):
         if self.agent_id.startswith(store_layout.AGENTS):
             labels, _ = store_layout.item_names(self.agent_id, f"{self.prefix}:", {})
             return store_layout.namespace_name(labels)
-        return "/".join(filter(None, (self.agent_id, self.prefix, self.path)))
+        return "/".join(filter(None, (self.agent_id, self.prefix)))
 
     def contains(self, other: "Address") -> bool:
         """Return whether erasing this erases the other too."""
-        if self.key or self.path:
+        if self.key:
             return self == other
         return self.agent_id == other.agent_id and (other.key or other.prefix).startswith(
             self.prefix

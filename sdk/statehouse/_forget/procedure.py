@@ -38,7 +38,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 
-from statehouse._forget.attempts import PART, Erased, extra_of
+from statehouse._forget.attempts import Erased, extra_of
 from statehouse._forget.check import check
 from statehouse._forget.model import UNREADABLE, Address, Item, Progress, Report, Request
 from statehouse._forget.plan import Plan, erase_arguments
@@ -74,16 +74,11 @@ async def preview(
         NotFoundError: A named memory never existed.
     """
     client = client.with_options(stale=False)
-    plan = Plan(client, request, progress)
-    report = await plan.read(now)
+    report = await Plan(client, request, progress).read(now)
     _check_decisions(report)
     if not search:
         return report
-    items = report.having("selected")
-    parts = [
-        replace(item, address=address) for item in items for address in _parts(plan, item, items)
-    ]
-    return await _with_check(client, report, progress, parts)
+    return await _with_check(client, report, progress, list(report.having("selected")))
 
 
 @for_both_clients
@@ -119,11 +114,10 @@ async def forget(
     client = client.with_options(stale=False)
     run_id = request.run_id if request.is_marked else ""
     metadata = {"actor": actor, "reason": reason, "run_id": run_id}
-    plan = Plan(client, request, progress)
-    before = await plan.read(now)
+    before = await Plan(client, request, progress).read(now)
     _check_decisions(before)
     items = [x for x in before.having("selected") if confirmed is None or x.name in confirmed]
-    erased, failures = await _erase(client, plan, items, metadata, progress)
+    erased, failures = await _erase(client, items, metadata, progress)
     waiting = await _wait_for_disks(
         client, [*before.having("erased"), *(x.item for x in erased)], metadata, wait_s, progress
     )
@@ -166,7 +160,7 @@ def _check_decisions(report: Report) -> None:
 
 
 async def _erase(
-    client: Client, plan: Plan, items: list[Item], metadata: dict[str, Any], progress: Progress
+    client: Client, items: list[Item], metadata: dict[str, Any], progress: Progress
 ) -> tuple[list[Erased], dict[Address, str]]:
     """Return what was erased, and why the other items could not be."""
 
@@ -178,8 +172,6 @@ async def _erase(
     for number, item in enumerate(reversed(items), 1):
         progress(f"{ERASING} {number:,} of {len(items):,}")
         try:
-            for address in _parts(plan, item, items)[:-1]:
-                await erase(**erase_arguments(replace(item, address=address)), extra=PART)
             status = await erase(**erase_arguments(item), extra=extra_of(item))
         except (PermissionDeniedError, ManagedKeyError) as error:
             failures[item.address] = str(error)
@@ -189,16 +181,6 @@ async def _erase(
             for part in (*status.forks, status)
         ]
     return erased, failures
-
-
-def _parts(plan: Plan, item: Item, items: list[Item]) -> list[Address]:
-    """Return an item's keys. Those of a conversation end with the one that leads to the others."""
-    agent_id, _, _, path = item.address
-    if not path:
-        return [item.address]
-    together = {other.address.path for other in items if other.address.agent_id == agent_id}
-    store = plan.threads.stores[agent_id]
-    return [Address(agent_id, *keys) for keys in store.keys_of(path, together)]
 
 
 async def _wait_for_disks(

@@ -20,26 +20,16 @@ from statehouse.conversations.tagging import (
 from statehouse.conversations.threads import find_threads
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph.layout import CHECKPOINTS, LARGE_METADATA
-from statehouse.integrations.pydantic_ai.history import StoreHistory
 
 _SEARCHED_CHARS_MAX: Final = 250
-_PYDANTIC_AI: Final = "pydantic-ai"
-_SCOPE: Final = "scope"
-"""Says whose a Pydantic AI conversation is, unless its metadata names a user."""
 
 
 @dataclass(slots=True)
 class Threads:
-    """One reading of the threads of a request.
-
-    Attributes:
-        stores: The conversation stores of Pydantic AI, by agent.
-    """
+    """One reading of the threads of a request."""
 
     client: Client
     request: Request
-    stores: dict[str, StoreHistory] = field(default_factory=dict)
-    _conversations: dict[Address, Values] = field(default_factory=dict)
     _histories: dict[str, ThreadHistory] = field(default_factory=dict)
 
     async def select(self, now: datetime) -> list[Item]:
@@ -48,41 +38,30 @@ class Threads:
             return []
         # Only this decides the conditions on status and time.
         live = await resolved(find_threads(self.client, **self.request.filter.arguments(now)))
-        listed = {thread.agent_id for thread in live if not thread.path}
-        found = {Address(thread.agent_id, path=thread.path) for thread in live if thread.path}
-        candidates, stores = await self._candidates()
-        for agent_id in stores:
-            found.update(await self._conversations_in(agent_id))
-        for agent_id in {address.agent_id for address in found} & self.stores.keys():
-            await self.stores[agent_id].read_lines()
-        items = [Item("thread", address) for address in found]
+        listed = {thread.agent_id for thread in live}
+        candidates = await self._candidates()
         examined = [await self._examine(x, is_listed=x in listed) for x in listed | candidates]
-        items += filter(None, examined)
-        return sorted(items, key=lambda item: item.address)
+        return sorted(filter(None, examined), key=lambda item: item.address)
 
-    async def _candidates(self) -> tuple[set[str], list[str]]:
-        """Return the agents that may ever have matched, and the stores of Pydantic AI."""
+    async def _candidates(self) -> set[str]:
+        """Return the agents that may ever have matched."""
         user = self.request.user
         labels = Labels.of([user]) if user else self._other_labels
         pairs = labels.indexed_pairs()
         where = {name: [value] for name, value in pairs[:1]}
         if user:
             where = {name: [*map(attribute_value, user.values())] for name in user_metadata()}
-        query = self.client.attribute_history(
-            where | {FRAMEWORK: [_PYDANTIC_AI], OVERFLOW: ["true"]}
-        )
-        found, overflowed, stores = set(), set(), []
+        query = self.client.attribute_history(where | {OVERFLOW: ["true"]})
+        found, overflowed = set(), set()
         for agent in await resolved(query):
-            if _PYDANTIC_AI in agent.values.get(FRAMEWORK, ()):
-                stores.append(agent.agent_id)
-            elif any(set(where[name]) & set(agent.values.get(name, ())) for name in where):
+            if any(set(where[name]) & set(agent.values.get(name, ())) for name in where):
                 found.add(agent.agent_id)
             else:
                 overflowed.add(agent.agent_id)
         if user or overflowed or not pairs:
             _, value = (pairs or labels.pairs())[0]
             found |= await self._agents_with(value, overflowed if pairs else None)
-        return found.difference(stores), stores
+        return found
 
     async def _agents_with(self, value: str, overflowed: set[str] | None) -> set[str]:
         """Search all history for the threads whose attributes do not show a value as expected.
@@ -135,42 +114,18 @@ class Threads:
 
     def _may_match(self, values: Values) -> bool:
         """Test the conditions that look at a thread's whole history."""
-        ids = [user.id for user in users_in(values)] or values.get(_SCOPE, ())
+        ids = [user.id for user in users_in(values)]
         return (
             not self._needs_listing
             and self.request.filter.framework in ("", *values.get(FRAMEWORK, ()))
             and all({x, attribute_value(x)}.intersection(ids) for x in self.request.user.values())
         )
 
-    async def _conversations_in(self, agent_id: str) -> list[Address]:
-        store = self.stores[agent_id] = await StoreHistory.read(self.client, agent_id)
-        found = []
-        for path, stored in store.conversations.items():
-            address = Address(agent_id, path=path)
-            versions = [{FRAMEWORK: [_PYDANTIC_AI]}, *(item.metadata for item in stored.labels)]
-            values = self._conversations[address] = union(versions)
-            if self._may_match(values) and stored.labels[-1].includes(self._other_labels):
-                found.append(address)
-        return found
-
-    async def conversations_sharing(self, address: Address) -> list[Address]:
-        """Return the forks and sources of a conversation, or the forks of an erased one."""
-        if (store := self.stores.get(address.agent_id)) is None:
-            return []
-        await store.read_lines()
-        paths = store.sharing(address.path)
-        paths |= {
-            path for path, item in store.conversations.items() if item.forked_from == address.path
-        }
-        return [address._replace(path=path) for path in sorted(paths)]
-
     async def users_of(self, address: Address) -> list[User]:
         """Return all users that a readable thread ever had."""
         return users_in(await self._values_of(address))
 
     async def _values_of(self, address: Address) -> Values:
-        if address in self._conversations:
-            return self._conversations[address]
         return (await self._history(address.agent_id)).values
 
     async def _history(self, agent_id: str) -> ThreadHistory:

@@ -1,7 +1,7 @@
 """The interface of decoders, and the list of those that are installed."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from pkgutil import resolve_name
 from typing import Any, Final
@@ -35,14 +35,12 @@ class Decoder(ABC):
         framework: The value of `Conversation.framework`.
         hides_bookkeeping: Whether its commits without steps count as decoded, so that a replay
             leaves them out. Otherwise a replay shows their keys.
-        shares_agent: Whether one agent has many threads, which `threads` lists.
         turns_overlap: Whether the steps of concurrent turns interleave, so that only their
             `run_id` tells them apart.
     """
 
     framework: str
     hides_bookkeeping: bool = True
-    shares_agent: bool = False
     turns_overlap: bool = False
 
     @abstractmethod
@@ -110,12 +108,6 @@ class Decoder(ABC):
     async def status(self, source: Source, tagged: ThreadStatus | None) -> ThreadStatus | None:
         """Return the status of a thread whose attributes have one, or have overflowed."""
         return tagged
-
-    async def threads(
-        self, source: Source, matches: Callable[[Thread], bool], limit: int | None
-    ) -> list[Thread]:
-        """With `shares_agent`, return at least the `limit` last active threads that match."""
-        return []
 
 
 @cache

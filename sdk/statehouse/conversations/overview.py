@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.conversations.content import as_dict
 from statehouse.conversations.decoders import decoder_of
 from statehouse.conversations.model import Conversation, Interrupt, Thread
 from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import FRAMEWORK, UNINDEXED, Labels
+from statehouse.conversations.tagging import UNINDEXED, Labels
 from statehouse.conversations.threads import find_threads, position_of, stored_labels
 from statehouse.errors import (
     NotFoundError,
@@ -44,7 +43,7 @@ class Stop:
 @for_both_clients
 async def title_of(client: Client, thread: Thread, at: int) -> str:
     """Return the text of a thread's first user message, or "" if it has none that can be read."""
-    return await resolved(first_message(client, thread.framework, thread.agent_id, thread.path, at))
+    return await resolved(first_message(client, thread.framework, thread.agent_id, "", at))
 
 
 @for_both_clients
@@ -58,15 +57,11 @@ async def first_message(client: Client, framework: str, agent_id: str, path: str
 
 
 @for_both_clients
-async def labels_of(client: Client, agent_id: str, path: str, at: int) -> Labels:
+async def labels_of(client: Client, agent_id: str, at: int) -> Labels:
     """Return the metadata and tags that a thread is listed with."""
     source = Source(client, agent_id, at)
     with suppress(*UNREADABLE, PointOutOfRangeError):  # An empty store has no point.
         attributes = await resolved(client.get_attributes(agent_id, at=at))
-        decoder = decoder_of(next(iter(attributes.get(FRAMEWORK, ())), ""))
-        if decoder and decoder.shares_agent:
-            state = (await decoder.read(source, [path], path, 1, None)).state
-            return Labels.of([as_dict(state.get("metadata"))])
         if UNINDEXED in attributes:
             return (await stored_labels(source, attributes)).redacted()
         return Labels.of_attributes(attributes).redacted()
@@ -80,7 +75,7 @@ async def find_stopped(client: Client, /, *, limit: int, **filters: Any) -> list
     queries: list[dict[str, Any]] = [filters | {"status": status} for status in statuses]
     # A thread whose status changes between the two queries is found twice.
     threads = {
-        (thread.agent_id, thread.path): thread
+        thread.agent_id: thread
         for query in queries
         for thread in await resolved(find_threads(client, limit=limit, **query))
     }
@@ -91,10 +86,10 @@ async def find_stopped(client: Client, /, *, limit: int, **filters: Any) -> list
 async def stop_of(client: Client, thread: Thread, at: int) -> Stop:
     """Return the questions or errors of a thread that is waiting or has failed."""
     if decoder := decoder_of(thread.framework):
-        source, path = Source(client, thread.agent_id, at), thread.path
+        source = Source(client, thread.agent_id, at)
         with suppress(*UNREADABLE):
             # Subgraphs are not read: their errors and interrupts are also their callers'.
-            end = await decoder.read(source, [path], path, _LAST_STEPS, None)
+            end = await decoder.read(source, [""], "", _LAST_STEPS, None)
             questions = end.interrupts or (_open_calls(end) if thread.status == "waiting" else ())
             errors = _errors(end) if thread.status == "failed" else ()
             return Stop(questions, errors, await decoder.resume_code(source, thread, questions))

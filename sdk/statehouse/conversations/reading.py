@@ -80,8 +80,7 @@ async def list_paths(
 
     Returns:
         The values for `read(path=...)`: "" for the main conversation, and the names of subgraphs
-        and subagents. For Pydantic AI, the conversations' ids. Empty if no framework integration
-        wrote the agent.
+        and subagents. Empty if no framework integration wrote the agent.
 
     Raises:
         PointOutOfRangeError: The point is after the latest commit, or a time before the first.

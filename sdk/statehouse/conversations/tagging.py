@@ -42,6 +42,8 @@ USER_ATTRIBUTE: Final = "user_attribute"
 """Tells the node which names identify the thread's user, besides the default ones."""
 UNORDERED: Final = "unordered"
 """Present if the sort key says nothing about the order in which the framework lists the thread."""
+LAYOUT: Final = "statehouse_layout"
+"""The version of the integration's layout, if it has had several."""
 LABELS: Final = f"{RESERVED}labels"
 """The prefix of the keys with the metadata and tags of a thread that is marked `UNINDEXED`.
 
@@ -52,7 +54,7 @@ CONDITIONS_MAX: Final = 6
 """Metadata and tags that one query of the index names. Any others are checked afterwards."""
 
 _OWN_NAMES: Final = frozenset(
-    {FRAMEWORK, STATUS, TAG, OVERFLOW, UNINDEXED, UNINDEXED_TAGS, UNORDERED, USER_ATTRIBUTE}
+    {FRAMEWORK, STATUS, TAG, OVERFLOW, UNINDEXED, UNINDEXED_TAGS, UNORDERED, USER_ATTRIBUTE, LAYOUT}
 )
 _LABEL_PAIRS_MAX: Final = ATTRIBUTES_MAX - 6
 """Leaves room for the own names that one thread can have at once."""

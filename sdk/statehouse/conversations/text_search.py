@@ -201,9 +201,7 @@ async def search_thread(
     thread, matches = candidate.thread, Matches()
     try:
         if candidate.may_match:
-            matches = await resolved(
-                search_conversation(client, thread.agent_id, thread.path, query, limit)
-            )
+            matches = await resolved(search_conversation(client, thread.agent_id, "", query, limit))
     except UNREADABLE:
         matches.is_partial = True
     values = (value for values in thread.metadata.values() for value in values)
@@ -221,8 +219,8 @@ async def candidates(
     words, may_match = query.stored_words, dict[str, bool]()
     async with aclosing(threads_to_search(client, cursor, **filters)) as threads:
         while page := await _next_page(threads):
-            # Some frameworks keep all threads in one agent, which is searched only once.
-            if words and (agent_ids := {t.agent_id for t in page if t.agent_id not in may_match}):
+            if words:
+                agent_ids = {thread.agent_id for thread in page}
                 async with aclosing(_scan(client, words, agent_ids, may_match)) as scan:
                     async for progress in scan:
                         yield progress
@@ -269,12 +267,12 @@ async def threads_to_search(
         return
     seen = set()
     async for thread in _all_threads(client, cursor, filters):
-        seen.add((thread.agent_id, thread.path))
+        seen.add(thread.agent_id)
         yield thread
     async for thread in _all_threads(client, None, filters):
         if position_of(thread) <= position_of(newest[0]):
             return
-        if (thread.agent_id, thread.path) not in seen:
+        if thread.agent_id not in seen:
             yield thread
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from statehouse.config import user_metadata
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.conversations.decoders import Decoder, decoder_of, installed
+from statehouse.conversations.decoders import Decoder, decoder_of
 from statehouse.conversations.model import Thread
 from statehouse.conversations.reading import check_positive
 from statehouse.conversations.source import Source
@@ -37,8 +37,8 @@ from statehouse.models.attributes import FoundAgent
 _STATUSES: Final[tuple[ThreadStatus, ...]] = ("failed", "waiting")
 """In order of precedence."""
 
-_Position = tuple[int, str, str]
-"""A sort key, an agent and a path. Threads are listed in descending order of these."""
+_Position = tuple[int, str]
+"""A sort key and an agent. Threads are listed in descending order of these."""
 
 
 @for_both_clients
@@ -80,7 +80,7 @@ async def find_threads(
     """
     check_positive(limit=limit)
     check_status(status)
-    bounds = [(_sort_key(until, "until"), "", "")] if until is not None else []
+    bounds = [(_sort_key(until, "until"), "")] if until is not None else []
     bounds += [_position_in(cursor)] if cursor else []
     search = _Search(
         client,
@@ -114,39 +114,30 @@ class _Search:
         found = await self._search_index(scope + conditions, [])
         if conditions:
             found = await self._search_index([*scope, (OVERFLOW, "true")], found)
-        for decoder in installed():
-            if decoder.shares_agent and self.framework in (None, decoder.framework):
-                found = await self._search_shared_agents(decoder, found)
         return list(map(_as_result, found))
 
     async def _search_index(
         self, where: list[tuple[str, str]], found: list[Thread]
     ) -> list[Thread]:
         """Add the matches among the agents with these attributes to a page."""
-        threads = {position_of(thread)[1:]: thread for thread in found}
+        threads = {thread.agent_id: thread for thread in found}
         end = None if self.before is None else self.before[0] + 1
         bounds = {"sort_key_from": self.sort_key_min, "sort_key_before": end}
         async for agent in tagged_agents(self.client, where, self.limit, **bounds):
             if len(found) == self.limit and agent.sort_key < position_of(found[-1])[0]:
                 break
-            if (agent.agent_id, "") not in threads and (thread := await self._examine(agent)):
-                threads[thread.agent_id, ""] = thread
+            if agent.agent_id not in threads and (thread := await self._examine(agent)):
+                threads[thread.agent_id] = thread
                 if self.limit is not None and len(threads) >= self.limit:
                     found = self._page(threads.values())
         return self._page(threads.values())
-
-    async def _search_shared_agents(self, decoder: Decoder, found: list[Thread]) -> list[Thread]:
-        async for agent in tagged_agents(self.client, [(FRAMEWORK, decoder.framework)], None):
-            source = await self._source(agent)
-            found = self._page(found + await decoder.threads(source, self._matches, self.limit))
-        return found
 
     async def _examine(self, agent: FoundAgent) -> Thread | None:
         """Return an agent's thread if it matches. Most need no read."""
         attributes = agent.attributes
         framework = next(iter(attributes.get(FRAMEWORK, ())), None)
         decoder = decoder_of(framework)
-        if framework is None or (decoder and decoder.shares_agent):
+        if framework is None:
             return None
         source, labels = await self._source(agent), Labels.of_attributes(attributes)
         has_overflowed = OVERFLOW in attributes
@@ -245,7 +236,7 @@ def _sort_key(time: datetime, name: str) -> int:
 
 def position_of(thread: Thread) -> _Position:
     """Return what orders a thread among the others. The highest is listed first."""
-    return sort_key_of(thread.last_activity), thread.agent_id, thread.path
+    return sort_key_of(thread.last_activity), thread.agent_id
 
 
 def _as_result(thread: Thread) -> Thread:
@@ -263,6 +254,6 @@ def _position_in(cursor: str) -> _Position:
     except (TypeError, ValueError, RecursionError):
         position = None
     match position:
-        case [int(sort_key), str(agent_id), str(path)] if 0 <= sort_key < 2**62:
-            return sort_key, agent_id, path
+        case [int(sort_key), str(agent_id)] if 0 <= sort_key < 2**62:
+            return sort_key, agent_id
     raise InvalidRequestError("the cursor is malformed; pass a thread's cursor, or None")

@@ -163,15 +163,6 @@ def test_keys_that_only_resemble_an_integration_are_shown(ctl, client, steps):
     assert '+ record/1  v1  "mine"' in ctl("diff", THREAD, steps[0].commit_ts).lines
 
 
-def test_diff_names_the_conversations_of_a_store(ctl, client, ts):
-    load_recording(client, "pydantic-ai")
-    assert ctl("diff", "pydantic-ai", ts(1)).lines[:3] == [
-        "conversation refund",
-        "+ user: another one",
-        "+ assistant: calls ask_manager({})",
-    ]
-
-
 @pytest.mark.parametrize(
     ("agent", "key"),
     [

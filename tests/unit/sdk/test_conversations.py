@@ -34,7 +34,7 @@ SESSIONS = [
     "openai-agents/refund",
     "google-adk/shop/ada/refund",
     "claude/shop/refund",
-    "pydantic-ai",
+    "pydantic-ai/refund",
 ]
 
 
@@ -87,7 +87,7 @@ def test_the_asyncio_client_reads_the_same_conversations(server, recorded):
         async with AsyncStatehouse(server.url, namespace=recorded.namespace) as client:
             return await conversations.read(client, agent)
 
-    for agent in ("nested", "pydantic-ai"):
+    for agent in ("nested", "pydantic-ai/refund"):
         assert outline(asyncio.run(read(agent))) == EXPECTED[agent]
 
 
@@ -167,8 +167,8 @@ def test_missing_conversation_or_invalid_limit_is_an_error(recorded, client):
     assert conversations.list_paths(client, "plain") == []
     with pytest.raises(NotFoundError, match="has no conversation"):
         conversations.read(client, "plain")
-    with pytest.raises(NotFoundError, match="such as 'refund'"):
-        conversations.read(recorded, "pydantic-ai", path="other")
+    with pytest.raises(NotFoundError, match="such as ''"):
+        conversations.read(recorded, "pydantic-ai/refund", path="other")
     with pytest.raises(InvalidRequestError, match="at least 1"):
         conversations.read(recorded, "nested", limit=0)
 
@@ -178,7 +178,7 @@ def test_missing_conversation_or_invalid_limit_is_an_error(recorded, client):
     [
         ("openai-agents/refund", "item/"),
         ("google-adk/shop/ada/refund", "event/"),
-        ("pydantic-ai", "line/"),
+        ("pydantic-ai/refund", "line/"),
         ("refund-list", "langgraph/channel//messages/"),
     ],
 )
@@ -329,8 +329,8 @@ def test_adk_events_keep_their_content_and_times(client):
 
 
 def test_pydantic_parts_keep_their_content_and_times(client):
-    load_recording(client, "pydantic-ai")
-    request, response, *_ = client.scan_prefix("pydantic-ai", "line/")
+    load_recording(client, "pydantic-ai/refund")
+    request, response, *_ = client.scan_prefix("pydantic-ai/refund", "line/")
     request_parts = [
         {"part_kind": "speech", "speaker": "user", "transcript": "hello"},
         {"part_kind": "retry-feedback", "content": "again", "timestamp": "2020-01-01T00:00:00Z"},
@@ -343,8 +343,10 @@ def test_pydantic_parts_keep_their_content_and_times(client):
         (request, "request", request_parts),
         (response, "response", response_parts),
     ):
-        client.put("pydantic-ai", row.key, row.value | {"message": {"kind": kind, "parts": parts}})
-    conversation = conversations.read(client, "pydantic-ai")
+        client.put(
+            "pydantic-ai/refund", row.key, row.value | {"message": {"kind": kind, "parts": parts}}
+        )
+    conversation = conversations.read(client, "pydantic-ai/refund")
     assert list(map(str, conversation.messages[:4])) == [
         "user: hello",
         "system (error): again",
@@ -363,13 +365,13 @@ def test_langchain_messages_keep_what_providers_store_beside_the_text():
 
 
 def test_parent_cycles_terminate(client):
-    load_recording(client, "refund-delta", "pydantic-ai")
+    load_recording(client, "refund-delta", "pydantic-ai/refund")
     first, *_, last = client.scan_prefix("refund-delta", CHECKPOINT_PREFIX)
     client.put("refund-delta", first.key, first.value | {"parent": last.value["id"]})
     assert "refund sent" in texts(conversations.read(client, "refund-delta"))
-    first, *_, last = client.scan_prefix("pydantic-ai", "line/")
-    client.put("pydantic-ai", first.key, first.value | {"parent_id": last.value["id"]})
-    assert len(conversations.read(client, "pydantic-ai").messages) == 6
+    first, *_, last = client.scan_prefix("pydantic-ai/refund", "line/")
+    client.put("pydantic-ai/refund", first.key, first.value | {"parent_id": last.value["id"]})
+    assert len(conversations.read(client, "pydantic-ai/refund").messages) == 6
 
 
 CORRUPTION_ROUNDS = 6
@@ -470,14 +472,18 @@ def test_a_result_without_its_checkpoint_adds_only_new_messages(recorded):
 
 
 def test_decoded_commits_resume_the_conversation_that_stored_them(recorded):
-    decoded = conversations.decode_commits(recorded, "pydantic-ai", recorded.replay("pydantic-ai"))
+    decoded = conversations.decode_commits(
+        recorded, "pydantic-ai/refund", recorded.replay("pydantic-ai/refund")
+    )
     points = [step.resume for commit in decoded.values() for step in commit.steps]
-    assert points == [step.resume for step in conversations.read(recorded, "pydantic-ai").steps]
-    assert "store.load('refund')" in points[0].code("fork")
+    assert points == [
+        step.resume for step in conversations.read(recorded, "pydantic-ai/refund").steps
+    ]
+    assert 'store.load("fork")' in points[0].code("fork")
 
 
 def test_entries_that_were_stored_ahead_of_their_conversation_cannot_be_resumed(recorded, client):
-    entry = recorded.scan_prefix("pydantic-ai", "line/")[0]
+    entry = recorded.scan_prefix("pydantic-ai/refund", "line/")[0]
     with client.begin_transaction() as tx:
         tx.write("store", entry.key, entry.value)
         conversations.tag_thread(tx, "store", "pydantic-ai")

@@ -26,7 +26,7 @@ async def show(context: RequestContext) -> Response:
     for reader in impact.readers:
         threads.setdefault((reader.namespace, reader.agent_id), []).append(reader)
     labels = await asyncio.gather(
-        *(overview.labels_of(view.of(ns).client, name, "", view.head) for ns, name in threads)
+        *(overview.labels_of(view.of(ns).client, name, view.head) for ns, name in threads)
     )
     described = await provenance.describe_readers(view.client, impact.readers)
     whole = impact
