@@ -1337,7 +1337,7 @@ export interface components {
          *         error: The error, if it failed.
          *         interrupts: What it asked for, if it was interrupted.
          *         subgraphs: The conversations of the subgraphs or subagents that it ran.
-         *         path: The subgraph, subagent or conversation that it belongs to, within the agent.
+         *         path: The subgraph or subagent that it belongs to, within the agent.
          *         starts_run: Whether it is the first step of a call to the framework, such as `invoke`.
          *         run_id: The framework's id for that call, if it stores one.
          *         resume: Where to fork in order to continue after it.
@@ -1399,7 +1399,7 @@ export interface components {
          *     Attributes:
          *         framework: The framework that wrote it.
          *         agent_id: The agent that stores it.
-         *         path: The subgraph, subagent or conversation within the agent; "" for the main one.
+         *         path: The subgraph or subagent within the agent; "" for the main one.
          *         commit_ts: The point that was read.
          *         steps: The steps of the current branch, oldest first.
          *         messages: The messages that these steps added and did not remove again, in order. Without a
