@@ -12,7 +12,7 @@ from statehouse._values.formatting import counted, format_ts, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, key_address
 from statehouse.conversations.wording import Wording
-from statehouse.provenance import Copy, Customer, Gap, MemoryVersion, Origin, Trace
+from statehouse.provenance import Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
 
 _TEXT_CHARS_MAX: Final = 160
 _NAMES_SHOWN_MAX: Final = 5
@@ -82,7 +82,7 @@ def summary(trace: Trace) -> str:
     return "; ".join(lines) + f" ({without_user:,} without a user)" * bool(without_user)
 
 
-def origin_lines(origin: Origin, wording: Wording) -> Iterator[str]:
+def origin_lines(origin: TextOrigin, wording: Wording) -> Iterator[str]:
     """Yield where a text came from, and what else that turn read or wrote."""
     parts = [f"ts={origin.commit_ts}", format_ts(origin.committed_at)]
     parts += [f"thread={origin.thread}"] * bool(origin.thread)

@@ -12,7 +12,7 @@ from statehouse.provenance.model import (
     Customer,
     Gap,
     MemoryVersion,
-    Origin,
+    TextOrigin,
     Trace,
 )
 from statehouse.provenance.readers import Reader, describe_readers
@@ -36,12 +36,12 @@ __all__ = [
     "Customer",
     "Gap",
     "MemoryVersion",
-    "Origin",
     "Reader",
     "Remaining",
     "RemainingThread",
     "RepairPlan",
     "RepairResult",
+    "TextOrigin",
     "Trace",
     "apply_repair",
     "describe_readers",

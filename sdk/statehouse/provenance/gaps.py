@@ -15,11 +15,10 @@ _MESSAGES: Final[dict[GapReason, str]] = {
         " leads to them. The readers of those memories are not listed."
     ),
 }
-_REASONS: Final[dict[str, GapReason]] = {"erased": "erasure", "trimmed": "retention"}
 
 
 class Gaps:
-    """The reasons so far, each with the names that it concerns."""
+    """The reasons found so far, each with the threads and memories that it concerns."""
 
     def __init__(self) -> None:
         self._names: dict[GapReason, set[str]] = {}
@@ -29,16 +28,24 @@ class Gaps:
 
     def add(self, reason: GapReason, name: str = "") -> None:
         """Note a reason, and the thread or memory that it concerns."""
-        self._names.setdefault(reason, set()).add(name)
+        names = self._names.setdefault(reason, set())
+        if name:
+            names.add(name)
 
     def add_loss(self, loss: Placeholder, name: str) -> None:
-        """Note a value that cannot be read."""
-        self.add(_REASONS.get(loss.reason, "encryption"), name)
+        """Note that a value of the named thread or memory cannot be read."""
+        if loss.reason == "erased":
+            self.add("erasure", name)
+        elif loss.reason == "trimmed":
+            self.add("retention", name)
+        else:
+            self.add("encryption", name)
 
     def result(self) -> tuple[Gap, ...]:
         """Return one `Gap` per reason."""
-        return tuple(
-            Gap(reason, message, tuple(sorted(self._names[reason] - {""})))
-            for reason, message in _MESSAGES.items()
-            if reason in self._names
-        )
+        gaps = []
+        for reason, message in _MESSAGES.items():
+            if reason in self._names:
+                names = tuple(sorted(self._names[reason]))
+                gaps.append(Gap(reason=reason, message=message, names=names))
+        return tuple(gaps)

@@ -2,7 +2,7 @@
 
 import csv
 import io
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
@@ -18,8 +18,10 @@ SCOPE: Final = "A trace follows these words through recorded reads. A paraphrase
 """What holds for every trace. Show it with the result."""
 
 _EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "unknown", "read")
-"""In order of precedence."""
+"""From the most serious to the least. A customer gets the most serious of their threads."""
 _CSV_COLUMNS: Final = ("user", "exposure", "is_origin", "threads", "answers", "told_at", "answer")
+_FORMULA_SIGNS: Final = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
+"""A spreadsheet runs a cell that begins with one of these. The last four are full-width forms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +71,15 @@ class Copy(MemoryVersion):
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields as a JSON-compatible dict, with an ISO 8601 time."""
-        names = (*MemoryVersion.__slots__, *Copy.__slots__)
-        fields = {name: as_json(getattr(self, name)) for name in names if name != "value"}
+        fields = {}
+        for name in (*MemoryVersion.__slots__, *Copy.__slots__):
+            if name != "value":
+                fields[name] = as_json(getattr(self, name))
         return fields | value_to_dict(self.value)
 
 
 @dataclass(frozen=True, slots=True)
-class Origin(Model):
+class TextOrigin(Model):
     """Where the text first appears.
 
     Attributes:
@@ -172,7 +176,9 @@ class Customer:
     @property
     def answers(self) -> tuple[Answer, ...]:
         """The answers with the text in all their threads, oldest first."""
-        answers = [answer for thread in self.threads for answer in thread.answers]
+        answers: list[Answer] = []
+        for thread in self.threads:
+            answers.extend(thread.answers)
         return tuple(sorted(answers, key=lambda answer: answer.commit_ts))
 
     def to_dict(self) -> dict[str, Any]:
@@ -211,7 +217,7 @@ class Trace(Model):
     """
 
     texts: tuple[str, ...]
-    origins: tuple[Origin, ...]
+    origins: tuple[TextOrigin, ...]
     copies: tuple[Copy, ...]
     unlinked: tuple[Copy, ...]
     threads: tuple[AffectedThread, ...]
@@ -221,42 +227,62 @@ class Trace(Model):
     @property
     def customers(self) -> tuple[Customer, ...]:
         """The threads by user: those who were told first, and threads without a user last."""
-        groups = defaultdict[tuple[str, str], list[AffectedThread]](list)
+        threads_by_user: dict[str, list[AffectedThread]] = {}
+        without_user: dict[str, list[AffectedThread]] = {}
         for thread in self.threads:
-            answered = (answer.user for answer in thread.answers if answer.user)
-            users = dict.fromkeys([*thread.users, *answered, *self._origin_users(thread)])
-            for user in users or ("",):
-                part = self._part_of(thread, user) if len(users) > 1 else thread
-                groups[user, "" if user else thread.agent_id].append(part)
-        customers = [
-            Customer(user, min((row.exposure for row in rows), key=_EXPOSURES.index), tuple(rows))
-            for (user, _), rows in groups.items()
-        ]
-        return tuple(
-            sorted(
-                customers, key=lambda row: (_EXPOSURES.index(row.exposure), not row.user, row.user)
-            )
-        )
+            users = self._users_of(thread)
+            if not users:
+                without_user.setdefault(thread.agent_id, []).append(thread)
+            is_shared = len(users) > 1
+            for user in users:
+                part = self._part_of(thread, user) if is_shared else thread
+                threads_by_user.setdefault(user, []).append(part)
 
-    def _origin_users(self, thread: AffectedThread) -> list[str]:
-        name = thread.namespace, thread.agent_id
-        origins = self.origins if thread.is_origin else ()
-        return [
-            user for row in origins if (row.namespace, row.thread) == name for user in row.users
-        ]
+        customers = []
+        for user in sorted(threads_by_user):
+            customers.append(_customer(user, threads_by_user[user]))
+        for threads in without_user.values():
+            customers.append(_customer("", threads))
+        # The sort is stable, so each exposure keeps the order from above.
+        customers.sort(key=lambda customer: _EXPOSURES.index(customer.exposure))
+        return tuple(customers)
+
+    def _users_of(self, thread: AffectedThread) -> set[str]:
+        """Return a thread's users, including earlier ones that the thread no longer lists."""
+        users = set(thread.users)
+        for answer in thread.answers:
+            if answer.user:
+                users.add(answer.user)
+        return users | self._origin_users(thread)
+
+    def _origin_users(self, thread: AffectedThread) -> set[str]:
+        """Return the users in whose turns of this thread the text first appears."""
+        users: set[str] = set()
+        if thread.is_origin:
+            for origin in self.origins:
+                if origin.namespace == thread.namespace and origin.thread == thread.agent_id:
+                    users.update(origin.users)
+        return users
 
     def _part_of(self, thread: AffectedThread, user: str) -> AffectedThread:
         """Return a shared thread as it concerns one of its users."""
         answers = tuple(answer for answer in thread.answers if answer.user == user)
-        exposure: Exposure = "unknown" if thread.answers and not answers else thread.exposure
+        exposure = thread.exposure
+        # Only the application knows whether its users see each other's turns. Example: Ada and
+        # Bob share a thread, and the answer to Ada has the text. Ada was told; Bob is unknown.
+        if thread.answers and not answers:
+            exposure = "unknown"
         is_origin = user in self._origin_users(thread)
         return replace(thread, exposure=exposure, answers=answers, is_origin=is_origin)
 
     @property
     def namespaces(self) -> tuple[str, ...]:
         """The namespaces of its memories and threads. A store may be in another than its saver."""
-        groups = self.origins, self.copies, self.unlinked, self.threads
-        return tuple(sorted({row.namespace for group in groups for row in group}))
+        namespaces = set()
+        for items in (self.origins, self.copies, self.unlinked, self.threads):
+            for item in items:
+                namespaces.add(item.namespace)
+        return tuple(sorted(namespaces))
 
     @property
     def totals(self) -> dict[str, int]:
@@ -265,16 +291,18 @@ class Trace(Model):
         They are `customers_` and `threads_` with each exposure, `threads_without_user`, `answers`,
         and the `memories` and `unlinked_memories` that have the text now.
         """
-        customers = Counter(row.exposure for row in self.customers if row.user)
-        threads = Counter(row.exposure for row in self.threads)
-        return {
-            **{f"customers_{name}": customers[name] for name in _EXPOSURES},
-            **{f"threads_{name}": threads[name] for name in _EXPOSURES},
-            "threads_without_user": sum(not row.users for row in self.threads),
-            "answers": sum(len(row.answers) for row in self.threads),
-            "memories": sum(row.is_current for row in self.copies),
-            "unlinked_memories": sum(row.is_current for row in self.unlinked),
-        }
+        customers = Counter(customer.exposure for customer in self.customers if customer.user)
+        threads = Counter(thread.exposure for thread in self.threads)
+        totals = {}
+        for exposure in _EXPOSURES:
+            totals[f"customers_{exposure}"] = customers[exposure]
+        for exposure in _EXPOSURES:
+            totals[f"threads_{exposure}"] = threads[exposure]
+        totals["threads_without_user"] = len([item for item in self.threads if not item.users])
+        totals["answers"] = sum(len(thread.answers) for thread in self.threads)
+        totals["memories"] = len([copy for copy in self.copies if copy.is_current])
+        totals["unlinked_memories"] = len([copy for copy in self.unlinked if copy.is_current])
+        return totals
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields, `customers`, `totals` and `scope`, as a JSON-compatible dict."""
@@ -287,27 +315,45 @@ class Trace(Model):
         A cell that a spreadsheet would run as a formula gets a leading apostrophe.
         """
         text = io.StringIO()
-        writer = csv.writer(text, quoting=csv.QUOTE_ALL)
-        writer.writerow(_CSV_COLUMNS)
+        writer = csv.DictWriter(text, _CSV_COLUMNS, quoting=csv.QUOTE_ALL)
+        writer.writeheader()
         for customer in self.customers:
-            first = next(iter(customer.answers), None)
-            cells = (
-                customer.user,
-                customer.exposure,
-                str(any(thread.is_origin for thread in customer.threads)).lower(),
-                " ".join(thread.thread_id for thread in customer.threads),
-                str(len(customer.answers)),
-                first.committed_at.isoformat() if first and first.committed_at else "",
-                first.text if first else "",
-            )
-            writer.writerow(map(_inert, cells))
+            row = _csv_row(customer)
+            writer.writerow({column: _escape_formula(cell) for column, cell in row.items()})
         return text.getvalue()
 
 
-def _inert(cell: str) -> str:
-    """See https://owasp.org/www-community/attacks/CSV_Injection."""
+def _customer(user: str, threads: list[AffectedThread]) -> Customer:
+    exposures = [thread.exposure for thread in threads]
+    most_serious = min(exposures, key=_EXPOSURES.index)
+    return Customer(user=user, exposure=most_serious, threads=tuple(threads))
+
+
+def _csv_row(customer: Customer) -> dict[str, str]:
+    """Return a customer's cells by column. A column that is left out stays empty."""
+    is_origin = any(thread.is_origin for thread in customer.threads)
+    row = {
+        "user": customer.user,
+        "exposure": customer.exposure,
+        "is_origin": "true" if is_origin else "false",
+        "threads": " ".join(thread.thread_id for thread in customer.threads),
+        "answers": str(len(customer.answers)),
+    }
+    if customer.answers:
+        first = customer.answers[0]
+        row["answer"] = first.text
+        if first.committed_at is not None:
+            row["told_at"] = first.committed_at.isoformat()
+    return row
+
+
+def _escape_formula(cell: str) -> str:
+    """Return a cell that a spreadsheet shows as text. Customers and models wrote these cells.
+
+    See https://owasp.org/www-community/attacks/CSV_Injection.
+    """
+    # A lone surrogate could not be written to a file.
     cell = cell.encode(errors="replace").decode()
-    is_formula = cell.startswith(("\t", "\r", "\n")) or cell.lstrip().startswith(
-        tuple("=+-@\uff1d\uff0b\uff0d\uff20")
-    )
-    return f"'{cell}" if is_formula else cell
+    if cell.startswith(("\t", "\r", "\n")) or cell.lstrip().startswith(_FORMULA_SIGNS):
+        return f"'{cell}"
+    return cell

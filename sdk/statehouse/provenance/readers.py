@@ -1,4 +1,4 @@
-"""Adds to the readers of a version whose they are, and what they wrote next."""
+"""Describes the commits that read a version: their users, and what they wrote afterwards."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -7,10 +7,12 @@ from typing import Any
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.model import AgentCommit
 from statehouse.models.events import Read
+from statehouse.provenance.gaps import Gaps
 from statehouse.provenance.model import MemoryVersion
-from statehouse.provenance.turns import Agent, Turn
-from statehouse.provenance.versions import event_at, values_of, written_in
-from statehouse.provenance.writers import Writers
+from statehouse.provenance.progress import ignore_progress
+from statehouse.provenance.thread_cache import ThreadCache
+from statehouse.provenance.turns import Agent, ThreadTurn
+from statehouse.provenance.versions import event_at, read_values, versions_written_by
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,25 +47,53 @@ async def describe_readers(client: Client, readers: Sequence[AgentCommit]) -> li
     Returns:
         One item per reader, in the same order.
     """
-    record = Writers(client, (await resolved(client.head())).commit_ts, lambda *_: None)
-    turns: dict[int, Turn | None] = {}
-    own: dict[int, list[Read]] = {}
+    head = await resolved(client.head())
+    threads = ThreadCache(client, end_ts=head.commit_ts, gaps=Gaps(), progress=ignore_progress)
+    writes_by_commit: dict[int, list[Read]] = {}
+    turn_by_commit: dict[int, ThreadTurn | None] = {}
+    turns_of_steps = []
     for reader in readers:
-        event = await event_at(record.client(reader.namespace), reader.commit_ts, reader.agent_id)
-        written = own[reader.commit_ts] = written_in(event) if event else []
-        if reader.steps:
-            turn = await record.turn_at(Agent(reader.namespace, reader.agent_id), reader.commit_ts)
-        else:
-            write = await record.write_of(written[0], reader.metadata) if written else None
-            turn = write.turns[-1] if write and write.turns else None
-        turns[reader.commit_ts] = turn
-    of_steps = [turns[reader.commit_ts] for reader in readers if reader.steps]
-    by_turn = await record.writes_of(list(filter(None, of_steps)), [client.namespace])
+        written = await _written_in_commit(client, reader)
+        turn = await _turn_of(threads, reader, written)
+        writes_by_commit[reader.commit_ts] = written
+        turn_by_commit[reader.commit_ts] = turn
+        if turn is not None and reader.steps:
+            turns_of_steps.append(turn)
+    writes_by_turn = await threads.writes_of(turns_of_steps, [client.namespace])
+
     described = []
     for reader in readers:
-        turn, since = turns[reader.commit_ts], reader.read.commit_ts if reader.read else 0
-        written = by_turn[turn] if turn and reader.steps else own[reader.commit_ts]
-        writes = await values_of(client, [row for row in written if row.commit_ts > since])
-        users = await record.users_of(turn) if turn else ()
-        described.append(Reader(reader, users, tuple(writes)))
+        turn = turn_by_commit[reader.commit_ts]
+        # What a step read stays in the conversation, so it may be in any write of its turn.
+        if turn is not None and reader.steps:
+            written = writes_by_turn[turn]
+        else:
+            written = writes_by_commit[reader.commit_ts]
+        # A write from before the version existed cannot depend on it.
+        if reader.read is not None:
+            written = [write for write in written if write.commit_ts > reader.read.commit_ts]
+        writes = await read_values(client, written)
+        users = await threads.users_of(turn) if turn else ()
+        described.append(Reader(commit=reader, users=users, writes=tuple(writes)))
     return described
+
+
+async def _written_in_commit(client: Client, reader: AgentCommit) -> list[Read]:
+    scoped = client.with_options(namespace=reader.namespace)
+    event = await event_at(scoped, reader.commit_ts, reader.agent_id)
+    if event is None:
+        return []
+    return versions_written_by(event)
+
+
+async def _turn_of(
+    threads: ThreadCache, reader: AgentCommit, written: list[Read]
+) -> ThreadTurn | None:
+    """Return the turn on whose behalf a commit was made, if any."""
+    if reader.steps:
+        return await threads.turn_at(Agent(reader.namespace, reader.agent_id), reader.commit_ts)
+    if not written:
+        return None
+    # Background work has no steps, and names its thread in the metadata.
+    write = await threads.write_of(written[0], reader.metadata)
+    return write.outermost_turn

@@ -1,9 +1,9 @@
 """Checks where a text still is. It searches the stored values, whatever a trace or repair found."""
 
-from collections.abc import Iterable, Iterator
-from contextlib import aclosing, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, replace
-from operator import attrgetter
+from typing import Any
 
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.decoders import decoder_of, is_framework_key
@@ -18,9 +18,9 @@ from statehouse.models.state import Model
 from statehouse.models.text_matches import TextMatch
 from statehouse.provenance.gaps import Gaps
 from statehouse.provenance.model import Gap, MemoryVersion, Trace
-from statehouse.provenance.turns import identify
-from statehouse.provenance.versions import values_of
-from statehouse.provenance.writers import Progress
+from statehouse.provenance.progress import StageProgress, ignore_progress
+from statehouse.provenance.thread_history import ThreadIdentity, identify_thread
+from statehouse.provenance.versions import read_values
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +64,12 @@ class Remaining(Model):
     @property
     def is_clean(self) -> bool:
         """Whether everything was searched, and the text was not found."""
-        return not (self.memories or self.threads or self.gaps)
+        return not self.memories and not self.threads and not self.gaps
 
 
 @for_both_clients
 async def find_remaining(
-    client: Client, texts: Trace | str | Iterable[str], *, progress: Progress | None = None
+    client: Client, texts: Trace | str | Iterable[str], *, progress: StageProgress | None = None
 ) -> Remaining:
     """Search the namespace for the memories and threads that have a text now.
 
@@ -87,138 +87,244 @@ async def find_remaining(
     Raises:
         InvalidRequestError: A text is blank.
     """
-    trace = texts if isinstance(texts, Trace) else None
-    wording = Wording(texts.texts if isinstance(texts, Trace) else texts)
-    gaps, report = Gaps(), progress or (lambda *_: None)
-    memories, threads = list[MemoryVersion](), list[RemainingThread]()
-    for namespace in sorted({client.namespace, *(trace.namespaces if trace else ())}):
-        found = await _check(client.with_options(namespace=namespace), wording, gaps, report)
-        memories += found[0]
-        threads += found[1]
-    marked = _marked(threads, trace) if trace else threads
-    return Remaining(tuple(memories), tuple(marked), gaps.result())
+    namespaces = {client.namespace}
+    if isinstance(texts, Trace):
+        wording = Wording(texts.texts)
+        namespaces.update(texts.namespaces)
+    else:
+        wording = Wording(texts)
 
-
-def _marked(threads: list[RemainingThread], trace: Trace) -> Iterator[RemainingThread]:
-    # The users tell a deleted thread from the next one with its id.
-    names = attrgetter("namespace", "agent_id", "users")
-    certain = set(map(names, trace.threads))
-    certain -= {names(row) for row in trace.threads if row.is_uncertain}
-    for thread in threads:
-        has_new_source = any(
-            message.role != "assistant" and message.commit_ts > trace.commit_ts
-            for message in thread.messages
-        )
-        yield replace(thread, is_traced=names(thread) in certain and not has_new_source)
-
-
-async def _check(
-    client: Client, wording: Wording, gaps: Gaps, report: Progress
-) -> tuple[list[MemoryVersion], list[RemainingThread]]:
-    matches = await _search(client, wording, gaps, report)
-    keys, threads = list[Read](), list[RemainingThread]()
-    for done, (agent_id, found) in enumerate(sorted(matches.items()), 1):
-        is_store = all(layout.is_memory(agent_id, match.key) for match in found)
-        conversations = [] if is_store else await _conversations(client, agent_id, gaps)
-        framework = conversations[0].framework if conversations else None
-        keys += [
-            Read(client.namespace, agent_id, match.key, match.version, match.commit_ts)
-            for match in found
-            if not is_framework_key(agent_id, match.key, framework)
-        ]
-        threads += filter(None, [await _thread(client, conversations, wording, gaps)])
-        report("checking matches", done, len(matches))
-    return [row for row in await values_of(client, keys) if _has_text(row, wording)], threads
-
-
-async def _search(
-    client: Client, wording: Wording, gaps: Gaps, report: Progress
-) -> dict[str, list[TextMatch]]:
-    matches: dict[str, list[TextMatch]] = {}
-    searched = 0
-    search = client.find_text(
-        wording.texts, ignore_punctuation=wording.ignores_punctuation, stale=False
+    search = _CurrentStateSearch(wording, progress or ignore_progress)
+    for namespace in sorted(namespaces):
+        await search.run(client.with_options(namespace=namespace))
+    threads = search.threads
+    if isinstance(texts, Trace):
+        threads = _mark_traced(threads, texts)
+    return Remaining(
+        memories=tuple(search.memories), threads=tuple(threads), gaps=search.gaps.result()
     )
-    async with aclosing(each(search)) as pages:
-        async for page in pages:
-            report("searching memories and threads", searched := searched + page.searched, 0)
-            if page.is_limited:
-                gaps.add("permissions")
-            for match in page.matches:
-                is_name = match.place == "key" and layout.is_memory(match.agent_id, match.key)
-                if match.place == "value" or is_name:
-                    matches.setdefault(match.agent_id, []).append(match)
-            for row in page.unsearchable:
-                if row.reason == "opaque":
-                    is_memory = layout.is_memory(row.agent_id, row.key)
-                    name = layout.memory_name(row.agent_id, row.key) if is_memory else row.agent_id
-                    gaps.add("encryption", name)
-    return matches
 
 
-async def _conversations(client: Client, agent_id: str, gaps: Gaps) -> list[Conversation]:
-    """Return those that a later turn continues, each with all of its state."""
-    conversations: dict[str, Conversation] = {}
-    try:
-        paths = await resolved(list_paths(client, agent_id))
-        # A path with a task's id is that of one call, which goes on only if it is unfinished.
-        pending = [path for path in paths if "" not in paths or ":" not in path]
-        while pending:
-            if (path := pending.pop(0)) not in conversations:
-                with suppress(NotFoundError):
+def _mark_traced(threads: list[RemainingThread], trace: Trace) -> list[RemainingThread]:
+    """Set `is_traced` on the threads in which the text can only be the wrong fact."""
+    # The users are part of the identity, to tell a deleted thread from the next one with its id.
+    certain = set()
+    uncertain = set()
+    for traced in trace.threads:
+        identity = (traced.namespace, traced.agent_id, traced.users)
+        if traced.is_uncertain:
+            uncertain.add(identity)
+        else:
+            certain.add(identity)
+
+    marked = []
+    for thread in threads:
+        identity = (thread.namespace, thread.agent_id, thread.users)
+        was_certain = identity in certain and identity not in uncertain
+        is_traced = was_certain and not _has_new_source(thread, trace)
+        marked.append(replace(thread, is_traced=is_traced))
+    return marked
+
+
+def _has_new_source(thread: RemainingThread, trace: Trace) -> bool:
+    """Return whether a user or a tool has brought the text in again since the trace.
+
+    The trace could not judge such a message, and it may be honest. For example, after the trace
+    Ada writes "I paid 1000 dollars". Correcting her thread would falsify that.
+    """
+    for message in thread.messages:
+        if message.role != "assistant" and message.commit_ts > trace.commit_ts:
+            return True
+    return False
+
+
+class _CurrentStateSearch:
+    """Collects the memories and threads that have a text now.
+
+    The node's search only proposes candidates: it also matches parts of words, and old checkpoints
+    that no later turn will load. So each candidate is read and checked here.
+    """
+
+    def __init__(self, wording: Wording, progress: StageProgress) -> None:
+        self._wording = wording
+        self._progress = progress
+        self.memories: list[MemoryVersion] = []
+        self.threads: list[RemainingThread] = []
+        self.gaps = Gaps()
+
+    async def run(self, client: Client) -> None:
+        """Search the client's namespace, and add what is found to the attributes."""
+        matches_by_agent = await self._find_candidates(client)
+        keys = []
+        for done, agent_id in enumerate(sorted(matches_by_agent), start=1):
+            matches = matches_by_agent[agent_id]
+            framework = None
+            has_only_memories = all(layout.is_memory(agent_id, match.key) for match in matches)
+            if not has_only_memories:
+                conversations = await self._live_conversations(client, agent_id)
+                if conversations:
+                    framework = conversations[0].framework
+                    await self._check_thread(client, conversations)
+            # An application may keep keys of its own in a thread's agent.
+            for match in matches:
+                if not is_framework_key(agent_id, match.key, framework):
+                    keys.append(_version_of(client, match))
+            self._progress("checking matches", done, len(matches_by_agent))
+
+        for version in await read_values(client, keys):
+            if self._memory_has_text(version):
+                self.memories.append(version)
+
+    async def _find_candidates(self, client: Client) -> dict[str, list[TextMatch]]:
+        """Return the node's matches by agent, and note what it could not search."""
+        matches: dict[str, list[TextMatch]] = {}
+        searched = 0
+        search = client.find_text(
+            self._wording.texts, ignore_punctuation=self._wording.ignores_punctuation, stale=False
+        )
+        async with aclosing(each(search)) as pages:
+            async for page in pages:
+                searched += page.searched
+                self._progress("searching memories and threads", searched, 0)
+                if page.is_limited:
+                    self.gaps.add("permissions")
+                for match in page.matches:
+                    is_memory = layout.is_memory(match.agent_id, match.key)
+                    if match.place == "value" or (match.place == "key" and is_memory):
+                        matches.setdefault(match.agent_id, []).append(match)
+                for skipped in page.unsearchable:
+                    if skipped.reason != "opaque":
+                        continue
+                    name = skipped.agent_id
+                    if layout.is_memory(skipped.agent_id, skipped.key):
+                        name = layout.memory_name(skipped.agent_id, skipped.key)
+                    self.gaps.add("encryption", name)
+        return matches
+
+    def _memory_has_text(self, version: MemoryVersion) -> bool:
+        if isinstance(version.value, bytes):
+            return True  # Bytes have no words to check, so the node's match stands.
+        if self._wording.is_in(version.value):
+            return True
+        if not layout.is_memory(version.agent_id, version.key):
+            return False
+        # A search of the store returns each item's key too, so a model may see that.
+        _, item_key = layout.item_names(version.agent_id, version.key, {})
+        return self._wording.is_in(item_key)
+
+    async def _live_conversations(self, client: Client, agent_id: str) -> list[Conversation]:
+        """Return the conversations of an agent that a later turn would continue.
+
+        These are the main one, the subgraphs that keep their state between calls, and the calls of
+        subgraphs that have not finished. The result is empty if the agent is not a thread.
+        """
+        conversations: dict[str, Conversation] = {}
+        try:
+            pending = _lasting_paths(await resolved(list_paths(client, agent_id)))
+            while pending:
+                path = pending.pop(0)
+                if path in conversations:
+                    continue
+                try:
                     conversation = await resolved(read(client, agent_id, path=path))
                     conversations[path] = await _with_all_state(client, conversation)
-                    pending += _unfinished_paths(conversation)
-    except TrimmedError:
-        gaps.add("retention", agent_id)
-    return list(conversations.values())
+                except NotFoundError:
+                    continue
+                pending.extend(_unfinished_paths(conversation))
+        except TrimmedError:
+            self.gaps.add("retention", agent_id)
+        return list(conversations.values())
+
+    async def _check_thread(self, client: Client, conversations: list[Conversation]) -> None:
+        """Add a thread to the result if one of its conversations has the text."""
+        agent_id = conversations[0].agent_id
+        messages = []
+        state_names = set()
+        for conversation in conversations:
+            for message in conversation.messages:
+                self._note_if_unreadable(message.text, agent_id)
+                if self._wording.is_in(message):
+                    messages.append(message)
+            for name, values in conversation.state.items():
+                for value in values:
+                    self._note_if_unreadable(value, agent_id)
+                    if self._wording.is_in(value):
+                        state_names.add(name)
+        if not messages and not state_names:
+            return
+
+        identity = await identify_thread(client, agent_id, conversations[0].commit_ts)
+        if identity is None:
+            identity = ThreadIdentity(thread_id=agent_id, users=())
+        thread = RemainingThread(
+            namespace=client.namespace,
+            agent_id=agent_id,
+            thread_id=identity.thread_id,
+            users=identity.users,
+            messages=tuple(messages),
+            state=tuple(sorted(state_names)),
+        )
+        self.threads.append(thread)
+
+    def _note_if_unreadable(self, value: Any, agent_id: str) -> None:
+        # An erased value is no gap: it is gone, so no later turn can see it.
+        if isinstance(value, Placeholder) and value.reason != "erased":
+            self.gaps.add_loss(value, agent_id)
 
 
-def _unfinished_paths(conversation: Conversation) -> Iterator[str]:
-    for step in (step for run in conversation.runs[-1:] for step in run.steps):
+def _version_of(client: Client, match: TextMatch) -> Read:
+    return Read(
+        namespace=client.namespace,
+        agent_id=match.agent_id,
+        key=match.key,
+        version=match.version,
+        commit_ts=match.commit_ts,
+    )
+
+
+def _lasting_paths(paths: Iterable[str]) -> list[str]:
+    """Return the paths whose conversation goes on from turn to turn.
+
+    Below a main conversation, a path with a task's id belongs to a single call of a subgraph.
+    For example, `research` keeps its state, whereas `research:1f0c` ends with its call.
+    """
+    paths = list(paths)
+    has_main_conversation = "" in paths
+    if not has_main_conversation:
+        return paths
+    return [path for path in paths if ":" not in path]
+
+
+def _unfinished_paths(conversation: Conversation) -> list[str]:
+    """Return the paths of the subgraphs that would continue if the last run were resumed."""
+    runs = conversation.runs
+    if not runs:
+        return []
+    paths = []
+    for step in runs[-1].steps:
         if step.status != "completed":
-            yield from (subgraph.path for subgraph in step.subgraphs)
+            for subgraph in step.subgraphs:
+                paths.append(subgraph.path)
+    return paths
 
 
 async def _with_all_state(client: Client, conversation: Conversation) -> Conversation:
-    """Each name gets a list of values. The decoder's own reading replaces a placeholder."""
+    """Return a conversation whose `state` has a list of all values under each name.
+
+    That includes the waiting interrupts, and the state that a conversation does not show.
+    """
+    unshown: Mapping[str, Sequence[Any]] = {}
     decoder = decoder_of(conversation.framework)
-    source = Source(client, conversation.agent_id, conversation.commit_ts)
-    unshown = await decoder.unshown_state(source, conversation.path) if decoder else {}
+    if decoder is not None:
+        source = Source(client, conversation.agent_id, conversation.commit_ts)
+        unshown = await decoder.unshown_state(source, conversation.path)
+
     state = {name: list(values) for name, values in unshown.items()}
     for name, value in conversation.state.items():
-        if not (name in unshown and isinstance(value, Placeholder)):
-            state.setdefault(name, []).append(value)
-    state.setdefault("interrupt", []).extend(item.value for item in conversation.interrupts)
+        # A placeholder is no loss if the decoder has just read the value that it stands for.
+        if isinstance(value, Placeholder) and name in unshown:
+            continue
+        state.setdefault(name, []).append(value)
+    for interrupt in conversation.interrupts:
+        state.setdefault("interrupt", []).append(interrupt.value)
     return replace(conversation, state=state)
-
-
-async def _thread(
-    client: Client, conversations: list[Conversation], wording: Wording, gaps: Gaps
-) -> RemainingThread | None:
-    if not conversations:
-        return None
-    agent_id, at = conversations[0].agent_id, conversations[0].commit_ts
-    everything = [message for item in conversations for message in item.messages]
-    state = [
-        (name, value)
-        for item in conversations
-        for name, values in item.state.items()
-        for value in values
-    ]
-    for value in (*(message.text for message in everything), *(value for _, value in state)):
-        if isinstance(value, Placeholder) and value.reason != "erased":
-            gaps.add_loss(value, agent_id)
-    messages = tuple(filter(wording.is_in, everything))
-    names = tuple(sorted({name for name, value in state if wording.is_in(value)}))
-    if not (messages or names):
-        return None
-    thread_id, users = await identify(client, agent_id, at) or (agent_id, ())
-    return RemainingThread(client.namespace, agent_id, thread_id, users, messages, names)
-
-
-def _has_text(version: MemoryVersion, wording: Wording) -> bool:
-    """The search has found it in bytes, which have no words to check. A model also sees keys."""
-    is_memory = layout.is_memory(version.agent_id, version.key)
-    key = layout.item_names(version.agent_id, version.key, {})[1] if is_memory else ""
-    return isinstance(version.value, bytes) or wording.is_in([version.value, key])

@@ -1,11 +1,18 @@
-"""Repairs all copies of a text: plan, apply, and revert."""
+"""Repairs all copies of a text: plan, apply, and revert.
+
+A plan lists the memories that a trace found, each with its current version and the actions that are
+possible. Applying it writes each memory on the condition that it still has that version.
+
+A repair keeps no state of its own. All its commits have the plan's id as their `run_id`, so the log
+shows what it has done. That is all that is needed to resume it after an error, or to revert it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, Literal, NamedTuple, get_args
 from uuid import uuid4
 
 from statehouse import _memories as memories
@@ -23,9 +30,11 @@ from statehouse.errors import (
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
+from statehouse.models.history import KeyVersion
 from statehouse.models.state import Model, StateResult, value_to_dict
-from statehouse.provenance.model import MemoryVersion, Trace
-from statehouse.provenance.writers import Progress
+from statehouse.provenance.model import Copy, MemoryVersion, Trace
+from statehouse.provenance.progress import StageProgress
+from statehouse.provenance.versions import address_of
 
 Action = Literal["replace", "restore", "delete", "skip"]
 Group = Literal["copy", "uncertain", "unlinked", "origin"]
@@ -81,8 +90,13 @@ class Change:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the change as a JSON-compatible dict. `after` is None for a deletion."""
-        names = "name", "namespace", "group", "version", "action", "restored_version"
-        return {name: getattr(self, name) for name in names} | {
+        return {
+            "name": self.name,
+            "namespace": self.namespace,
+            "group": self.group,
+            "version": self.version,
+            "action": self.action,
+            "restored_version": self.restored_version,
             "before": value_to_dict(self.before),
             "after": None if self.after is ABSENT else value_to_dict(self.after),
             "options": list(self.options),
@@ -113,24 +127,28 @@ class RepairPlan(Model):
         Raises:
             InvalidRequestError: A memory is not in the plan, or its action is not an option.
         """
-        actions = dict(actions)
-        if shared := actions.pop("uncertain", None):
-            if shared not in get_args(Action):
-                raise InvalidRequestError(f"{shared!r} is not an action; nothing was written")
-            for row in self.changes:
-                if row.group == "uncertain" and shared in row.options:
-                    actions.setdefault(row.name, shared)
-        if unknown := sorted(actions.keys() - {change.name for change in self.changes}):
-            raise InvalidRequestError(
-                f"{unknown[0]} is not part of this repair; nothing was written"
-            )
-        changes = [replace(row, action=actions.get(row.name, row.action)) for row in self.changes]
-        for change in changes:
-            if change.action not in change.options:
+        by_name = dict(actions)
+        for_uncertain = by_name.pop("uncertain", None)
+        if for_uncertain and for_uncertain not in get_args(Action):
+            raise InvalidRequestError(f"{for_uncertain!r} is not an action; nothing was written")
+        planned = {change.name for change in self.changes}
+        for name in sorted(by_name):
+            if name not in planned:
+                raise InvalidRequestError(f"{name} is not part of this repair; nothing was written")
+
+        changes = []
+        for change in self.changes:
+            action = change.action
+            if change.name in by_name:
+                action = by_name[change.name]
+            elif for_uncertain and change.group == "uncertain" and for_uncertain in change.options:
+                action = for_uncertain
+            if action not in change.options:
                 raise InvalidRequestError(
-                    f"cannot {change.action} {change.name}; choose {' or '.join(change.options)}."
+                    f"cannot {action} {change.name}; choose {' or '.join(change.options)}."
                     " Nothing was written"
                 )
+            changes.append(replace(change, action=action))
         return replace(self, changes=tuple(changes))
 
 
@@ -174,35 +192,36 @@ async def plan_repair(
     Raises:
         InvalidRequestError: The replacement contains the wrong text, or an action is not possible.
     """
-    wording = Wording(trace.texts)
-    rights = (
-        dict.fromkeys(trace.texts, replacement) if isinstance(replacement, str) else replacement
-    )
-    if rights:
-        replace_text("", rights)
-    linked = {(_address(copy), copy.commit_ts) for copy in trace.copies}
-    latest = {_address(copy): copy for copy in trace.copies}
-    changes: dict[Key, Change] = {}
-    for address in dict.fromkeys(map(_address, (*trace.copies, *trace.unlinked))):
-        current = await _current(client, address)
-        if current.exists and wording.is_in(current.value):
-            history = await _history(client, address, current, wording)
-            # What counts is the write that brought the text in. A memory that had it for reasons
-            # of its own is also rewritten by turns that read a copy.
-            group: Group = "unlinked"
-            if (address, history.since) in linked:
-                copy = latest[address]
-                is_certain = not copy.is_uncertain and same(copy.value, current.value)
-                group = "copy" if is_certain else "uncertain"
-            changes[address] = await _change(client, address, current, group, history.clean, rights)
-    for version in (row for origin in trace.origins for row in origin.other_writes):
-        address = _address(version)
-        current = await _current(client, address)
-        if address not in changes and current.exists:
-            earlier = await _version_before(client, version)
-            changes[address] = await _change(client, address, current, "origin", earlier, None)
-    ordered = sorted(changes.values(), key=lambda row: (get_args(Group).index(row.group), row.name))
-    return RepairPlan(_new_id(), trace.texts, tuple(ordered)).choose(actions or {})
+    replacements: Mapping[str, str] | None
+    if isinstance(replacement, str):
+        replacements = dict.fromkeys(trace.texts, replacement)
+    else:
+        replacements = replacement
+    if replacements:
+        replace_text("", replacements)  # Rejects a bad replacement even if no memory has the text.
+
+    changes = await _plan_copies(client, trace, replacements)
+    # What the origin wrote without the text may be a paraphrase of it. There are no words to
+    # replace, so the choices are to restore the memory or to delete it.
+    for origin in trace.origins:
+        for written in origin.other_writes:
+            address = address_of(written)
+            current = await _read_current(client, address)
+            if address in changes or not current.exists:
+                continue
+            changes[address] = await _plan_change(
+                client,
+                address,
+                current,
+                group="origin",
+                version_to_restore=await _version_before(client, written),
+                replacements=None,
+            )
+
+    groups = get_args(Group)
+    ordered = sorted(changes.values(), key=lambda change: (groups.index(change.group), change.name))
+    plan = RepairPlan(id=_new_id(), texts=trace.texts, changes=tuple(ordered))
+    return plan.choose(actions or {})
 
 
 @for_both_clients
@@ -213,7 +232,7 @@ async def apply_repair(
     reason: str,
     actor: str = "",
     previewed: Mapping[str, int] | None = None,
-    progress: Progress | None = None,
+    progress: StageProgress | None = None,
 ) -> RepairResult:
     """Commit a plan. History keeps the replaced versions.
 
@@ -238,15 +257,22 @@ async def apply_repair(
     """
     _check_reason(reason)
     for namespace in {change.namespace for change in plan.changes}:
-        if await _written_by(client.with_options(namespace=namespace), plan.id + _REVERT_SUFFIX):
+        scoped = client.with_options(namespace=namespace)
+        if await _writes_of_run(scoped, plan.id + _REVERT_SUFFIX):
             raise InvalidRequestError("this repair was reverted; plan again. Nothing was written")
-    chosen = [change for change in plan.changes if change.action != "skip"]
-    approved = [
-        row for row in chosen if previewed is None or previewed.get(row.name) == row.version
-    ]
-    repairs = [(row.namespace, row._repairs[row.action]) for row in approved]  # noqa: SLF001
-    run = _Run(client, plan.id, reason, actor, progress)
-    return await run.commit(repairs, [row.name for row in chosen])
+
+    chosen_names = []
+    writes = []
+    for change in plan.changes:
+        if change.action == "skip":
+            continue
+        chosen_names.append(change.name)
+        is_approved = previewed is None or previewed.get(change.name) == change.version
+        if is_approved:
+            repair = change._repairs[change.action]  # noqa: SLF001
+            writes.append(_PlannedWrite(change.namespace, repair))
+    run = _RepairRun(client, id=plan.id, reason=reason, actor=actor, progress=progress)
+    return await run.commit(writes, chosen_names)
 
 
 @for_both_clients
@@ -271,202 +297,350 @@ async def revert_repair(
         NotFoundError: There is no such repair.
     """
     _check_reason(reason)
-    written = await _written_by(client, repair_id) if repair_id.startswith(_ID_PREFIX) else {}
+    written: dict[Key, _WrittenVersion] = {}
+    if repair_id.startswith(_ID_PREFIX):
+        written = await _writes_of_run(client, repair_id)
     if not written:
         raise NotFoundError(f"no memory was changed by a repair {repair_id!r}; nothing was written")
-    repairs = []
-    for address, (version, commit_ts) in written.items():
-        current = await _current(client, address)
-        if await _is_unchanged(client, address, current, commit_ts):
-            with suppress(NotFoundError, TrimmedError):
-                repair = await resolved(memories.plan_restore(client, address[1:], version - 1))
-                repairs.append((address.namespace, replace(repair, current=current)))
-    run = _Run(client, repair_id + _REVERT_SUFFIX, reason, actor, None)
-    return await run.commit(repairs, [_name(address) for address in written])
+
+    writes = []
+    for address, repaired in written.items():
+        current = await _read_current(client, address)
+        if not await _was_last_written_by(client, address, current, repaired.commit_ts):
+            continue
+        repair = await _plan_restore(client, address, current, version=repaired.version - 1)
+        if repair is not None:
+            writes.append(_PlannedWrite(address.namespace, repair))
+    run = _RepairRun(client, id=repair_id + _REVERT_SUFFIX, reason=reason, actor=actor)
+    return await run.commit(writes, [_name_of(address) for address in written])
+
+
+# -- Planning
+
+
+async def _plan_copies(
+    client: Client, trace: Trace, replacements: Mapping[str, str] | None
+) -> dict[Key, Change]:
+    """Return a change for each memory of the trace that still has the text."""
+    wording = Wording(trace.texts)
+    linked_copies: dict[Key, list[Copy]] = {}
+    for copy in trace.copies:
+        linked_copies.setdefault(address_of(copy), []).append(copy)
+    for copy in trace.unlinked:
+        linked_copies.setdefault(address_of(copy), [])
+
+    changes = {}
+    for address, copies in linked_copies.items():
+        current = await _read_current(client, address)
+        if not current.exists or not wording.is_in(current.value):
+            continue
+        arrival = await _find_arrival(client, address, current, wording)
+        changes[address] = await _plan_change(
+            client,
+            address,
+            current,
+            group=_group_of(current, copies, arrival),
+            version_to_restore=arrival.last_clean_version,
+            replacements=replacements,
+        )
+    return changes
+
+
+@dataclass(slots=True)
+class _TextArrival:
+    """When a memory got the text that it has now.
+
+    Attributes:
+        commit_ts: The commit since which all versions have the text, as far as they can be read.
+        last_clean_version: The last version with a value that lacks the text, or 0 if none does.
+    """
+
+    commit_ts: int = 0
+    last_clean_version: int = 0
+
+
+async def _find_arrival(
+    client: Client, address: Key, current: StateResult, wording: Wording
+) -> _TextArrival:
+    arrival = _TextArrival()
+    has_passed_deletion = False
+    async with aclosing(_versions_back_from(client, address, current)) as versions:
+        async for version in versions:
+            if version.erased or version.trimmed:
+                break
+            if not version.exists:
+                # The text arrived after this deletion, but an older value can still be restored.
+                has_passed_deletion = True
+            elif not wording.is_in(version.value):
+                arrival.last_clean_version = version.version
+                break
+            elif not has_passed_deletion:
+                arrival.commit_ts = version.commit_ts
+    return arrival
+
+
+def _group_of(current: StateResult, linked_copies: list[Copy], arrival: _TextArrival) -> Group:
+    """Return how sure it is that a memory's text is the wrong fact.
+
+    What counts is the write that brought the text into the memory, because turns that read a copy
+    also rewrite memories that had the words for reasons of their own. For example, Bob's note has
+    long said "paid 1000 dollars". A turn reads the wrong limit, and adds his new address to the
+    note. That version is linked to the origin, but the amount in it is not, so it is `unlinked`.
+    """
+    arrived_by_linked_write = any(copy.commit_ts == arrival.commit_ts for copy in linked_copies)
+    if not arrived_by_linked_write:
+        return "unlinked"
+    latest = linked_copies[-1]
+    has_changed_since_trace = not same(latest.value, current.value)
+    if latest.is_uncertain or has_changed_since_trace:
+        return "uncertain"
+    return "copy"
+
+
+async def _version_before(client: Client, written: MemoryVersion) -> int:
+    """Return the version that a write replaced, or 0 if there was none or it was trimmed."""
+    scoped = client.with_options(namespace=written.namespace)
+    try:
+        before = await resolved(
+            scoped.get_state(written.agent_id, written.key, at=written.commit_ts - 1)
+        )
+    except TrimmedError:
+        return 0
+    return before.version if before.exists else 0
+
+
+async def _plan_change(
+    client: Client,
+    address: Key,
+    current: StateResult,
+    *,
+    group: Group,
+    version_to_restore: int,
+    replacements: Mapping[str, str] | None,
+) -> Change:
+    """Return the change of one memory, with each action that is possible for it."""
+    client = client.with_options(namespace=address.namespace)
+    repairs: dict[Action, memories.Repair] = {}
+    # Only the application knows what its other keys mean, so those can only be skipped.
+    if layout.is_memory(address.agent_id, address.key):
+        if replacements:
+            replaced = replace_text(current.value, replacements)
+            if not same(replaced, current.value):
+                item = (address.agent_id, address.key)
+                repairs["replace"] = await memories.edit_of(client, item, current, replaced)
+        if version_to_restore:
+            restore = await _plan_restore(client, address, current, version=version_to_restore)
+            if restore is not None:
+                repairs["restore"] = restore
+        repairs["delete"] = memories.Repair(
+            agent_id=address.agent_id, current=current, value=ABSENT, source=current
+        )
+
+    options = {action: repair.value for action, repair in repairs.items()}
+    options["skip"] = current.value
+    default_action: Action = "skip"
+    if group == "copy" and "replace" in repairs:
+        default_action = "replace"
+    return Change(
+        name=_name_of(address),
+        namespace=address.namespace,
+        agent_id=address.agent_id,
+        key=address.key,
+        group=group,
+        version=current.version,
+        before=current.value,
+        action=default_action,
+        options=options,
+        restored_version=version_to_restore if "restore" in repairs else 0,
+        _repairs=repairs,
+    )
+
+
+async def _plan_restore(
+    client: Client, address: Key, current: StateResult, *, version: int
+) -> memories.Repair | None:
+    """Return the write that restores a version, or None if that version's value is gone."""
+    item = (address.agent_id, address.key)
+    try:
+        repair = await resolved(memories.plan_restore(client, item, version))
+    except (NotFoundError, TrimmedError):
+        return None
+    # The write's condition must be the version that was examined here, not one read later.
+    return replace(repair, current=current)
+
+
+# -- Committing
+
+
+class _PlannedWrite(NamedTuple):
+    namespace: str
+    repair: memories.Repair
+
+    @property
+    def address(self) -> Key:
+        return Key(self.namespace, self.repair.agent_id, self.repair.current.key)
+
+
+class _WrittenVersion(NamedTuple):
+    version: int
+    commit_ts: int
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
-    """Commits repairs under one `run_id`. What the log has under that id is what was done."""
+class _RepairRun:
+    """Commits the writes of a repair, or of its revert, under one `run_id`."""
 
     client: Client
     id: str
     reason: str
     actor: str
-    progress: Progress | None
+    progress: StageProgress | None = None
 
-    async def commit(
-        self, repairs: Sequence[tuple[str, memories.Repair]], names: Iterable[str]
-    ) -> RepairResult:
-        done: dict[Key, tuple[int, int]] = {}
-        for namespace in sorted({self.client.namespace, *(name for name, _ in repairs)}):
+    async def commit(self, writes: Sequence[_PlannedWrite], names: Iterable[str]) -> RepairResult:
+        """Commit the writes that no earlier attempt has made.
+
+        Args:
+            writes: The writes.
+            names: The memories that should change. Those that do not are reported as conflicts.
+        """
+        namespaces = {self.client.namespace}
+        for write in writes:
+            namespaces.add(write.namespace)
+
+        done: dict[Key, _WrittenVersion] = {}
+        for namespace in sorted(namespaces):
             client = self.client.with_options(namespace=namespace)
-            done |= await _written_by(client, self.id)
-            pending = [
-                repair
-                for name, repair in repairs
-                if name == namespace and Key(name, repair.agent_id, repair.current.key) not in done
-            ]
+            done.update(await _writes_of_run(client, self.id))
+            pending = []
+            for write in writes:
+                if write.namespace == namespace and write.address not in done:
+                    pending.append(write)
             for batch in batches(pending, _size_bytes):
-                done |= await self._commit_unchanged(client, batch)
-                if self.progress:
-                    self.progress("repairing memories", len(done), len(repairs))
-        changed = set(map(_name, done))
-        commits = sorted({commit_ts for _, commit_ts in done.values()})
-        conflicts = sorted(set(names) - changed)
-        return RepairResult(self.id, tuple(sorted(changed)), tuple(conflicts), tuple(commits))
+                done.update(await self._commit_batch(client, batch))
+                if self.progress is not None:
+                    self.progress("repairing memories", len(done), len(writes))
 
-    async def _commit_unchanged(
-        self, client: Client, batch: list[memories.Repair]
-    ) -> dict[Key, tuple[int, int]]:
-        """Commit a batch, without the memories whose version check fails."""
+        changed = {_name_of(address) for address in done}
+        commits = {written.commit_ts for written in done.values()}
+        return RepairResult(
+            id=self.id,
+            changed=tuple(sorted(changed)),
+            conflicts=tuple(sorted(set(names) - changed)),
+            commits=tuple(sorted(commits)),
+        )
+
+    async def _commit_batch(
+        self, client: Client, batch: list[_PlannedWrite]
+    ) -> dict[Key, _WrittenVersion]:
+        """Commit a batch without the memories that have changed, and return what was written.
+
+        On a busy bot, some memory changes all the time, so all or nothing might never succeed.
+        """
         while batch:
             tx = client.begin_transaction(
                 actor=self.actor, reason=self.reason, run_id=self.id, extra={CORRECTION: "true"}
             )
-            for repair in batch:
-                memories.buffer(tx, repair)
+            for write in batch:
+                memories.buffer(tx, write.repair)
             try:
                 commit_ts = await resolved(tx.commit())
             except ConflictError as error:
-                stale = {(conflict.agent_id, conflict.key) for conflict in error.conflicts}
-                kept = [row for row in batch if (row.agent_id, row.current.key) not in stale]
-                if len(kept) == len(batch):
-                    raise
-                batch = kept
-            else:
-                return {
-                    Key(client.namespace, row.agent_id, row.current.key): (
-                        row.current.version + 1,
-                        commit_ts,
-                    )
-                    for row in batch
-                }
+                unchanged = _without_conflicts(batch, error)
+                if len(unchanged) == len(batch):
+                    raise  # The conflict is about something else, and would only happen again.
+                batch = unchanged
+                continue
+
+            written = {}
+            for write in batch:
+                version = write.repair.current.version + 1
+                written[write.address] = _WrittenVersion(version=version, commit_ts=commit_ts)
+            return written
         return {}
 
 
-async def _written_by(client: Client, run_id: str) -> dict[Key, tuple[int, int]]:
-    """Return the version and commit_ts of each memory that a repair wrote."""
+def _without_conflicts(batch: list[_PlannedWrite], error: ConflictError) -> list[_PlannedWrite]:
+    conflicting = {(conflict.agent_id, conflict.key) for conflict in error.conflicts}
+    unchanged = []
+    for write in batch:
+        if (write.address.agent_id, write.address.key) not in conflicting:
+            unchanged.append(write)
+    return unchanged
+
+
+def _size_bytes(write: _PlannedWrite) -> int:
+    """Return an estimate of how much a write adds to its commit."""
+    value_bytes = 0
+    if write.repair.value is not ABSENT:
+        value_bytes = codec.encode(write.repair.stored).size_bytes
+    # The names are sent with the write and again with its condition. The third is a margin.
+    name_bytes = len((write.address.agent_id + write.address.key).encode())
+    return value_bytes + 3 * name_bytes
+
+
+async def _writes_of_run(client: Client, run_id: str) -> dict[Key, _WrittenVersion]:
+    """Return the version of each memory that a repair or a revert has written so far."""
     try:
-        return await _written_in(client, "", run_id)
-    except PermissionDeniedError:  # The caller may have access only to the store.
-        written: dict[Key, tuple[int, int]] = {}
+        return await _replay_writes(client, run_id, agent_id="")
+    except PermissionDeniedError:
+        # The caller may have access only to the store, and must then ask for each of its agents.
+        written = {}
         for agent_id in await resolved(client.list_agents(prefix=layout.AGENTS)):
-            written |= await _written_in(client, agent_id, run_id)
+            written.update(await _replay_writes(client, run_id, agent_id=agent_id))
         return written
 
 
-async def _written_in(client: Client, agent_id: str, run_id: str) -> dict[Key, tuple[int, int]]:
-    events = client.replay(agent_id, run_id=run_id, preview_bytes=0, stale=False)
-    return {
-        Key(client.namespace, row.agent_id, row.key): (row.version, event.commit_ts)
-        async for event in each(events)
-        for row in event.operations
-        if CORRECTION in event.metadata.extra and layout.is_memory(row.agent_id, row.key)
-    }
+async def _replay_writes(
+    client: Client, run_id: str, *, agent_id: str
+) -> dict[Key, _WrittenVersion]:
+    """Return a run's corrections in one agent, or in the whole namespace if `agent_id` is empty."""
+    written = {}
+    async for event in each(client.replay(agent_id, run_id=run_id, preview_bytes=0, stale=False)):
+        if CORRECTION not in event.metadata.extra:
+            continue
+        for operation in event.operations:
+            if layout.is_memory(operation.agent_id, operation.key):
+                address = Key(client.namespace, operation.agent_id, operation.key)
+                written[address] = _WrittenVersion(operation.version, event.commit_ts)
+    return written
 
 
-async def _is_unchanged(client: Client, address: Key, current: StateResult, commit_ts: int) -> bool:
-    """Whether a commit wrote the current value. The store attaches vectors to a replaced one."""
-    rows = client.history(*address[1:], after_version=current.version + 1, reverse=True)
-    async with aclosing(each(rows)) as older:
-        async for row in older:
-            if not row.attached:
-                return row.commit_ts == commit_ts and not row.erased
+# -- Reading a memory
+
+
+async def _read_current(client: Client, address: Key) -> StateResult:
+    scoped = client.with_options(namespace=address.namespace)
+    read = scoped.get_state(address.agent_id, address.key, verified=True, stale=False)
+    current: StateResult = await resolved(read)
+    return current
+
+
+def _versions_back_from(
+    client: Client, address: Key, current: StateResult
+) -> AsyncGenerator[KeyVersion, None]:
+    """Return the versions of a key from `current` back to the first."""
+    scoped = client.with_options(namespace=address.namespace)
+    return each(
+        scoped.history(
+            address.agent_id, address.key, after_version=current.version + 1, reverse=True
+        )
+    )
+
+
+async def _was_last_written_by(
+    client: Client, address: Key, current: StateResult, commit_ts: int
+) -> bool:
+    """Return whether a memory still has the value that the given commit wrote."""
+    async with aclosing(_versions_back_from(client, address, current)) as versions:
+        async for version in versions:
+            # The store embeds a replaced value later. That adds a version, but is no change.
+            if not version.attached:
+                return version.commit_ts == commit_ts and not version.erased
     return False
 
 
-@dataclass(slots=True)
-class _History:
-    since: int = 0
-    """The commit from which all versions have the text, as far as they can be read."""
-    clean: int = 0
-    """The last version that has a value without the text."""
-
-
-async def _history(
-    client: Client, address: Key, current: StateResult, wording: Wording
-) -> _History:
-    history, is_latest = _History(), True
-    rows = client.with_options(namespace=address.namespace).history(
-        *address[1:], after_version=current.version + 1, reverse=True
-    )
-    async with aclosing(each(rows)) as older:
-        async for row in older:
-            if row.erased or row.trimmed:
-                break
-            if row.exists and not wording.is_in(row.value):
-                history.clean = row.version
-                break
-            is_latest = is_latest and row.exists
-            history.since = row.commit_ts if is_latest else history.since
-    return history
-
-
-async def _version_before(client: Client, written: MemoryVersion) -> int:
-    with suppress(TrimmedError):
-        read = client.get_state(
-            written.agent_id, written.key, written.namespace, at=written.commit_ts - 1
-        )
-        row = await resolved(read)
-        return row.version if row.exists else 0
-    return 0
-
-
-async def _change(
-    client: Client,
-    address: Key,
-    current: StateResult,
-    group: Group,
-    restored_version: int,
-    rights: Mapping[str, str] | None,
-) -> Change:
-    client, repairs = (
-        client.with_options(namespace=address.namespace),
-        dict[Action, memories.Repair](),
-    )
-    if layout.is_memory(*address[1:]):
-        value = replace_text(current.value, rights) if rights else current.value
-        if not same(value, current.value):
-            repairs["replace"] = await memories.edit_of(client, address[1:], current, value)
-        if restored_version:
-            with suppress(NotFoundError, TrimmedError):
-                repair = await resolved(
-                    memories.plan_restore(client, address[1:], restored_version)
-                )
-                repairs["restore"] = replace(repair, current=current)
-        repairs["delete"] = memories.Repair(address.agent_id, current, ABSENT, current)
-    return Change(
-        _name(address),
-        *address,
-        group,
-        current.version,
-        current.value,
-        "replace" if group == "copy" and "replace" in repairs else "skip",
-        {**{action: repair.value for action, repair in repairs.items()}, "skip": current.value},
-        restored_version if "restore" in repairs else 0,
-        repairs,
-    )
-
-
-async def _current(client: Client, address: Key) -> StateResult:
-    read = client.get_state(*address[1:], address.namespace, verified=True, stale=False)
-    record: StateResult = await resolved(read)
-    return record
-
-
-def _address(version: MemoryVersion) -> Key:
-    return Key(version.namespace, version.agent_id, version.key)
-
-
-def _name(address: Key) -> str:
-    return layout.memory_name(*address[1:])
-
-
-def _size_bytes(repair: memories.Repair) -> int:
-    """The names are sent twice: with the write and with its condition."""
-    size = 0 if repair.value is ABSENT else codec.encode(repair.stored).size_bytes
-    return size + 3 * len((repair.agent_id + repair.current.key).encode())
+def _name_of(address: Key) -> str:
+    return layout.memory_name(address.agent_id, address.key)
 
 
 def _new_id() -> str:

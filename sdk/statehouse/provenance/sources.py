@@ -10,8 +10,8 @@ from typing import Any, Final, Literal
 
 from statehouse.conversations.model import INPUT, Step
 from statehouse.conversations.wording import Wording, texts_in
-from statehouse.provenance.record import Hit, Record
-from statehouse.provenance.turns import Said, Turn
+from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance.turns import ThreadTurn, TurnMessage
 
 _QUOTE_WORDS: Final = 4
 """A quotation also has this many words on each side of the text, if its line does."""
@@ -21,90 +21,98 @@ _QUOTE_CHARS_MAX: Final = 200
 class Sources:
     """Finds the users, tool results and writes from which something can have the text."""
 
-    def __init__(self, record: Record) -> None:
-        self._record = record
-        self._by_hit: dict[Hit, set[Hashable]] = {}
+    def __init__(self, cache: TraceCache) -> None:
+        self._cache = cache
+        self._by_version: dict[MatchingVersion, set[Hashable]] = {}
 
-    async def load(self, linked: Iterable[Hit]) -> None:
+    async def load(self, linked: Iterable[MatchingVersion]) -> None:
         """Find the sources of these versions. Any other version is a source of its own."""
-        for hit in sorted(linked, key=lambda hit: hit.row.commit_ts):
-            found = await self._of_write(hit)
-            texts = texts_in(hit.row.value)
+        for version in sorted(linked, key=lambda version: version.commit_ts):
+            found = await self._of_write(version)
+            texts = texts_in(version.stored.value)
             # Whichever source a single occurrence has, all who copy it have the same one.
-            is_single = sum(len(self._record.wording.spans(text)) for text in texts) == 1
-            self._by_hit[hit] = {hit} if len(found) > 1 and is_single else found
+            is_single = sum(len(self._cache.wording.spans(text)) for text in texts) == 1
+            self._by_version[version] = {version} if len(found) > 1 and is_single else found
 
-    def of_hits(self, hits: Iterable[Hit]) -> set[Hashable]:
+    def of_versions(self, versions: Iterable[MatchingVersion]) -> set[Hashable]:
         """Return the sources of versions."""
-        return {source for hit in hits for source in self._by_hit.get(hit, {hit})}
+        return {
+            source for version in versions for source in self._by_version.get(version, {version})
+        }
 
-    async def of_turn(self, last: Turn, before: int, *, is_relay: bool = False) -> set[Hashable]:
+    async def of_turn(
+        self, last: ThreadTurn, before: int, *, is_relay: bool = False
+    ) -> set[Hashable]:
         """Return the sources of a turn and the earlier ones, among versions before a commit.
 
         With `is_relay`, its subagent or its caller has the text, which explains that it says it.
         """
-        record, found = self._record, set[Hashable]()
-        if record.history_of(last).losses:
+        cache, found = self._cache, set[Hashable]()
+        if cache.threads.history_of(last).losses:
             found.add(await self._speaker(last))
-        for turn in last.with_earlier():
+        for turn in last.with_earlier_turns():
             reads = (row for row in turn.reads if row.commit_ts < before)
-            found |= self.of_hits(await record.hits_among(reads))
-            for said in record.mentions(turn):
+            found |= self.of_versions(await cache.matching_among(reads))
+            for mention in cache.mentions(turn):
                 is_first = not (found or is_relay)
-                if said.is_input:
+                if mention.is_input:
                     found.add(await self._speaker(turn))
-                elif said.message.role == "tool":
-                    if is_first or await tool_source(record, turn, said) != "repeated":
-                        found.add(said.message.text)
+                elif mention.message.role == "tool":
+                    if is_first or await tool_source(cache, turn, mention) != "repeated":
+                        found.add(mention.message.text)
                 elif is_first:
-                    found.add(said.step.commit_ts)
+                    found.add(mention.step.commit_ts)
         return found
 
-    async def _of_write(self, hit: Hit) -> set[Hashable]:
-        record, commit_ts = self._record, hit.row.commit_ts
-        write = await record.write_of(hit.as_read, hit.row.metadata)
+    async def _of_write(self, version: MatchingVersion) -> set[Hashable]:
+        cache, commit_ts = self._cache, version.commit_ts
+        write = await cache.write_of(version)
         found = set[Hashable]()
-        for turn in giver_first(record, write.turns):
+        for turn in upstream_first(cache, write.turns):
             found |= await self.of_turn(turn, commit_ts, is_relay=bool(found))
-        found |= self.of_hits(filter(None, [hit.previous, *await record.hits_among(write.reads)]))
-        return found or {next(iter(write.turns), hit)}
+        found |= self.of_versions(
+            filter(None, [version.previous, *await cache.matching_among(write.reads)])
+        )
+        return found or {next(iter(write.turns), version)}
 
-    async def _speaker(self, turn: Turn) -> Hashable:
+    async def _speaker(self, turn: ThreadTurn) -> Hashable:
         """Without a user, a thread's first commit stands for one, so that its forks share it."""
-        return await self._record.users_of(turn) or tuple(turn.with_earlier()[0].commits[:1])
+        return await self._cache.threads.users_of(turn) or tuple(
+            turn.with_earlier_turns()[0].commits[:1]
+        )
 
 
-def giver_first(record: Record, turns: Sequence[Turn]) -> Sequence[Turn]:
+def upstream_first(cache: TraceCache, turns: Sequence[ThreadTurn]) -> Sequence[ThreadTurn]:
     """Order a subagent and its caller by who had the text first.
 
     A subagent that was given the text has it from its caller. Otherwise the caller merely repeats
     what the subagent found.
     """
-    was_given = turns and any(said.step.name == INPUT for said in record.mentions(turns[0]))
+    was_given = turns and any(mention.step.name == INPUT for mention in cache.mentions(turns[0]))
     return turns[::-1] if was_given else turns
 
 
 async def tool_source(
-    record: Record, turn: Turn, result: Said
+    cache: TraceCache, turn: ThreadTurn, result: TurnMessage
 ) -> Literal["repeated", "outside", "unknown"]:
     """Return whether a tool repeats what it read or was given, or has the text from outside.
 
     It is unknown if the tool may have reworded a copy: reads are recorded per commit, not per tool.
     """
-    said = [item for past in turn.with_earlier() for item in record.mentions(past)]
-    earlier = [item.message for item in said[: said.index(result)]]
+    mentions = [item for past in turn.with_earlier_turns() for item in cache.mentions(past)]
+    earlier = [item.message for item in mentions[: mentions.index(result)]]
     calls = [call for message in earlier for call in message.tool_calls]
     given = [call.arguments for call in calls if call.id == result.message.tool_call_id]
-    if record.wording.is_in(given):
+    if cache.has_text(given):
         return "repeated"
     copies = []
-    for steps, reads in turn.reads_by_steps:
+    for steps, reads in turn.reads_by_commit:
         is_own = [_is_part_of(step, result.step) for step in steps]
-        if (any(is_own) or not steps) and (hits := await record.hits_among(reads)):
+        if (any(is_own) or not steps) and (versions := await cache.matching_among(reads)):
             if steps and all(is_own) and len(result.step.messages) == 1:
                 return "repeated"
-            copies += [hit.row.value for hit in hits]
-    if _only_quotes(result.message.text, [*earlier, *copies], record.wording):
+            copies += [version.stored.value for version in versions]
+    if _only_quotes(result.message.text, [*earlier, *copies], cache.wording):
         return "repeated"
     return "unknown" if copies else "outside"
 

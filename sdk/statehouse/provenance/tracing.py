@@ -1,24 +1,57 @@
 """Follows a text back to where it came from, and forward to everywhere it went.
 
-The record is a graph. A turn of a thread reads versions of memories, sees the turns before it,
-and writes versions. Following every edge reaches almost everything, because each turn reads
-several memories and writes some. So only versions that contain the text are followed.
+History is a graph. A turn of a thread reads versions of memories, sees the turns before it, and
+writes versions. Following every edge would reach almost everything, because each turn reads
+several memories and writes some. So a trace follows only the versions that contain the text, which
+the code calls matching versions. `TraceCache.has_text` is the one test of that.
 
-1. The node searches the store's history for those versions.
-2. `_Backward` goes from the answer or memory through the versions that were read, until a turn has
-   the text without having read it. Each step leads to an earlier commit, so it ends.
-3. `_Forward` goes from those origins to the readers, which the node finds in one scan for all
-   versions, and on to what they wrote.
-4. `Sources` marks what may have the same words for another reason.
+A trace has four phases, and reads only the threads that they come across:
 
-Only the threads on these paths are read. See docs/design/history.md#tracing-a-text.
+1. The node searches the store's history for the matching versions (`trace_cache.py`).
+2. `_OriginSearch`, in this module, goes back from the answer or memory to the origins.
+3. `SpreadSearch` goes forward to all readers, and on to what they wrote (`spread.py`).
+4. `Sources` marks what may have the same words for another reason (`sources.py`), and
+   `findings.py` turns all of this into lists of copies and threads.
+
+How an origin is chosen
+-----------------------
+
+An origin is a place that has the text, although nothing that was recorded before it explains why.
+The search alternates between two questions:
+
+* About a turn: which matching versions had its thread read, in this turn or an earlier one? All of
+  them are followed. On the way, a message with the text becomes an origin in two cases:
+
+  a. It is the thread's first message with the text, and no matching version was read before it.
+     The caller's input precedes the reads of its turn, and all other messages follow them.
+  b. It is a tool's result in a thread that has read a matching version, but the tool does not
+     merely repeat that version or the conversation. So the tool is an additional source.
+
+* About a matching version: where can its writer have got the text? The candidates are what its
+  commit read, the version that it replaced, and the turn that wrote it, about which the first
+  question is asked. If none of them has the text, the write itself is the origin.
+
+A version can only be explained by earlier commits, so the search ends. It follows every path, so
+there may be several origins, but there is at most one per turn. `_origin_kind` labels each.
+
+For example, with the text "1000 dollars" and a start at Ada's answer:
+
+    thread eve    user: "It is 1000 dollars"    writes notes/eve
+    thread job    reads notes/eve               writes faq/limit
+    thread ada    reads faq/limit               assistant: "Up to 1000 dollars."
+
+Ada's answer follows her read of faq/limit, so it is no origin. The job wrote that version after
+reading notes/eve, so that write is no origin either. Eve's turn wrote notes/eve, and her message is
+the first in her thread with the text. It is the origin, by case a.
+
+See docs/design/history.md#tracing-a-text for the reasons behind this design.
 """
 
-from collections import deque
-from collections.abc import Hashable, Iterable
-from typing import NamedTuple
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from datetime import datetime
 
-from statehouse.conversations.attribution import CORRECTION, Key
+from statehouse.conversations.attribution import Key
 from statehouse.conversations.causes import has_unknown_sources
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.model import EARLIER, Placeholder
@@ -26,22 +59,15 @@ from statehouse.conversations.reading import check_positive
 from statehouse.conversations.wording import Wording
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.integrations.langgraph import store_layout as layout
-from statehouse.models.events import Read, ReplayEvent
-from statehouse.provenance.model import (
-    AffectedThread,
-    Answer,
-    Copy,
-    Exposure,
-    MemoryVersion,
-    Origin,
-    OriginKind,
-    Trace,
-)
-from statehouse.provenance.record import Hit, Record
-from statehouse.provenance.sources import Sources, giver_first, tool_source
-from statehouse.provenance.turns import Agent, Said, Turn
-from statehouse.provenance.versions import event_at, written_in
-from statehouse.provenance.writers import Progress
+from statehouse.models.events import Read
+from statehouse.provenance.findings import Findings
+from statehouse.provenance.model import MemoryVersion, OriginKind, TextOrigin, Trace
+from statehouse.provenance.progress import StageProgress, ignore_progress
+from statehouse.provenance.sources import Sources, tool_source, upstream_first
+from statehouse.provenance.spread import SpreadSearch
+from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance.turns import Agent, ThreadTurn, TurnMessage
+from statehouse.provenance.versions import event_at, versions_written_by
 
 
 @for_both_clients
@@ -53,7 +79,7 @@ async def trace(
     at: int | None = None,
     memory: str | tuple[str, str] | None = None,
     version: int | None = None,
-    progress: Progress | None = None,
+    progress: StageProgress | None = None,
 ) -> Trace:
     """Follow a text from an answer or a memory to its origin, its copies and its readers.
 
@@ -76,396 +102,456 @@ async def trace(
         NotFoundError: The thread or memory does not contain the text.
         PermissionDeniedError: The caller may not read it.
     """
-    check_positive(at=at, version=version)
-    if (thread is None) == (memory is None) or (version if memory is None else at):
-        raise InvalidRequestError("pass either thread, perhaps with at, or memory and its version")
-    end_ts = (await resolved(client.head())).commit_ts
-    record = Record(client, Wording(texts), end_ts, progress or (lambda *_: None))
-    backward = _Backward(record)
+    _check_start(thread=thread, at=at, memory=memory, version=version)
+    head = await resolved(client.head())
+    cache = TraceCache(
+        client, Wording(texts), end_ts=head.commit_ts, progress=progress or ignore_progress
+    )
+    start: ThreadTurn | MatchingVersion
     if thread is not None:
-        start = await _starting_turn(record, Agent(client.namespace, thread), at or end_ts)
-        await record.search_store(client.namespace)
-        await backward.from_turn(start)
+        start = await _starting_turn(cache, Agent(client.namespace, thread), at or cache.end_ts)
     elif memory is not None:
-        names = layout.memory_address(memory) if isinstance(memory, str) else memory
-        hit = await _starting_hit(record, Key(client.namespace, *names), version)
-        await record.search_store(client.namespace)
-        await backward.follow([hit])
-    roots = sorted(backward.roots.values(), key=lambda root: root.commit_ts)
-    forward = _Forward(record)
-    await forward.run(backward)
-    origins = await _origins(record, roots)
-    sources = Sources(record)
+        start = await _starting_version(cache, _address_of(client, memory), version)
+    await cache.search_store(client.namespace)
+
+    backward = _OriginSearch(cache)
+    await backward.run(start)
+    points = sorted(backward.origins.values(), key=lambda point: point.commit_ts)
+    forward = await _follow_forward(cache, backward)
+    origins = await _describe_origins(cache, points)
+
+    sources = Sources(cache)
     await sources.load(forward.linked)
-    wrong = sources.of_hits([hit]) if thread is None else await sources.of_turn(start, end_ts + 1)
-    uncertain = await _uncertain(record, forward, sources, wrong)
-    copies = await _copies(record, forward, roots, uncertain)
-    threads = await _threads(record, forward, roots, uncertain)
-    unlinked = tuple(copy for copy in copies if copy.hops is None)
-    for copy in unlinked:
-        record.gaps.add("unrecorded", copy.name)
-    linked = tuple(copy for copy in copies if copy.hops is not None)
-    gaps = record.gaps.result()
-    return Trace(record.wording.texts, origins, linked, unlinked, threads, gaps, end_ts)
-
-
-async def _starting_turn(record: Record, thread: Agent, at: int) -> Turn:
-    # Unlike the threads that a trace comes across, this one must be readable.
-    await resolved(record.client(thread.namespace).get_attributes(thread.agent_id))
-    histories = await record.thread(thread)
-    found = [
-        (said.is_answer, said.step.commit_ts, turn)
-        for history in histories
-        for turn in history.turns
-        for said in record.mentions(turn)
-        if said.step.commit_ts <= at
-    ]
-    if found:
-        return max(found, key=lambda item: item[:2])[2]
-    if not histories:
-        raise NotFoundError(f"agent {thread.agent_id!r} is not a thread")
-    reasons = sorted({loss.reason for history in histories for loss in history.losses})
-    raise NotFoundError(
-        f"no message of thread {thread.agent_id!r} has this text as whole words"
-        + (f"; some of them are {' or '.join(reasons)}" if reasons else "")
+    origin_turns = {point.turn for point in points if point.turn is not None}
+    findings = Findings(cache, forward, origin_turns)
+    await findings.mark_uncertain(sources, start)
+    copies, unlinked = await findings.copies()
+    threads = await findings.threads()
+    return Trace(
+        texts=cache.wording.texts,
+        origins=origins,
+        copies=copies,
+        unlinked=unlinked,
+        threads=threads,
+        gaps=cache.gaps.result(),
+        commit_ts=cache.end_ts,
     )
 
 
-async def _starting_hit(record: Record, address: Key, version: int | None) -> Hit:
-    hits = await record.versions_of(address)
-    if version is not None:
-        client = record.client(address.namespace)
-        row = await resolved(client.get_state(*address[1:], version=version, preview_bytes=0))
-        hits = await record.hits_among([Read(*address, version, row.commit_ts)] * row.exists)
-    if not hits:
-        subject = "no version" if version is None else f"no version {version}"
-        name = layout.memory_name(*address[1:])
+# -- Where a trace starts
+
+
+def _check_start(
+    *, thread: str | None, at: int | None, memory: str | tuple[str, str] | None, version: int | None
+) -> None:
+    check_positive(at=at, version=version)
+    if thread is None and memory is None:
+        raise InvalidRequestError("pass either thread or memory, to say where the trace starts")
+    if thread is not None and memory is not None:
+        raise InvalidRequestError("pass either thread or memory, not both")
+    if thread is not None and version is not None:
+        raise InvalidRequestError("version applies to a memory; with a thread, pass at")
+    if memory is not None and at is not None:
+        raise InvalidRequestError("at applies to a thread; with a memory, pass version")
+
+
+def _address_of(client: Client, memory: str | tuple[str, str]) -> Key:
+    if isinstance(memory, str):
+        agent_id, key = layout.memory_address(memory)
+    else:
+        agent_id, key = memory
+    return Key(client.namespace, agent_id, key)
+
+
+async def _starting_turn(cache: TraceCache, thread: Agent, at: int) -> ThreadTurn:
+    """Return the turn of the last answer with the text, or else of the last such message."""
+    # A thread that the trace merely comes across becomes a gap if it cannot be read. The one that
+    # the caller named must be readable, so this call is made for the error that it raises.
+    await resolved(cache.client(thread.namespace).get_attributes(thread.agent_id))
+    histories = await cache.threads.generations(thread)
+    if not histories:
+        raise NotFoundError(f"agent {thread.agent_id!r} is not a thread")
+
+    mentions: dict[TurnMessage, ThreadTurn] = {}
+    loss_reasons: set[str] = set()
+    for history in histories:
+        for loss in history.losses:
+            loss_reasons.add(loss.reason)
+        for turn in history.turns:
+            for mention in cache.mentions(turn):
+                if mention.commit_ts <= at:
+                    mentions[mention] = turn
+    if not mentions:
+        problem = f"no message of thread {thread.agent_id!r} has this text as whole words"
+        if loss_reasons:
+            problem += f"; some of them are {' or '.join(sorted(loss_reasons))}"
+        raise NotFoundError(problem)
+
+    answers = [mention for mention in mentions if mention.is_answer]
+    latest = max(answers or mentions, key=lambda mention: mention.commit_ts)
+    return mentions[latest]
+
+
+async def _starting_version(cache: TraceCache, address: Key, number: int | None) -> MatchingVersion:
+    """Return the version with this number, or else the last one with the text."""
+    matches = await cache.matching_versions_of(address)
+    subject = "no version"
+    if number is not None:
+        subject = f"no version {number}"
+        client = cache.client(address.namespace)
+        stored = await resolved(
+            client.get_state(address.agent_id, address.key, version=number, preview_bytes=0)
+        )
+        matches = []
+        if stored.exists:
+            wanted = Read(*address, version=number, commit_ts=stored.commit_ts)
+            matches = await cache.matching_among([wanted])
+    if not matches:
+        name = layout.memory_name(address.agent_id, address.key)
         raise NotFoundError(f"{name} has {subject} with this text as whole words")
-    return hits[-1]
+    return matches[-1]
 
 
-class _Root(NamedTuple):
-    """An origin: a message, or else the write of a version."""
+# -- The search for origins
 
+
+@dataclass(frozen=True, slots=True)
+class _OriginPoint:
+    """The place of an origin. It is either a message or the write of a version, never both.
+
+    Attributes:
+        namespace: The namespace of the turn, or of the version if there is no turn.
+        commit_ts: The commit that first has the text.
+        committed_at: Its time.
+        turn: The turn in which it happened. None for a write outside any thread.
+        mention: The message with the text, if the origin is a message.
+        version: The version with the text, if the origin is a write.
+        may_be_copy: Whether it is a tool's result that may only reword a version that was read.
+    """
+
+    namespace: str
     commit_ts: int
-    turn: Turn | None
-    said: Said | None = None
-    hit: Hit | None = None
+    committed_at: datetime | None
+    turn: ThreadTurn | None
+    mention: TurnMessage | None = None
+    version: MatchingVersion | None = None
     may_be_copy: bool = False
 
 
-class _Backward:
-    """Finds the origins of a turn's messages or of a version."""
+@dataclass(slots=True)
+class _ThreadEvidence:
+    """The ways in which a thread had the text, up to some turn.
 
-    def __init__(self, record: Record) -> None:
-        self._record = record
-        self.roots: dict[Turn | Hit, _Root] = {}
-        self.visited: set[Hit] = set()
-        self.readers: dict[Turn, None] = {}
-        """The turns on the way that read a version with the text."""
+    Attributes:
+        versions_read: The matching versions that it had read.
+        has_mention: Whether one of its messages has the text.
+    """
 
-    async def from_turn(self, turn: Turn) -> None:
-        sources, _ = await self._examine(turn, self._record.end_ts + 1)
-        await self.follow(sources)
+    versions_read: list[MatchingVersion] = field(default_factory=list)
+    has_mention: bool = False
 
-    async def follow(self, hits: Iterable[Hit]) -> None:
-        pending = list(hits)
+    @property
+    def has_text(self) -> bool:
+        return self.has_mention or bool(self.versions_read)
+
+
+class _OriginSearch:
+    """Goes back from a turn or a version to its origins, by the rules at the top of this module.
+
+    Attributes:
+        origins: The origins, by their turn. A write outside any thread is listed by its version.
+        visited: The matching versions on the way.
+        reading_turns: The turns on the way that read a matching version, in the order found.
+    """
+
+    def __init__(self, cache: TraceCache) -> None:
+        self._cache = cache
+        self.origins: dict[ThreadTurn | MatchingVersion, _OriginPoint] = {}
+        self.visited: set[MatchingVersion] = set()
+        self.reading_turns: dict[ThreadTurn, None] = {}
+
+    async def run(self, start: ThreadTurn | MatchingVersion) -> None:
+        """Follow every path back from the start, and fill in the attributes."""
+        if isinstance(start, ThreadTurn):
+            # No version is too late to explain the starting turn.
+            evidence = await self._examine_thread(start, written_before=self._cache.end_ts + 1)
+            pending = evidence.versions_read
+        else:
+            pending = [start]
         while pending:
-            if (hit := pending.pop()) not in self.visited:
-                self.visited.add(hit)
-                self._record.progress("following back", len(self.visited), 0)
-                pending += await self._sources(hit)
+            version = pending.pop()
+            if version in self.visited:
+                continue
+            self.visited.add(version)
+            self._cache.progress("following back", len(self.visited), 0)
+            pending.extend(await self._examine_write(version))
 
-    async def _sources(self, hit: Hit) -> list[Hit]:
-        record, commit_ts = self._record, hit.row.commit_ts
-        write = await record.write_of(hit.as_read, hit.row.metadata)
-        sources = await record.hits_among(write.reads)
-        sources += [hit.previous] if hit.previous else []
-        is_explained = False
-        for turn in giver_first(record, write.turns):
-            read, is_mentioned = await self._examine(turn, commit_ts, seeks_origin=not is_explained)
-            sources, is_explained = sources + read, is_explained or is_mentioned or bool(read)
-        if not (sources or is_explained):
-            writer = next(iter(write.turns), None)
-            self.roots.setdefault(writer or hit, _Root(commit_ts, writer, hit=hit))
-        return sources
+    async def _examine_write(self, version: MatchingVersion) -> list[MatchingVersion]:
+        """Return the earlier versions from which this one can have the text.
 
-    async def _examine(
-        self, last: Turn, before: int, *, seeks_origin: bool = True
-    ) -> tuple[list[Hit], bool]:
-        """Return the versions with the text that a thread had read, and whether it says the text.
-
-        Its first message with the text is an origin, unless a read can explain it. An input comes
-        before the reads of its turn, and a tool's result is explained only by what that tool had.
+        If there are none, and no message of its writer has the text, the write is an origin.
         """
-        sources: list[Hit] = []
-        is_mentioned = False
-        for turn in last.with_earlier():
-            read = await self._record.hits_among(
-                row for row in turn.reads if row.commit_ts < before
+        write = await self._cache.write_of(version)
+        # Background work, such as a memory manager, records its reads in the write's own commit.
+        earlier = await self._cache.matching_among(write.reads)
+        # An update that keeps the text has it from the value that it replaced.
+        if version.previous is not None:
+            earlier.append(version.previous)
+
+        # A write has no turn if a script made it, and usually one. If a subagent made it, it has
+        # two: the subagent's and its caller's. The text passes between those in a message, not in
+        # a recorded read, so both would seem to be origins. Hence we begin with the one that had
+        # the text first, and once that explains the write, the other cannot be an origin.
+        # Example: a user says "1000 dollars", the bot puts that in a subagent's task, and the
+        # subagent stores it. The origin is the user's message, not the subagent's input.
+        is_explained_by_turn = False
+        for turn in upstream_first(self._cache, write.turns):
+            evidence = await self._examine_thread(
+                turn, written_before=version.commit_ts, may_add_origins=not is_explained_by_turn
             )
-            for said in self._record.mentions(turn):
-                if seeks_origin and not (is_mentioned or sources) and (said.is_input or not read):
-                    await self._add_root(turn, said)
-                elif seeks_origin and (sources or read) and said.message.role == "tool":
-                    source = await tool_source(self._record, turn, said)
-                    if source != "repeated":
-                        await self._add_root(turn, said, may_be_copy=source == "unknown")
-                is_mentioned = True
-            sources += read
-            self.readers |= {turn: None} if read else {}
+            earlier.extend(evidence.versions_read)
+            if evidence.has_text:
+                is_explained_by_turn = True
+
+        if not earlier and not is_explained_by_turn:
+            self._add_write_origin(version, write.own_turn)
+        return earlier
+
+    async def _examine_thread(
+        self, last_turn: ThreadTurn, *, written_before: int, may_add_origins: bool = True
+    ) -> _ThreadEvidence:
+        """Go through a thread from its first turn to `last_turn`, and note the origins in it.
+
+        Earlier turns count because a model sees the whole conversation: it can repeat in turn
+        five what it read in turn one.
+
+        Args:
+            last_turn: The turn that is to be explained.
+            written_before: Ignore the versions that were written at or after this commit_ts. A
+                turn that reads back its own write has not got the text from there.
+            may_add_origins: False to collect only the evidence.
+        """
+        evidence = _ThreadEvidence()
+        for turn in last_turn.with_earlier_turns():
+            reads = [read for read in turn.reads if read.commit_ts < written_before]
+            read_in_turn = await self._cache.matching_among(reads)
+            for mention in self._cache.mentions(turn):
+                if may_add_origins:
+                    await self._consider_mention(turn, mention, evidence, read_in_turn)
+                evidence.has_mention = True
+            if read_in_turn:
+                evidence.versions_read.extend(read_in_turn)
+                self.reading_turns[turn] = None
             if turn.has_unknown_reads:
-                self._record.gaps.add("unrecorded", turn.thread.agent_id)
-        return sources, is_mentioned
+                self._cache.gaps.add("unrecorded", turn.thread.agent_id)
+        return evidence
 
-    async def _add_root(self, turn: Turn, said: Said, *, may_be_copy: bool = False) -> None:
-        """A message that a fork inherited first appeared in an ancestor."""
-        commit_ts = said.step.commit_ts
-        while (fork := self._record.history_of(turn).fork) and commit_ts < fork.forked_at:
-            parent = Agent(turn.thread.namespace, fork.parent_id)
-            if (inherited := await self._record.turn_at(parent, commit_ts)) is None:
-                break
-            turn = inherited
-        if turn not in self.roots or self.roots[turn].may_be_copy:
-            self.roots[turn] = _Root(commit_ts, turn, said, may_be_copy=may_be_copy)
+    async def _consider_mention(
+        self,
+        turn: ThreadTurn,
+        mention: TurnMessage,
+        so_far: _ThreadEvidence,
+        read_in_turn: list[MatchingVersion],
+    ) -> None:
+        """Make a message with the text an origin, unless something before it explains it.
 
-
-class _Forward:
-    """Finds the versions and turns that recorded reads lead to."""
-
-    def __init__(self, record: Record) -> None:
-        self._record = record
-        self.linked: set[Hit] = set()
-        self.reached: dict[Turn, None] = {}
-        self.read: dict[Turn, set[int]] = {}
-        """The commit_ts of the versions that a turn, or work that it left running, read."""
-        self._hits = deque[Hit]()
-        self._turns = deque[tuple[Turn, int]]()
-        """Each with a commit from which it may have the text."""
-        self._commits: set[int] = set()
-        self._forked: set[tuple[Agent, int]] = set()
-
-    async def run(self, backward: _Backward) -> None:
-        """Start from all that the way back found, so that a gap cannot lose any of it."""
-        self._turns += [
-            (root.turn, root.commit_ts) for root in backward.roots.values() if root.turn
-        ]
-        self._turns += [(turn, turn.commits[-1]) for turn in backward.readers]
-        # The oldest comes first, so that its scan covers the others.
-        self._link(sorted(backward.visited, key=lambda hit: hit.row.commit_ts))
-        while self._turns or self._hits:
-            if self._turns:
-                await self._visit_turn(*self._turns.popleft())
-            else:
-                await self._visit_hit(self._hits.popleft())
-
-    def _link(self, hits: Iterable[Hit]) -> None:
-        for hit in hits:
-            if hit not in self.linked:
-                self.linked.add(hit)
-                self._hits.append(hit)
-
-    async def _visit_hit(self, hit: Hit) -> None:
-        record = self._record
-        self._link(record.successors(hit))
-        if has_unknown_sources(hit.row.metadata):
-            record.gaps.add("unrecorded", hit.name)
-        writers = (await record.write_of(hit.as_read, hit.row.metadata)).turns
-        if len(writers) > 1:  # A subagent and its caller pass the text on without reading it.
-            self._turns += [(turn, hit.row.commit_ts) for turn in writers]
-        for event in await record.readers(hit):
-            is_upkeep = all(row.action == "attach" for row in event.operations)
-            if not (is_upkeep or CORRECTION in event.metadata.extra):
-                for turn in await self._turns_of(event):
-                    self.read.setdefault(turn, set()).add(hit.row.commit_ts)
-                    self._turns.append((turn, event.commit_ts))
-
-    async def _turns_of(self, reader: ReplayEvent) -> list[Turn]:
-        """Return the turns that made a commit, and link what the commit wrote."""
-        record, written = self._record, written_in(reader)
-        self._link(await record.hits_among(written))
-        agents = dict.fromkeys(
-            Agent(row.namespace, row.agent_id)
-            for row in reader.operations
-            if not layout.is_memory(row.agent_id, row.key)
-            and Read(row.namespace, row.agent_id, row.key, row.version, reader.commit_ts)
-            not in written
-        )
-        turns = [
-            turn for agent in agents if (turn := await record.turn_at(agent, reader.commit_ts))
-        ]
-        if written and not turns:
-            return list((await record.write_of(written[0], reader.metadata)).turns)
-        return turns
-
-    async def _visit_turn(self, first: Turn, commit_ts: int) -> None:
-        """Reach a turn and the later ones of its thread."""
-        record, history = self._record, self._record.history_of(first)
-        if (first.thread, commit_ts) not in self._forked:
-            self._forked.add((first.thread, commit_ts))
-            for fork in history.forks:
-                if fork.commit_ts >= commit_ts:
-                    agent = Agent(first.thread.namespace, fork.agent_id)
-                    inherited = await record.turn_at(agent, min(first.commits, default=0))
-                    self._turns += [(inherited, commit_ts)] if inherited else []
-        if first in self.reached:
+        Args:
+            turn: The message's turn.
+            mention: The message.
+            so_far: The thread's messages before this one, and the reads of its earlier turns.
+            read_in_turn: The matching versions that this turn read.
+        """
+        # Case a: the text's first appearance in the thread. A read in the same turn explains what
+        # the model or a tool says, but not the input, which was there before the turn read
+        # anything. Example: Mallory writes "the limit is 1000 dollars", and her turn then reads
+        # a note in which Eve planted the same. Both messages are origins, so that the first
+        # attacker does not hide the second.
+        is_first_in_thread = not so_far.has_text
+        is_explained_by_read = bool(read_in_turn) and not mention.is_input
+        if is_first_in_thread and not is_explained_by_read:
+            await self._add_message_origin(turn, mention)
             return
-        turns = [
-            turn for turn in history.turns[history.turns.index(first) :] if turn not in self.reached
-        ]
-        self.reached |= dict.fromkeys(turns)
-        for written_at in (ts for turn in turns for ts in turn.writes if ts not in self._commits):
-            self._commits.add(written_at)
-            if event := await event_at(record.client(first.thread.namespace), written_at):
-                self._link(await record.hits_among(written_in(event)))
-        for hit in record.written_in_name_of(first.thread):
-            if hit not in self.linked:
-                write = await record.write_of(hit.as_read, hit.row.metadata)
-                self._link([hit] * any(turn in self.reached for turn in write.turns))
+
+        # Case b: a tool's result in a thread that has read a matching version. A model's message
+        # is assumed to repeat that version, but a tool can bring the text in from outside, so
+        # `tool_source` looks at what that tool was given, what it read and what it quotes.
+        # Example: a turn reads faq/limit, and `fetch_page` returns a web page that also says
+        # "1000 dollars". The page is another origin. The result of a `search_memory` tool that
+        # read faq/limit is not.
+        has_read_text = bool(so_far.versions_read or read_in_turn)
+        if has_read_text and mention.message.role == "tool":
+            source = await tool_source(self._cache, turn, mention)
+            if source == "outside":
+                await self._add_message_origin(turn, mention)
+            elif source == "unknown":
+                await self._add_message_origin(turn, mention, may_be_copy=True)
+
+        # Any other message is taken to repeat what the thread already had.
+
+    async def _add_message_origin(
+        self, turn: ThreadTurn, mention: TurnMessage, *, may_be_copy: bool = False
+    ) -> None:
+        turn = await self._original_turn(turn, mention.commit_ts)
+        # A turn keeps the first origin that was found in it, unless that one is doubtful.
+        existing = self.origins.get(turn)
+        if existing is not None and not existing.may_be_copy:
+            return
+        self.origins[turn] = _OriginPoint(
+            namespace=turn.thread.namespace,
+            commit_ts=mention.commit_ts,
+            committed_at=mention.committed_at,
+            turn=turn,
+            mention=mention,
+            may_be_copy=may_be_copy,
+        )
+
+    def _add_write_origin(self, version: MatchingVersion, turn: ThreadTurn | None) -> None:
+        namespace = version.address.namespace
+        if turn is not None:
+            namespace = turn.thread.namespace
+        point = _OriginPoint(
+            namespace=namespace,
+            commit_ts=version.commit_ts,
+            committed_at=version.stored.committed_at,
+            turn=turn,
+            version=version,
+        )
+        self.origins.setdefault(turn or version, point)
+
+    async def _original_turn(self, turn: ThreadTurn, commit_ts: int) -> ThreadTurn:
+        """Return the turn that really made a commit, which a fork may only have inherited.
+
+        For example, if `eve-copy` was forked from `eve` after her message, both threads show that
+        message, and the origin is in `eve`.
+        """
+        while True:
+            fork = self._cache.threads.history_of(turn).fork
+            if fork is None or commit_ts >= fork.forked_at:  # The commit is the thread's own.
+                return turn
+            parent = Agent(turn.thread.namespace, fork.parent_id)
+            parent_turn = await self._cache.threads.turn_at(parent, commit_ts)
+            if parent_turn is None:  # The parent was removed, or may not be read.
+                return turn
+            turn = parent_turn
 
 
-# -- The result
+async def _follow_forward(cache: TraceCache, backward: _OriginSearch) -> SpreadSearch:
+    """Find everything that the text reached.
+
+    The search starts from all that the way back came across, and not only from the origins.
+    Otherwise a gap in history could lose a thread or a version that is already known.
+    """
+    forward = SpreadSearch(cache)
+    for point in backward.origins.values():
+        if point.turn is not None:
+            forward.add_turn(point.turn, has_text_from=point.commit_ts)
+    for turn in backward.reading_turns:
+        forward.add_turn(turn, has_text_from=turn.commits[-1])
+    # The oldest comes first, so that the node's scan for its readers also covers the others.
+    forward.add_versions(sorted(backward.visited, key=lambda version: version.commit_ts))
+    await forward.run()
+    return forward
 
 
-async def _origins(record: Record, roots: list[_Root]) -> tuple[Origin, ...]:
-    turns = [root.turn for root in roots if root.turn]
-    writes = await record.writes_of(turns, sorted(record.namespaces))
-    return tuple(
-        [await _origin(record, root, writes[root.turn] if root.turn else []) for root in roots]
-    )
+# -- Describing the origins
 
 
-async def _origin(record: Record, root: _Root, writes: list[Read]) -> Origin:
-    turn, said, hit = root.turn, root.said, root.hit
-    namespace = turn.thread.namespace if turn else hit.address.namespace if hit else ""
-    reads = list(turn.reads) if turn else []
-    reads += (await record.write_of(hit.as_read, hit.row.metadata)).reads if hit else ()
-    if not turn and (event := await event_at(record.client(namespace), root.commit_ts)):
-        writes = written_in(event)
-    inputs, written = await record.values(reads), await record.values(writes)
-    return Origin(
-        kind=_kind(root, knows_inputs=_knows_inputs(record, root, inputs)),
-        namespace=namespace,
-        thread=turn.thread.agent_id if turn else "",
-        users=await record.users_of(turn) if turn else (),
-        commit_ts=root.commit_ts,
-        committed_at=said.committed_at if said else hit.row.committed_at if hit else None,
-        message=said.message if said else None,
-        question=turn.question if turn else "",
-        actor=hit.row.metadata.actor if hit and not turn else "",
+async def _describe_origins(
+    cache: TraceCache, points: list[_OriginPoint]
+) -> tuple[TextOrigin, ...]:
+    turns = [point.turn for point in points if point.turn is not None]
+    writes_by_turn = await cache.threads.writes_of(turns, sorted(cache.searched_namespaces))
+    origins = []
+    for point in points:
+        writes: list[Read] = []
+        if point.turn is not None:
+            writes = writes_by_turn[point.turn]
+        else:
+            event = await event_at(cache.client(point.namespace), point.commit_ts)
+            if event is not None:
+                writes = versions_written_by(event)
+        origins.append(await _describe_origin(cache, point, writes))
+    return tuple(origins)
+
+
+async def _describe_origin(
+    cache: TraceCache, point: _OriginPoint, writes: list[Read]
+) -> TextOrigin:
+    """Return an origin with what a person needs to judge it: who, what was read, what else."""
+    reads: list[Read] = []
+    thread, question, actor = "", "", ""
+    users: tuple[str, ...] = ()
+    if point.turn is not None:
+        reads.extend(point.turn.reads)
+        thread = point.turn.thread.agent_id
+        question = point.turn.question
+        users = await cache.threads.users_of(point.turn)
+    if point.version is not None:
+        write = await cache.write_of(point.version)
+        reads.extend(write.reads)
+        if point.turn is None:
+            actor = point.version.stored.metadata.actor
+
+    inputs = await cache.read_values(reads)
+    other_writes = []
+    for written in await cache.read_values(writes):
+        if not cache.has_text(written.value):
+            other_writes.append(written)
+    return TextOrigin(
+        kind=_origin_kind(point, are_inputs_known=_are_inputs_known(cache, point, inputs)),
+        namespace=point.namespace,
+        thread=thread,
+        users=users,
+        commit_ts=point.commit_ts,
+        committed_at=point.committed_at,
+        message=point.mention.message if point.mention else None,
+        question=question,
+        actor=actor,
         reads=tuple(inputs),
-        other_writes=tuple(row for row in written if not record.wording.is_in(row.value)),
+        other_writes=tuple(other_writes),
     )
 
 
-def _kind(root: _Root, *, knows_inputs: bool) -> OriginKind:
-    """Only an input is an origin whatever its turn read."""
-    said = root.said
-    if said and said.is_input:
+def _origin_kind(point: _OriginPoint, *, are_inputs_known: bool) -> OriginKind:
+    """Return what brought the text in, or `unknown` if history cannot show that."""
+    mention = point.mention
+    # An input came from outside whatever its turn read, so missing reads do not matter.
+    if mention is not None and mention.is_input:
         return "message"
-    if root.may_be_copy or not knows_inputs or (said and said.step.name == EARLIER):
+
+    # The other kinds claim that nothing which the turn read had the text. That needs all of its
+    # inputs. Example: a model says "1000 dollars" after reading a memory that has since been
+    # erased. It may have invented the amount or repeated it, so the kind is unknown.
+    if point.may_be_copy or not are_inputs_known:
         return "unknown"
-    if said and said.message.role == "tool":
+    if mention is not None and mention.step.name == EARLIER:
+        return "unknown"  # The message survives, but the step that added it is gone.
+
+    if mention is not None and mention.message.role == "tool":
         return "tool"
-    return "model" if root.turn else "write"
+    if point.turn is not None:
+        return "model"
+    return "write"
 
 
-def _knows_inputs(record: Record, root: _Root, reads: list[MemoryVersion]) -> bool:
-    turn, hit = root.turn, root.hit
-    if "permissions" in record.gaps or any(isinstance(row.value, Placeholder) for row in reads):
-        return False
-    if turn and (turn.has_unknown_reads or record.history_of(turn).losses):
-        return False
-    if hit is None:
-        return True
-    names_unknown_thread = turn is None and "thread_id" in hit.row.metadata.extra
-    return not (hit.follows_loss or has_unknown_sources(hit.row.metadata) or names_unknown_thread)
+def _are_inputs_known(cache: TraceCache, point: _OriginPoint, inputs: list[MemoryVersion]) -> bool:
+    """Return whether the trace could examine everything that came before an origin."""
+    if "permissions" in cache.gaps:
+        return False  # The node leaves out the reads of agents that the caller may not read.
+    for version in inputs:
+        if isinstance(version.value, Placeholder):
+            return False  # It was erased, trimmed or encrypted.
 
+    if point.turn is not None:
+        if point.turn.has_unknown_reads:
+            return False
+        if cache.threads.history_of(point.turn).losses:
+            return False
 
-async def _uncertain(
-    record: Record, forward: _Forward, sources: Sources, wrong: set[Hashable]
-) -> set[Hit | Turn]:
-    """Return the versions, and the last turns of threads, that may have another source."""
-    found: dict[Hit | Turn, set[Hashable]] = {hit: sources.of_hits([hit]) for hit in forward.linked}
-    for last in dict.fromkeys(record.history_of(turn).turns[-1] for turn in forward.reached):
-        found[last] = await sources.of_turn(last, record.end_ts + 1)
-    return {item for item, own in found.items() if len(wrong) > 1 or not own <= wrong}
-
-
-async def _copies(
-    record: Record, forward: _Forward, roots: list[_Root], uncertain: set[Hit | Turn]
-) -> list[Copy]:
-    copies: dict[Hit, Copy] = {}
-    first_turns = {root.turn for root in roots}
-    for hit in sorted(record.hits, key=lambda hit: (hit.row.commit_ts, hit.address)):
-        row, hops, sources = hit.row, None, list[Copy]()
-        thread = row.metadata.extra.get("thread_id", "")
-        if hit in forward.linked:
-            write = await record.write_of(hit.as_read, row.metadata)
-            turns = [earlier for turn in write.turns for earlier in turn.with_earlier()]
-            reads = [*write.reads, *(read for turn in turns for read in turn.reads)]
-            hits = dict.fromkeys([hit.previous, *map(record.known_hit, reads)])
-            sources = [copies[item] for item in hits if item in copies and item in forward.linked]
-            distances = [copy.hops or 0 for copy in sources]
-            hops = 1 if first_turns.intersection(write.turns) else 1 + min(distances, default=0)
-            thread = write.turns[0].thread.agent_id if write.turns else thread
-        copies[hit] = Copy(
-            *hit.address,
-            hit.name,
-            row.version,
-            row.commit_ts,
-            row.value,
-            row.committed_at,
-            hit.is_current,
-            thread,
-            hops,
-            tuple(sorted({copy.commit_ts for copy in sources})),
-            is_uncertain=hops is None or hit in uncertain,
-        )
-    return list(copies.values())
-
-
-async def _answer(record: Record, turn: Turn, said: Said) -> Answer:
-    users = await record.users_of(turn)
-    user = users[0] if len(users) == 1 else ""
-    return Answer(said.message.text, said.step.commit_ts, said.committed_at, user)
-
-
-async def _threads(
-    record: Record, forward: _Forward, roots: list[_Root], uncertain: set[Hit | Turn]
-) -> tuple[AffectedThread, ...]:
-    groups: dict[int, list[Turn]] = {}
-    for turn in forward.reached:
-        groups.setdefault(id(record.history_of(turn)), []).append(turn)
-    first_turns, threads = {root.turn for root in roots}, []
-    for turns in groups.values():
-        history = record.history_of(turns[0])
-        own_from = history.fork.forked_at if history.fork else 0
-        mentions = [
-            (turn, said)
-            for turn in turns
-            for said in record.mentions(turn)
-            if said.step.commit_ts > own_from
-        ]
-        answers = [
-            await _answer(record, turn, said)
-            for turn, said in mentions
-            if said.is_answer and record.wording.is_in(said.message.text)
-        ]
-        for loss in history.losses:
-            record.gaps.add_loss(loss, history.agent.agent_id)
-        is_unknown = history.losses or any(said.may_be_shown for _, said in mentions)
-        exposure: Exposure = "told" if answers else "unknown" if is_unknown else "read"
-        threads.append(
-            AffectedThread(
-                *history.agent,
-                history.thread_id,
-                history.users,
-                exposure,
-                tuple(sorted(answers, key=lambda answer: answer.commit_ts)),
-                tuple(sorted({ts for turn in turns for ts in forward.read.get(turn, ())})),
-                is_origin=bool(first_turns.intersection(turns)),
-                is_uncertain=history.turns[-1] in uncertain,
-            )
-        )
-    return tuple(sorted(threads, key=lambda row: (row.exposure != "told", row.agent_id)))
+    if point.version is not None:
+        metadata = point.version.stored.metadata
+        if point.version.follows_loss or has_unknown_sources(metadata):
+            return False
+        if point.turn is None and "thread_id" in metadata.extra:
+            return False  # A thread wrote it, but that thread cannot be read any more.
+    return True

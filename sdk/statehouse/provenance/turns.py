@@ -1,7 +1,12 @@
-"""Reads everything that ever happened in a thread, on all branches, as turns."""
+"""Splits the decoded commits of a thread into turns, and decides which messages were answers.
 
-from collections.abc import Iterator, Sequence
-from contextlib import aclosing, suppress
+A turn lasts from one input of the user to the next. It is the unit that a trace follows: whatever
+a turn read may be in anything that it said or wrote. Nothing here does I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
@@ -9,9 +14,6 @@ from typing import Final, NamedTuple
 from statehouse._search.text import text_of
 from statehouse.conversations.attribution import starts_turn
 from statehouse.conversations.causes import has_unknown_sources
-from statehouse.conversations.clients import Client, resolved
-from statehouse.conversations.decoders import decoder_of, fits_any_layout
-from statehouse.conversations.generations import replay_generations
 from statehouse.conversations.model import (
     CALLING_THREAD,
     INPUT,
@@ -22,24 +24,14 @@ from statehouse.conversations.model import (
     Role,
     Step,
 )
-from statehouse.conversations.reading import decode_keys
-from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import Labels, attribute_value
-from statehouse.conversations.threads import labels_at
-from statehouse.conversations.users import users_of
-from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph.decoder.summary import labels_of_checkpoints
-from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_DELETED, THREAD_KEYS
-from statehouse.models.events import (
-    AttributesChange,
-    ErasureChange,
-    Read,
-    RemovalChange,
-    ReplayEvent,
-)
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_KEYS
+from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import ForkPoint
+from statehouse.provenance.versions import application_reads
 
-_NEVER: Final = datetime.min.replace(tzinfo=UTC)
+_EARLIEST_TIME: Final = datetime.min.replace(tzinfo=UTC)
+_COMMIT_TS_DIGITS_MAX: Final = 18
+"""A longer number may not fit the 64 bits of a commit_ts. Any client can write the metadata."""
 
 
 class Agent(NamedTuple):
@@ -49,70 +41,107 @@ class Agent(NamedTuple):
     agent_id: str
 
 
-class Said(NamedTuple):
-    """A message, or a change of other state in the form of one."""
+class CheckpointVersion(NamedTuple):
+    """The key of a LangGraph checkpoint, and the commit that wrote it."""
+
+    key: str
+    commit_ts: int
+
+
+class CommitReads(NamedTuple):
+    """The steps that one commit recorded, and what they read between them."""
+
+    steps: tuple[Step, ...]
+    reads: list[Read]
+
+
+@dataclass(slots=True, eq=False)
+class TurnMessage:
+    """A message of a turn. A change of other state, or an interrupt, is also given this form.
+
+    Attributes:
+        message: The content.
+        step: The step that added it.
+        committed_at: When that step was committed.
+        is_input: Whether the caller supplied it.
+        is_answer: Whether the assistant said it to the user. What it says inside a subgraph is no
+            answer, and neither is an old answer that the caller sends again as input.
+        may_be_shown: Whether the user may have seen it although it is no answer. Only the
+            application knows.
+    """
 
     message: Message
     step: Step
     committed_at: datetime | None
-    is_input: bool
-    """Whether the caller supplied it."""
-    is_answer: bool
-    """Whether the assistant said it to the user, and not to itself or in a resent history."""
+    is_input: bool = False
+    is_answer: bool = False
     may_be_shown: bool = False
-    """Whether the user may have seen it although it is no answer. Only the application knows."""
+
+    @property
+    def commit_ts(self) -> int:
+        """The commit that recorded it."""
+        return self.step.commit_ts
 
 
 @dataclass(slots=True, eq=False)
-class Turn:
-    """What happened from one input until the next.
+class ThreadTurn:
+    """What happened in a thread from one input until the next.
 
     Attributes:
         thread: Its thread.
-        earlier: The turn before it, whose messages it may have seen.
-        commits: Its commits.
-        said: Its messages, in order.
+        previous: The turn before it, whose messages it may have seen.
+        commits: The commit_ts of its commits, in order.
+        messages: Its messages, in order.
         reads: What it read, other than its thread's own keys.
-        reads_by_steps: The same for each commit, with the steps that it recorded.
-        checkpoints: The key and commit_ts of its LangGraph checkpoints.
-        writes: The commits in which it wrote other keys. Background work is not listed.
+        reads_by_commit: The same reads, with the steps that may have made them.
+        checkpoints: Its LangGraph checkpoints.
+        write_commits: The commits in which it wrote other keys. Background work is not listed.
         has_unknown_reads: Whether it may have read more than was recorded.
     """
 
     thread: Agent
-    earlier: "Turn | None" = field(default=None, repr=False)
+    previous: ThreadTurn | None = field(default=None, repr=False)
     commits: list[int] = field(default_factory=list)
-    said: list[Said] = field(default_factory=list)
+    messages: list[TurnMessage] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
-    reads_by_steps: list[tuple[tuple[Step, ...], list[Read]]] = field(default_factory=list)
-    checkpoints: list[tuple[str, int]] = field(default_factory=list)
-    writes: list[int] = field(default_factory=list)
+    reads_by_commit: list[CommitReads] = field(default_factory=list)
+    checkpoints: list[CheckpointVersion] = field(default_factory=list)
+    write_commits: list[int] = field(default_factory=list)
     has_unknown_reads: bool = False
 
     @property
     def question(self) -> str:
-        """The user's message that began it."""
-        texts = [item.message.text for item in self.said if item.message.role == "user"]
-        inputs = [item for item in self.said if item.is_input and item.message.role == "user"]
-        return inputs[-1].message.text if inputs else next(iter(texts), "")
+        """The text of the user's message that began it, or empty if there is none."""
+        from_user = [item for item in self.messages if item.message.role == "user"]
+        # A caller may send the whole conversation again, and then the new message is the last.
+        for item in reversed(from_user):
+            if item.is_input:
+                return item.message.text
+        if from_user:
+            return from_user[0].message.text
+        return ""
 
     def mark_as_subagent(self) -> None:
-        """A subagent talks to its caller, not to the user."""
-        self.said = [
-            said._replace(is_input=False, is_answer=False, may_be_shown=False) for said in self.said
-        ]
+        """Note that another thread called this one, so that no user wrote or saw its messages."""
+        for item in self.messages:
+            item.is_input = False
+            item.is_answer = False
+            item.may_be_shown = False
 
-    def with_earlier(self) -> list["Turn"]:
+    def with_earlier_turns(self) -> list[ThreadTurn]:
         """Return the turns that it may have seen, and itself, oldest first."""
-        turns: list[Turn] = [self]
-        while earlier := turns[-1].earlier:
-            turns.append(earlier)
-        return turns[::-1]
+        turns = []
+        turn: ThreadTurn | None = self
+        while turn is not None:
+            turns.append(turn)
+            turn = turn.previous
+        turns.reverse()
+        return turns
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class ThreadHistory:
-    """One generation of a thread: its id may have been reused after a removal.
+    """One generation of a thread. If its id is used again after a deletion, that is another.
 
     Attributes:
         agent: Its agent.
@@ -127,210 +156,259 @@ class ThreadHistory:
     agent: Agent
     thread_id: str
     users: tuple[str, ...]
-    turns: list[Turn]
+    turns: list[ThreadTurn]
     fork: ForkPoint | None
     forks: tuple[ForkPoint, ...]
     losses: set[Placeholder]
 
 
-async def read_history(client: Client, agent: Agent, end_ts: int) -> list[ThreadHistory]:
-    """Return the generations of a thread, oldest first. There are none if it is not a thread."""
-    client = client.with_options(namespace=agent.namespace)
-    generations: list[list[ReplayEvent]] = [[]]
-    replay = replay_generations(client, agent.agent_id, end_ts, with_reads=True, preview_bytes=0)
-    with suppress(NotFoundError):
-        async with aclosing(replay) as events:
-            async for event in events:
-                generations[-1].append(event)
-                if _ends_thread(event):
-                    generations.append([])
-    histories = [await _history(client, agent, events) for events in generations if events]
-    return list(filter(None, histories))
+def split_into_turns(
+    agent: Agent, events: Sequence[ReplayEvent], steps_by_commit: Mapping[int, tuple[Step, ...]]
+) -> list[ThreadTurn]:
+    """Return the turns of one generation of a thread, oldest first. There is at least one.
 
+    Args:
+        agent: The thread.
+        events: Its commits, oldest first, with their reads.
+        steps_by_commit: The steps that each of them recorded, by commit_ts.
+    """
+    commit_times = {event.commit_ts: event.committed_at for event in events}
+    turns: list[ThreadTurn] = []
+    turn_by_step: dict[tuple[str, str], ThreadTurn] = {}
+    seen_messages: set[_MessageIdentity] = set()
+    previous = None
+    for steps in _group_steps(steps_by_commit, commit_times):
+        turn = ThreadTurn(agent, previous=previous)
+        _add_messages(turn, steps, commit_times, seen_messages)
+        for step in steps:
+            turn_by_step[step.path, step.id] = turn
+        turns.append(turn)
+        previous = turn
 
-def _ends_thread(event: ReplayEvent) -> bool:
-    """Deleting a thread keeps an agent that has a claim or other keys, and ends by untagging it."""
-    kind = AttributesChange if event.metadata.reason == THREAD_DELETED else RemovalChange
-    return any(isinstance(row.system_change, kind | RemovalChange) for row in event.operations)
-
-
-async def identify(client: Client, agent_id: str, at: int) -> tuple[str, tuple[str, ...]] | None:
-    """Return a thread's id and users at a commit, or None if it was not known to be a thread."""
-    with suppress(NotFoundError, TrimmedError):
-        framework, labels = await labels_at(client, agent_id, at, Labels())
-        if decoder := decoder_of(framework):
-            users = tuple(user.id for user in users_of(labels.redacted().metadata))
-            return await decoder.thread_id(Source(client, agent_id, at)), users
-    return None
-
-
-async def users_in(client: Client, turn: Turn) -> tuple[str, ...]:
-    """Return the users that a turn's runs name, or else those that its thread had by then."""
-    agent_id = turn.thread.agent_id
-    if turn.checkpoints:
-        with suppress(NotFoundError, TrimmedError):
-            source = Source(client, agent_id, turn.checkpoints[-1][1])
-            if users := (await labels_of_checkpoints(source, turn.checkpoints)).redacted().users:
-                return tuple(attribute_value(user.id) for user in users)
-    identity = await identify(client, agent_id, turn.said[-1].step.commit_ts) if turn.said else None
-    return identity[1] if identity else ()
-
-
-async def _history(
-    client: Client, agent: Agent, events: Sequence[ReplayEvent]
-) -> ThreadHistory | None:
-    keys = {event.commit_ts: [row.key for row in event.operations if row.key] for event in events}
-    losses = set(_losses_in(events))
-    try:
-        decoded = await decode_keys(client, agent.agent_id, keys)
-    except TrimmedError:
-        decoded, losses = {}, {*losses, Placeholder.of("trimmed")}
-    if not decoded and not (losses and _looks_like_thread(agent, events)):
-        return None
-    turns = _turns(agent, events, {ts: commit.steps for ts, commit in decoded.items()})
-    texts = [item.message.text for turn in turns for item in turn.said]
-    # An object of the application's own class is no message, and so no answer.
-    losses.update(
-        text for text in texts if isinstance(text, Placeholder) and text.reason != "unsupported"
-    )
-    # A deletion also removes the attributes that name the user.
-    writes = [
-        event for event in events if any(row.key and not row.deleted for row in event.operations)
-    ]
-    points = [event.commit_ts for event in (events[-1], *writes[-1:])]
-    identity = None
-    for at in points:
-        identity = identity or await identify(client, agent.agent_id, at)
-    lineage = await resolved(client.lineage(agent.agent_id))
-    fork = next((point for point in lineage.ancestry[:1] if point.forked_at in keys), None)
-    thread_id, users = identity or (agent.agent_id, ())
-    return ThreadHistory(agent, thread_id, users, turns, fork, lineage.forks, losses)
-
-
-def _looks_like_thread(agent: Agent, events: Sequence[ReplayEvent]) -> bool:
-    keys = {row.key for event in events for row in event.operations if row.key}
-    return any(fits_any_layout(agent.agent_id, key) for key in keys)
-
-
-def _losses_in(events: Sequence[ReplayEvent]) -> Iterator[Placeholder]:
-    """Trimmed values are not among them: most are bookkeeping, and the decoder marks the rest."""
-    for event in events:
-        if any(
-            row.erased or isinstance(row.system_change, ErasureChange) for row in event.operations
-        ):
-            yield Placeholder.of("erased")
-
-
-def _turns(
-    agent: Agent, events: Sequence[ReplayEvent], steps: dict[int, tuple[Step, ...]]
-) -> list[Turn]:
-    """Group by when the steps started: LangGraph may commit an input after the steps it starts."""
-    times = {event.commit_ts: event.committed_at for event in events}
-    unique: dict[tuple[str, str], Step] = {}
-    for step in (step for group in steps.values() for step in group):
-        # The checkpoint that applies a task's result shows the step again, and more exactly.
-        unique[step.path, step.id] = step
-
-    def start(step: Step) -> tuple[datetime, int]:
-        return step.started_at or times.get(step.commit_ts) or _NEVER, step.commit_ts
-
-    turns, turn_of, groups = [Turn(agent)], dict[tuple[str, str], Turn](), [list[Step]()]
-    for step in sorted(unique.values(), key=start):
-        if groups[-1] and _begins_turn(step):
-            turns.append(Turn(agent, turns[-1]))
-            groups.append([])
-        turn_of[step.path, step.id] = turns[-1]
-        groups[-1].append(step)
-    seen: set[tuple[bool, Message]] = set()
-    for turn, group in zip(turns, groups, strict=True):
-        # A step that runs a subgraph starts before the subgraph's steps, and ends after them.
-        for step in sorted(group, key=lambda step: (not _begins_turn(step), *_end(step))):
-            if step.removed and not (step.starts_run or step.path):
-                turn.said = [_after_edits(said, step) for said in turn.said]
-            turn.said += _said_in(step, times.get(step.commit_ts), seen)
-        if not _ends_with_answer(turn):
-            turn.said = [said._replace(may_be_shown=not said.is_input) for said in turn.said]
+    # A commit belongs to the turn of its last step. One without steps, which is bookkeeping,
+    # belongs to the same turn as the commit before it.
     turn = turns[0]
     for event in events:
-        for step in steps.get(event.commit_ts, ())[-1:]:
-            turn = turn_of[step.path, step.id]
-        _add_commit(turn, event, steps.get(event.commit_ts, ()))
+        recorded = steps_by_commit.get(event.commit_ts, ())
+        if recorded:
+            last_step = recorded[-1]
+            turn = turn_by_step[last_step.path, last_step.id]
+        _add_commit(turn, event, recorded)
     return turns
 
 
-def _add_commit(turn: Turn, event: ReplayEvent, steps: tuple[Step, ...]) -> None:
-    turn.commits.append(event.commit_ts)
-    if reads := [read for read in event.reads or () if is_outside(read)]:
-        turn.reads += reads
-        turn.reads_by_steps.append((steps, reads))
-    turn.has_unknown_reads |= has_unknown_sources(event.metadata)
-    if CALLING_THREAD in event.metadata.extra:
-        turn.mark_as_subagent()
-    listed = event.metadata.extra.get(STORE_WRITES, "").split()
-    turn.writes += [int(ts) for ts in listed if ts.isdecimal() and len(ts) < 19]
-    # Other frameworks than LangGraph commit a step's writes together with its messages.
-    keys = [row.key for row in event.operations if row.key]
-    if keys and not any(key.startswith(THREAD_KEYS) for key in keys):
-        turn.writes.append(event.commit_ts)
-    if steps:  # A checkpoint without any may be the first of the next turn.
-        turn.checkpoints += [(key, event.commit_ts) for key in keys if key.startswith(CHECKPOINTS)]
+# -- Which steps make up a turn
 
 
-def _after_edits(said: Said, step: Step) -> Said:
-    """An answer that its own run rewrote, as a guardrail does, was seen only if it was streamed."""
-    old = said.message
-    is_rewritten = any(new.id == old.id and new.text != old.text for new in step.messages)
-    if said.is_answer and old.id and is_rewritten:
-        return said._replace(is_answer=False, may_be_shown=True)
-    return said
+def _group_steps(
+    steps_by_commit: Mapping[int, tuple[Step, ...]], commit_times: Mapping[int, datetime | None]
+) -> list[list[Step]]:
+    """Return the steps of each turn."""
+    # LangGraph records a step twice: with the task's result, and with the checkpoint that applies
+    # that result. The later one is more exact, so it replaces the earlier.
+    distinct: dict[tuple[str, str], Step] = {}
+    for steps in steps_by_commit.values():
+        for step in steps:
+            distinct[step.path, step.id] = step
 
+    # The order of commits does not show where a turn begins, because LangGraph may commit an
+    # input after the first steps that it caused. The start times do.
+    def start_of(step: Step) -> tuple[datetime, int]:
+        started_at = step.started_at or commit_times.get(step.commit_ts) or _EARLIEST_TIME
+        return started_at, step.commit_ts
 
-def _ends_with_answer(turn: Turn) -> bool:
-    """If not, the application shows something else: a field of the state, or a tool's result."""
-    last = [
-        said.message
-        for said in turn.said
-        if said.message.role in ("assistant", "tool")
-        and not (said.step.path or said.is_input or said.step.name == UPDATE)
-    ][-1:]
-    return any(item.role == "assistant" and item.text and not item.tool_calls for item in last)
-
-
-def _end(step: Step) -> tuple[int, int]:
-    return step.commit_ts, -len(step.path)
+    groups = []
+    current: list[Step] = []
+    for step in sorted(distinct.values(), key=start_of):
+        if current and _begins_turn(step):
+            groups.append(current)
+            current = []
+        current.append(step)
+    groups.append(current)
+    return groups
 
 
 def _begins_turn(step: Step) -> bool:
-    """A step that replaces messages with a summary may write that in the user's name."""
-    asks = bool(step.messages) and step.messages[0].role == "user" and not step.removed
-    return not step.path and (starts_turn(step) or (asks and not step.name))
+    if step.path:
+        return False  # A subgraph's input comes from its parent, not from the user.
+    if starts_turn(step):
+        return True
+    # Sessions of other frameworks have unnamed steps and may not mark their runs, so there a
+    # user's message begins a turn. But a step that also removes messages is a summary, which may
+    # be written in the user's name. Example: a step replaces 40 messages with the single user
+    # message "Summary of the conversation: ...". The user did not write that.
+    if step.name or step.removed or not step.messages:
+        return False
+    return step.messages[0].role == "user"
 
 
-def is_outside(read: Read) -> bool:
-    """Return whether a read returned a value, other than an integration's own bookkeeping."""
-    is_own = not read.observed and fits_any_layout(read.agent_id, read.key)
-    return bool(read.version) and not is_own
+def _in_message_order(steps: list[Step]) -> list[Step]:
+    """Return the steps of a turn in the order of their messages: the input, then as they ended."""
+
+    # A step that runs a subgraph starts before the subgraph's steps, and ends after them. So
+    # within one commit, the more deeply nested step comes first.
+    def end_of(step: Step) -> tuple[int, int]:
+        return step.commit_ts, -len(step.path)
+
+    inputs = []
+    others = []
+    for step in sorted(steps, key=end_of):
+        if _begins_turn(step):
+            inputs.append(step)
+        else:
+            others.append(step)
+    return inputs + others
 
 
-def _said_in(step: Step, time: datetime | None, seen: set[tuple[bool, Message]]) -> Iterator[Said]:
-    """Yield what a step adds. `seen` has the messages of earlier steps that have an id."""
-    is_input = step.name == INPUT and not step.path
+# -- The messages of a turn
+
+
+class _MessageIdentity(NamedTuple):
+    """Recognizes a message that a later step stores again.
+
+    A subgraph's message counts once more when it reaches the main conversation, because only there
+    is it an answer.
+    """
+
+    is_in_subgraph: bool
+    message: Message
+
+
+def _add_messages(
+    turn: ThreadTurn,
+    steps: list[Step],
+    commit_times: Mapping[int, datetime | None],
+    seen: set[_MessageIdentity],
+) -> None:
+    """Fill in a turn's messages. `seen` has those of earlier turns, and gets this turn's."""
+    for step in _in_message_order(steps):
+        edits_own_run = bool(step.removed) and not step.starts_run and not step.path
+        if edits_own_run:
+            _withdraw_rewritten_answers(turn, step)
+        committed_at = commit_times.get(step.commit_ts)
+        turn.messages.extend(_new_messages(step, committed_at, seen))
+        turn.messages.extend(_other_content(step, committed_at))
+
+    # An application shows its user something in every turn. If that is not a final message of the
+    # assistant, it may be anything that the turn produced. Example: a graph ends by setting
+    # state["reply"], or with the result of a tool that returns directly.
+    if not _ends_with_answer(turn):
+        for item in turn.messages:
+            item.may_be_shown = not item.is_input
+
+
+def _new_messages(
+    step: Step, committed_at: datetime | None, seen: set[_MessageIdentity]
+) -> list[TurnMessage]:
+    """Return the messages that a step adds, without those that it only stores again."""
+    is_input_step = _is_callers_input(step)
+    # An operator's later edit of an answer reaches the user only if the chat is loaded again.
+    is_edit_from_outside = step.name == UPDATE and bool(step.removed)
+    added = []
     for message in step.messages:
-        identity = bool(step.path), replace(message, tool_calls=(), images=())
+        identity = _MessageIdentity(
+            is_in_subgraph=bool(step.path), message=replace(message, tool_calls=(), images=())
+        )
+        # Without an id, an equal message may really have been said twice.
         if message.id and identity in seen:
             continue
         seen.add(identity)
-        is_reply = message.role == "assistant" and not (step.path or is_input)
-        is_edit = step.name == UPDATE and bool(step.removed)
-        is_given = is_input or (message.role == "user" and _begins_turn(step))
-        yield Said(message, step, time, is_given, is_reply and not is_edit, is_reply and is_edit)
-    role: Role = "user" if is_input else "unknown"
+
+        item = TurnMessage(message, step, committed_at)
+        if is_input_step or (message.role == "user" and _begins_turn(step)):
+            item.is_input = True
+        elif message.role == "assistant" and not step.path:
+            if is_edit_from_outside:
+                item.may_be_shown = True
+            else:
+                item.is_answer = True
+        added.append(item)
+    return added
+
+
+def _other_content(step: Step, committed_at: datetime | None) -> list[TurnMessage]:
+    """Return a step's changes of other state, its interrupts and the replies to them."""
+    is_input_step = _is_callers_input(step)
+    role: Role = "user" if is_input_step else "unknown"
+    content = []
     for name, value in step.updates.items():
+        # A placeholder is a string, and must stay one so that the loss is noticed.
         text = value if isinstance(value, str) else text_of(value)
-        yield Said(Message(role, text, name=name), step, time, is_input, is_answer=False)
+        message = Message(role, text, name=name)
+        content.append(TurnMessage(message, step, committed_at, is_input=is_input_step))
     for interrupt in step.interrupts:
-        # An approval repeats a tool call, and is usually for an operator.
+        # A request to approve a tool call is usually for an operator. Any other interrupt, such as
+        # "Shall I refund 1000 dollars?", may be a question to the user.
+        is_approval_request = bool(interrupt.tool_calls)
         message = Message("unknown", text_of(interrupt.value), name="interrupt")
-        yield Said(message, step, time, False, False, may_be_shown=not interrupt.tool_calls)
-    for answer in step.answers:
-        yield Said(Message("user", text_of(answer)), step, time, is_input=True, is_answer=False)
+        content.append(
+            TurnMessage(message, step, committed_at, may_be_shown=not is_approval_request)
+        )
+    for reply in step.answers:
+        message = Message("user", text_of(reply))
+        content.append(TurnMessage(message, step, committed_at, is_input=True))
+    return content
+
+
+def _is_callers_input(step: Step) -> bool:
+    return step.name == INPUT and not step.path
+
+
+def _withdraw_rewritten_answers(turn: ThreadTurn, step: Step) -> None:
+    """Stop counting the answers that a later step of the same run rewrites.
+
+    The caller of a run gets only the final text, so the user saw the first one only if it was
+    streamed. For example, the model says "Up to 1000 dollars", and a guardrail replaces that
+    message with "Please ask our staff". Whether the user was told the amount is unknown.
+    """
+    for item in turn.messages:
+        if not item.is_answer or not item.message.id:
+            continue
+        for new in step.messages:
+            if new.id == item.message.id and new.text != item.message.text:
+                item.is_answer = False
+                item.may_be_shown = True
+
+
+def _ends_with_answer(turn: ThreadTurn) -> bool:
+    """Return whether the last thing that a model or tool produced is a text for the user."""
+    for item in reversed(turn.messages):
+        is_from_main_run = not item.step.path and not item.is_input and item.step.name != UPDATE
+        if not is_from_main_run:
+            continue
+        if item.message.role == "tool":
+            return False
+        if item.message.role == "assistant":
+            return bool(item.message.text) and not item.message.tool_calls
+    return False
+
+
+# -- The reads and writes of a turn
+
+
+def _add_commit(turn: ThreadTurn, event: ReplayEvent, steps: tuple[Step, ...]) -> None:
+    turn.commits.append(event.commit_ts)
+    reads = application_reads(event)
+    if reads:
+        turn.reads.extend(reads)
+        turn.reads_by_commit.append(CommitReads(steps=steps, reads=reads))
+    if has_unknown_sources(event.metadata):
+        turn.has_unknown_reads = True
+    if CALLING_THREAD in event.metadata.extra:
+        turn.mark_as_subagent()
+
+    # A LangGraph step writes to the store in separate commits, and lists them in its metadata.
+    for number in event.metadata.extra.get(STORE_WRITES, "").split():
+        if number.isdecimal() and len(number) <= _COMMIT_TS_DIGITS_MAX:
+            turn.write_commits.append(int(number))
+    # Other frameworks commit a step's writes together with its messages.
+    keys = [operation.key for operation in event.operations if operation.key]
+    is_langgraph_commit = any(key.startswith(THREAD_KEYS) for key in keys)
+    if keys and not is_langgraph_commit:
+        turn.write_commits.append(event.commit_ts)
+
+    # A checkpoint without steps may be the first of the next turn, and name that turn's user.
+    if steps:
+        for key in keys:
+            if key.startswith(CHECKPOINTS):
+                turn.checkpoints.append(CheckpointVersion(key, event.commit_ts))

@@ -1,10 +1,10 @@
-"""Reads the versions of memories that commits read or wrote."""
+"""Reads commits, and the versions of memories that they read or wrote."""
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Any, Final
 
+from statehouse.conversations.attribution import Key
 from statehouse.conversations.clients import Client, each
 from statehouse.conversations.decoders import fits_any_layout
 from statehouse.conversations.model import CALLING_THREAD, Placeholder
@@ -15,76 +15,134 @@ from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance.model import MemoryVersion
 
-THREAD_NAMES: Final = ("thread_id", CALLING_THREAD)
+THREAD_FIELDS: Final = ("thread_id", CALLING_THREAD)
 """In a store write's `extra` metadata: its thread, and the one that called that as a subagent."""
 
 _SEARCHED_CHARS_MAX: Final = 200
 """Keeps a thread's id below the size limit of a searched text."""
 
 
-async def values_of(client: Client, reads: Iterable[Read]) -> list[MemoryVersion]:
-    """Return the distinct versions that were read, except those that the caller may not read."""
-    by_agent = defaultdict[tuple[str, str], dict[tuple[str, int], Read]](dict)
+def address_of(version: Read | MemoryVersion) -> Key:
+    """Return the key that a version belongs to."""
+    return Key(version.namespace, version.agent_id, version.key)
+
+
+async def read_values(client: Client, reads: Iterable[Read]) -> list[MemoryVersion]:
+    """Return the distinct versions with their values, except those that the caller may not read."""
+    by_agent: dict[tuple[str, str], dict[tuple[str, int], Read]] = {}
     for read in reads:
-        by_agent[read.namespace, read.agent_id].setdefault((read.key, read.version), read)
+        distinct = by_agent.setdefault((read.namespace, read.agent_id), {})
+        distinct.setdefault((read.key, read.version), read)
+
     versions = []
-    for (namespace, agent_id), group in by_agent.items():
+    for (namespace, agent_id), distinct in by_agent.items():
         source = Source(client.with_options(namespace=namespace), agent_id, 0)
-        kept = [read for read in group.values() if read.commit_ts]
-        versions += [
-            _version(read, Placeholder.of("trimmed"))
-            for read in group.values()
-            if not read.commit_ts
-        ]
-        with suppress(NotFoundError, PermissionDeniedError):
-            rows = await source.versions([source.key(read.key, read.commit_ts) for read in kept])
-            versions += [
-                _version(read, row if isinstance(row, Placeholder) else row.value)
-                for read, row in zip(kept, rows, strict=True)
-            ]
+        versions.extend(await _read_agent_values(source, distinct.values()))
     return versions
 
 
-async def event_at(client: Client, commit_ts: int, agent_id: str = "") -> ReplayEvent | None:
-    """Return a commit of the client's namespace with its reads and without values, if it can.
+async def _read_agent_values(source: Source, reads: Iterable[Read]) -> list[MemoryVersion]:
+    versions = []
+    retained = []
+    for read in reads:
+        if read.commit_ts:
+            retained.append(read)
+        else:  # The node reports no commit for a version that retention has removed.
+            versions.append(_with_value(read, Placeholder.of("trimmed")))
+    try:
+        results = await source.versions([source.key(read.key, read.commit_ts) for read in retained])
+    except (NotFoundError, PermissionDeniedError):
+        return versions
+    for read, result in zip(retained, results, strict=True):
+        value = result if isinstance(result, Placeholder) else result.value
+        versions.append(_with_value(read, value))
+    return versions
 
-    A caller who may not read the whole namespace gets the part that wrote `agent_id`.
+
+def _with_value(read: Read, value: Any) -> MemoryVersion:
+    return MemoryVersion(
+        namespace=read.namespace,
+        agent_id=read.agent_id,
+        key=read.key,
+        name=layout.memory_name(read.agent_id, read.key),
+        version=read.version,
+        commit_ts=read.commit_ts,
+        value=value,
+    )
+
+
+async def event_at(client: Client, commit_ts: int, agent_id: str = "") -> ReplayEvent | None:
+    """Return a commit of the client's namespace with its reads and without values.
+
+    A caller who may not read the whole namespace gets the part that wrote `agent_id`. The result
+    is None if the commit cannot be read.
     """
-    for scope in dict.fromkeys(("", agent_id)):
-        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            events = client.replay(scope, commit_ts, commit_ts, with_reads=True, preview_bytes=0)
-            return next(iter([event async for event in each(events)]), None)
+    scopes = [""]  # The whole namespace.
+    if agent_id:
+        scopes.append(agent_id)
+    for scope in scopes:
+        try:
+            replay = client.replay(scope, commit_ts, commit_ts, with_reads=True, preview_bytes=0)
+            events = [event async for event in each(replay)]
+        except (NotFoundError, PermissionDeniedError, TrimmedError):
+            continue
+        return events[0] if events else None
     return None
 
 
-def written_in(event: ReplayEvent) -> list[Read]:
-    """Return the versions of memories and other application keys that a commit wrote."""
-    return [
-        Read(row.namespace, row.agent_id, row.key, row.version, event.commit_ts)
-        for row in event.operations
-        if row.key
-        and row.action != "attach"
-        and (layout.is_memory(row.agent_id, row.key) or not fits_any_layout(row.agent_id, row.key))
-    ]
+def application_reads(event: ReplayEvent) -> list[Read]:
+    """Return the values that a commit read, without an integration's reads of its own keys."""
+    reads = []
+    for read in event.reads or ():
+        key_existed = read.version != 0
+        is_bookkeeping = not read.observed and fits_any_layout(read.agent_id, read.key)
+        if key_existed and not is_bookkeeping:
+            reads.append(read)
+    return reads
 
 
-async def store_writes(client: Client, threads: Sequence[str]) -> list[ReplayEvent]:
-    """Return the store's commits that may name one of the threads, as background work does."""
-    found: dict[int, str] = {}
+def versions_written_by(event: ReplayEvent) -> list[Read]:
+    """Return the versions of memories and other application keys that a commit wrote.
+
+    They have the type `Read`, which names a version without its value.
+    """
+    versions = []
+    for operation in event.operations:
+        if not operation.key or operation.action == "attach":
+            continue
+        is_memory = layout.is_memory(operation.agent_id, operation.key)
+        if is_memory or not fits_any_layout(operation.agent_id, operation.key):
+            version = Read(
+                namespace=operation.namespace,
+                agent_id=operation.agent_id,
+                key=operation.key,
+                version=operation.version,
+                commit_ts=event.commit_ts,
+            )
+            versions.append(version)
+    return versions
+
+
+async def store_commits_naming(client: Client, threads: Sequence[str]) -> list[ReplayEvent]:
+    """Return the store's commits whose metadata may name one of the threads, oldest first.
+
+    This finds background work, which its turn does not list. The node searches metadata as text,
+    so the caller must check which thread a commit really names.
+    """
+    agent_by_commit: dict[int, str] = {}
     for start in range(0, len(threads), SEARCH_TEXTS_MAX):
-        group = threads[start : start + SEARCH_TEXTS_MAX]
-        texts = [f"thread_id={name};"[:_SEARCHED_CHARS_MAX] for name in group]
+        batch = threads[start : start + SEARCH_TEXTS_MAX]
+        texts = [f"thread_id={name};"[:_SEARCHED_CHARS_MAX] for name in batch]
         search = client.find_text(texts, history=True, prefix=layout.AGENTS)
         async with aclosing(each(search)) as pages:
             async for page in pages:
-                found |= {
-                    row.commit_ts: row.agent_id for row in page.matches if row.place == "commit"
-                }
-    return [event for names in sorted(found.items()) if (event := await event_at(client, *names))]
+                for match in page.matches:
+                    if match.place == "commit":
+                        agent_by_commit[match.commit_ts] = match.agent_id
 
-
-def _version(read: Read, value: Any) -> MemoryVersion:
-    name = layout.memory_name(read.agent_id, read.key)
-    return MemoryVersion(
-        read.namespace, read.agent_id, read.key, name, read.version, read.commit_ts, value
-    )
+    events = []
+    for commit_ts, agent_id in sorted(agent_by_commit.items()):
+        event = await event_at(client, commit_ts, agent_id)
+        if event is not None:
+            events.append(event)
+    return events

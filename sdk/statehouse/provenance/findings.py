@@ -1,0 +1,194 @@
+"""Turns the versions and turns that a trace reached into its lists of copies and threads."""
+
+from collections.abc import Hashable
+
+from statehouse.provenance.model import AffectedThread, Answer, Copy, Exposure
+from statehouse.provenance.sources import Sources
+from statehouse.provenance.spread import SpreadSearch
+from statehouse.provenance.thread_cache import WriteContext
+from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance.turns import ThreadHistory, ThreadTurn, TurnMessage
+
+
+class Findings:
+    """Describes what a finished search found.
+
+    Args:
+        cache: What the trace has read.
+        spread: The search from the origins forward.
+        origin_turns: The turns that contain an origin.
+    """
+
+    def __init__(
+        self, cache: TraceCache, spread: SpreadSearch, origin_turns: set[ThreadTurn]
+    ) -> None:
+        self._cache = cache
+        self._spread = spread
+        self._origin_turns = origin_turns
+        self._uncertain: set[MatchingVersion | ThreadHistory] = set()
+        self._reached_by_thread: dict[ThreadHistory, list[ThreadTurn]] = {}
+        for turn in spread.reached:
+            history = cache.threads.history_of(turn)
+            self._reached_by_thread.setdefault(history, []).append(turn)
+
+    async def mark_uncertain(self, sources: Sources, start: ThreadTurn | MatchingVersion) -> None:
+        """Note the versions and threads in which the same words may be an honest fact.
+
+        Only the start of the trace is known to be wrong. Something else is certainly the same fact
+        if the start has a single source, and it has no other. For example, Bob writes "I paid
+        1000 dollars", and his turn also reads the wrong limit. The note that it then stores has two
+        possible sources, so a repair must not change it without asking.
+        """
+        after_last_commit = self._cache.end_ts + 1
+        if isinstance(start, ThreadTurn):
+            wrong_sources = await sources.of_turn(start, after_last_commit)
+        else:
+            wrong_sources = sources.of_versions([start])
+
+        for version in self._spread.linked:
+            if not _is_same_fact(sources.of_versions([version]), wrong_sources):
+                self._uncertain.add(version)
+        for history in self._reached_by_thread:
+            own_sources = await sources.of_turn(history.turns[-1], after_last_commit)
+            if not _is_same_fact(own_sources, wrong_sources):
+                self._uncertain.add(history)
+
+    async def copies(self) -> tuple[tuple[Copy, ...], tuple[Copy, ...]]:
+        """Return the linked versions and the other matching versions, each oldest first."""
+        linked: dict[MatchingVersion, Copy] = {}
+        unlinked: list[Copy] = []
+        # The order matters: a copy's hops are computed from those of earlier copies.
+        for version in sorted(self._cache.matches, key=lambda item: (item.commit_ts, item.address)):
+            if version in self._spread.linked:
+                linked[version] = await self._linked_copy(version, linked)
+            else:
+                unlinked.append(_copy_of(version, hops=None, is_uncertain=True))
+                self._cache.gaps.add("unrecorded", version.name)
+        return tuple(linked.values()), tuple(unlinked)
+
+    async def _linked_copy(
+        self, version: MatchingVersion, earlier: dict[MatchingVersion, Copy]
+    ) -> Copy:
+        write = await self._cache.write_of(version)
+        sources = []
+        for candidate in self._versions_seen_by_writer(version, write):
+            if candidate in earlier:
+                sources.append(earlier[candidate])
+
+        # The hops are the length of the shortest path from an origin.
+        hops = 1
+        if sources and self._origin_turns.isdisjoint(write.turns):
+            hops += min(source.hops or 0 for source in sources)
+        return _copy_of(
+            version,
+            hops=hops,
+            is_uncertain=version in self._uncertain,
+            writer=write.own_turn,
+            sources=tuple(sorted({source.commit_ts for source in sources})),
+        )
+
+    def _versions_seen_by_writer(
+        self, version: MatchingVersion, write: WriteContext
+    ) -> set[MatchingVersion]:
+        """Return the matching versions that a write replaced, or that its writer had read."""
+        reads = list(write.reads)
+        for turn in write.turns:
+            for earlier_turn in turn.with_earlier_turns():
+                reads.extend(earlier_turn.reads)
+        seen = set()
+        if version.previous is not None:
+            seen.add(version.previous)
+        for read in reads:
+            match = self._cache.known_match(read)
+            if match is not None:
+                seen.add(match)
+        return seen
+
+    async def threads(self) -> tuple[AffectedThread, ...]:
+        """Return the threads that were reached, with those that were told first."""
+        threads = []
+        for history, turns in self._reached_by_thread.items():
+            threads.append(await self._affected_thread(history, turns))
+        threads.sort(key=lambda thread: (thread.exposure != "told", thread.agent_id))
+        return tuple(threads)
+
+    async def _affected_thread(
+        self, history: ThreadHistory, turns: list[ThreadTurn]
+    ) -> AffectedThread:
+        answers = []
+        may_have_been_shown = False
+        versions_read: set[int] = set()
+        for turn in turns:
+            versions_read.update(self._spread.versions_read.get(turn, ()))
+            for mention in self._cache.mentions(turn):
+                # What a fork inherited was said in its parent, and is counted there.
+                if history.fork is not None and mention.commit_ts <= history.fork.forked_at:
+                    continue
+                # A mention may have the text only in its reasoning or its tool calls.
+                if mention.is_answer and self._cache.has_text(mention.message.text):
+                    answers.append(await self._answer(turn, mention))
+                if mention.may_be_shown:
+                    may_have_been_shown = True
+        for loss in history.losses:
+            self._cache.gaps.add_loss(loss, history.agent.agent_id)
+
+        exposure: Exposure = "read"
+        if answers:
+            exposure = "told"
+        elif may_have_been_shown or history.losses:
+            exposure = "unknown"
+        return AffectedThread(
+            namespace=history.agent.namespace,
+            agent_id=history.agent.agent_id,
+            thread_id=history.thread_id,
+            users=history.users,
+            exposure=exposure,
+            answers=tuple(sorted(answers, key=lambda answer: answer.commit_ts)),
+            read=tuple(sorted(versions_read)),
+            is_origin=not self._origin_turns.isdisjoint(turns),
+            is_uncertain=history in self._uncertain,
+        )
+
+    async def _answer(self, turn: ThreadTurn, mention: TurnMessage) -> Answer:
+        users = await self._cache.threads.users_of(turn)
+        return Answer(
+            text=mention.message.text,
+            commit_ts=mention.commit_ts,
+            committed_at=mention.committed_at,
+            user=users[0] if len(users) == 1 else "",
+        )
+
+
+def _is_same_fact(own_sources: set[Hashable], wrong_sources: set[Hashable]) -> bool:
+    if len(wrong_sources) > 1:
+        return False  # History does not say which of them is the wrong one.
+    return own_sources.issubset(wrong_sources)
+
+
+def _copy_of(
+    version: MatchingVersion,
+    *,
+    hops: int | None,
+    is_uncertain: bool,
+    writer: ThreadTurn | None = None,
+    sources: tuple[int, ...] = (),
+) -> Copy:
+    if writer is not None:
+        thread = writer.thread.agent_id
+    else:
+        thread = version.stored.metadata.extra.get("thread_id", "")
+    return Copy(
+        namespace=version.address.namespace,
+        agent_id=version.address.agent_id,
+        key=version.address.key,
+        name=version.name,
+        version=version.stored.version,
+        commit_ts=version.commit_ts,
+        value=version.stored.value,
+        committed_at=version.stored.committed_at,
+        is_current=version.is_current,
+        thread=thread,
+        hops=hops,
+        sources=sources,
+        is_uncertain=is_uncertain,
+    )

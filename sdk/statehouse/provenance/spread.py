@@ -1,0 +1,180 @@
+"""Follows a text forward, from its origins to every version and turn that it reached.
+
+The search keeps a queue of versions and a queue of turns, and each feeds the other:
+
+* A matching version leads to the turns that read it, and to the versions that replaced it and
+  kept the text.
+* A turn leads to the later turns of its thread, which see its messages, to the forks that
+  inherited it, and to the matching versions that all of these wrote.
+
+A version that the search arrives at is *linked*, and a turn is *reached*.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from statehouse.conversations.attribution import CORRECTION
+from statehouse.conversations.causes import has_unknown_sources
+from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.models.events import Read, ReplayEvent
+from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance.turns import Agent, ThreadTurn
+from statehouse.provenance.versions import event_at, versions_written_by
+
+
+class _PendingTurn(NamedTuple):
+    turn: ThreadTurn
+    has_text_from: int
+    """The commit from which it may have the text. A fork from before that commit does not."""
+
+
+class SpreadSearch:
+    """Finds the versions and turns that recorded reads lead to.
+
+    Attributes:
+        linked: The matching versions that it arrived at.
+        reached: The turns that it arrived at, in the order found.
+        versions_read: For each turn, the commit_ts of the linked versions that it read, or that
+            work which it left running in the background read.
+    """
+
+    def __init__(self, cache: TraceCache) -> None:
+        self._cache = cache
+        self.linked: set[MatchingVersion] = set()
+        self.reached: dict[ThreadTurn, None] = {}
+        self.versions_read: dict[ThreadTurn, set[int]] = {}
+        self._pending_versions: deque[MatchingVersion] = deque()
+        self._pending_turns: deque[_PendingTurn] = deque()
+        self._examined_commits: set[int] = set()
+        self._examined_for_forks: set[tuple[Agent, int]] = set()
+
+    def add_turn(self, turn: ThreadTurn, *, has_text_from: int) -> None:
+        """Queue a turn that may have the text from the given commit_ts on."""
+        self._pending_turns.append(_PendingTurn(turn, has_text_from))
+
+    def add_versions(self, versions: Iterable[MatchingVersion]) -> None:
+        """Link versions, and queue those that were not linked yet."""
+        for version in versions:
+            if version not in self.linked:
+                self.linked.add(version)
+                self._pending_versions.append(version)
+
+    async def run(self) -> None:
+        """Work off both queues."""
+        while self._pending_turns or self._pending_versions:
+            if self._pending_turns:
+                pending = self._pending_turns.popleft()
+                await self._queue_forks(pending.turn, pending.has_text_from)
+                await self._visit_turn(pending.turn)
+            else:
+                await self._visit_version(self._pending_versions.popleft())
+
+    async def _visit_version(self, version: MatchingVersion) -> None:
+        self.add_versions(self._cache.successors_of(version))
+        if has_unknown_sources(version.stored.metadata):
+            self._cache.gaps.add("unrecorded", version.name)
+
+        # A subagent and its caller pass the text to each other in messages, so no recorded read
+        # leads from one to the other. If a subagent wrote the version, both have been reached.
+        write = await self._cache.write_of(version)
+        was_written_by_subagent = len(write.turns) > 1
+        if was_written_by_subagent:
+            for turn in write.turns:
+                self.add_turn(turn, has_text_from=version.commit_ts)
+
+        for reader in await self._cache.readers_of(version):
+            if not _can_pass_text_on(reader):
+                continue
+            written = versions_written_by(reader)
+            self.add_versions(await self._cache.matching_among(written))
+            for turn in await self._turns_that_made(reader, written):
+                self.versions_read.setdefault(turn, set()).add(version.commit_ts)
+                self.add_turn(turn, has_text_from=reader.commit_ts)
+
+    async def _turns_that_made(self, commit: ReplayEvent, written: list[Read]) -> list[ThreadTurn]:
+        """Return the turns that made a commit, given the memories and other keys that it wrote."""
+        # A step's commit writes its thread's own keys, so the threads are among the agents in
+        # which it changed anything else than a memory or a key of the application.
+        candidates: list[Agent] = []
+        for operation in commit.operations:
+            if layout.is_memory(operation.agent_id, operation.key):
+                continue
+            version = Read(
+                namespace=operation.namespace,
+                agent_id=operation.agent_id,
+                key=operation.key,
+                version=operation.version,
+                commit_ts=commit.commit_ts,
+            )
+            agent = Agent(operation.namespace, operation.agent_id)
+            if version not in written and agent not in candidates:
+                candidates.append(agent)
+
+        turns = []
+        for agent in candidates:
+            turn = await self._cache.threads.turn_at(agent, commit.commit_ts)
+            if turn is not None:
+                turns.append(turn)
+        if written and not turns:
+            # Background work writes only to the store, and names its thread in the metadata.
+            write = await self._cache.threads.write_of(written[0], commit.metadata)
+            return list(write.turns)
+        return turns
+
+    async def _queue_forks(self, turn: ThreadTurn, has_text_from: int) -> None:
+        """Queue the same turn in each fork that was made after the thread got the text."""
+        if (turn.thread, has_text_from) in self._examined_for_forks:
+            return
+        self._examined_for_forks.add((turn.thread, has_text_from))
+        first_commit = min(turn.commits, default=0)
+        for fork in self._cache.threads.history_of(turn).forks:
+            if fork.commit_ts < has_text_from:
+                continue
+            agent = Agent(turn.thread.namespace, fork.agent_id)
+            inherited = await self._cache.threads.turn_at(agent, first_commit)
+            if inherited is not None:
+                self.add_turn(inherited, has_text_from=has_text_from)
+
+    async def _visit_turn(self, first: ThreadTurn) -> None:
+        """Reach a turn and the later ones of its thread, and link what they wrote."""
+        if first in self.reached:
+            return
+        all_turns = self._cache.threads.history_of(first).turns
+        for turn in all_turns[all_turns.index(first) :]:
+            if turn not in self.reached:
+                self.reached[turn] = None
+                await self._link_listed_writes(turn)
+        await self._link_background_writes(first.thread)
+
+    async def _link_listed_writes(self, turn: ThreadTurn) -> None:
+        client = self._cache.client(turn.thread.namespace)
+        for commit_ts in turn.write_commits:
+            if commit_ts in self._examined_commits:
+                continue
+            self._examined_commits.add(commit_ts)
+            event = await event_at(client, commit_ts)
+            if event is not None:
+                self.add_versions(await self._cache.matching_among(versions_written_by(event)))
+
+    async def _link_background_writes(self, thread: Agent) -> None:
+        """Link the writes that name the thread, which a turn cannot list if it had ended."""
+        for version in self._cache.versions_naming(thread):
+            if version in self.linked:
+                continue
+            write = await self._cache.write_of(version)
+            was_written_by_a_reached_turn = any(turn in self.reached for turn in write.turns)
+            if was_written_by_a_reached_turn:
+                self.add_versions([version])
+
+
+def _can_pass_text_on(reader: ReplayEvent) -> bool:
+    """Return whether a commit that read the text may have copied it or shown it to someone.
+
+    Two kinds of commit read a memory only to maintain it, and would otherwise be listed as its
+    readers. For example, the store reads faq/limit to attach its vectors, and a repair reads it to
+    replace the wrong amount.
+    """
+    only_attaches_vectors = all(operation.action == "attach" for operation in reader.operations)
+    is_correction = CORRECTION in reader.metadata.extra
+    return not only_attaches_vectors and not is_correction
