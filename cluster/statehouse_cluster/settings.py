@@ -137,6 +137,8 @@ class ClusterSettings:
     """Whether to wait to be added to an existing cluster instead of bootstrapping one."""
     level: int = LEVEL_MIN
     """The highest feature level that this release supports. The state machine defines levels."""
+    required_level: int = LEVEL_MIN
+    """The feature level that every member must support. No command is appended at a lower one."""
     certificates: Certificates | None = None
     """Credentials for mutual TLS between nodes; None for plaintext connections."""
     timing: Timing = field(default_factory=Timing)

@@ -301,6 +301,7 @@ def _assemble(
         bounds=settings.bounds,
         randomness=randomness,
         level=settings.level,
+        required_level=settings.required_level,
     )
     admission.raft, admission.snapshots = raft, snapshots
     components = Components(

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from statehouse._async.labels import AsyncLabels
     from statehouse._async.leases import AsyncLease, AsyncLeases
     from statehouse._async.ownership import AsyncOwnerships
-    from statehouse._async.queue import AsyncQueue, AsyncTask
     from statehouse._async.retention import AsyncRetention
     from statehouse._async.subscription import AsyncSubscription
     from statehouse._async.transaction import AsyncTransaction
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from statehouse._sync.labels import Labels
     from statehouse._sync.leases import Lease, Leases
     from statehouse._sync.ownership import Ownerships
-    from statehouse._sync.queue import Queue, Task
     from statehouse._sync.retention import Retention
     from statehouse._sync.subscription import Subscription
     from statehouse._sync.transaction import Transaction
@@ -139,7 +137,6 @@ if TYPE_CHECKING:
     from statehouse.models.leases import LeaseHolder, LeaseToken
     from statehouse.models.merge import Merge, MergedKey
     from statehouse.models.ownership import Ownership
-    from statehouse.models.queue import DeadLetter
     from statehouse.models.retention import (
         ErasureStatus,
         RemainingCopy,
@@ -173,11 +170,9 @@ __all__ = [
     "AsyncLease",
     "AsyncLeases",
     "AsyncOwnerships",
-    "AsyncQueue",
     "AsyncRetention",
     "AsyncStatehouse",
     "AsyncSubscription",
-    "AsyncTask",
     "AsyncTransaction",
     "Attached",
     "Auth",
@@ -191,7 +186,6 @@ __all__ = [
     "CursorMovedError",
     "Cursors",
     "DataDirectoryError",
-    "DeadLetter",
     "DeadlineExceededError",
     "Diff",
     "Effect",
@@ -263,7 +257,6 @@ __all__ = [
     "Progress",
     "Proof",
     "ProtocolError",
-    "Queue",
     "Quota",
     "Read",
     "ReadOptions",
@@ -288,7 +281,6 @@ __all__ = [
     "StatehouseError",
     "StorageFullError",
     "Subscription",
-    "Task",
     "TextMatch",
     "TextMatches",
     "TooLargeError",
@@ -333,7 +325,6 @@ if not TYPE_CHECKING:
         "models.diff",
         "models.effects",
         "models.merge",
-        "models.queue",
         "models.retention",
         "models.ownership",
         "models.events",
@@ -352,7 +343,6 @@ if not TYPE_CHECKING:
         "_sync.retention",
         "_sync.activity",
         "_sync.integrity",
-        "_sync.queue",
         "_sync.subscription",
         "_sync.transaction",
         "_async.auth",
@@ -366,7 +356,6 @@ if not TYPE_CHECKING:
         "_async.retention",
         "_async.activity",
         "_async.integrity",
-        "_async.queue",
         "_async.subscription",
         "_async.transaction",
     )

@@ -20,7 +20,6 @@ _PROVISIONAL_FEATURES = {
     "merges": "Statehouse.merge Merge MergeConflict MergeConflictError MergedKey "
     "UnrelatedAgentsError",
     "ownerships": "Statehouse.ownerships Transaction.own Ownership Ownerships",
-    "queues": "DeadLetter Queue Task",
     "search": "Statehouse.backfill_embeddings Statehouse.find_text Statehouse.search "
     "Transaction.search ChatStep.search Backfill "
     "Embedded Embedder Embedding EmbeddingError SearchHit TextMatch TextMatches Unsearchable",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from statehouse import AsyncStatehouse, LeaseHeldError, LeaseLostError, Queue, Statehouse
+from statehouse import AsyncStatehouse, LeaseHeldError, LeaseLostError, Statehouse
 from tests.helpers.embedded import is_open, node_pid, run
 from tests.helpers.waiting import eventually
 
@@ -87,18 +87,18 @@ def test_close_warns_of_an_erasure_that_cannot_finish_and_the_next_one_does(dire
 
 def test_time_while_closed_counts_against_leases(directory, shift_clock):
     code = """
-        assert Queue(client, "jobs", ttl=600).claim()
+        client.lease("billing", "mailer", ttl=600).acquire()
         client.lease("billing", "printer", ttl=3600).acquire()
         os._exit(0)
         """
     with Statehouse(directory) as client:
-        Queue(client, "jobs").put("send the invoice")
+        client.health()
         run(directory, code)
 
     shift_clock(601)
     with Statehouse(directory) as client:
-        task = Queue(client, "jobs").claim()
-        assert (task.value, task.attempt) == ("send the invoice", 2)
+        with client.lease("billing", "mailer", timeout=0):
+            pass
         with pytest.raises(LeaseHeldError):
             client.lease("billing", "printer", timeout=0).acquire()
 

@@ -163,6 +163,22 @@ def run_inline(work: Callable[[], None]) -> None:
     work()
 
 
+class DryRunFiles(RealFiles):
+    """Discards all changes, so that opening a journal cleans nothing up."""
+
+    def create(self, path: Path) -> int:
+        return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+
+    def sync(self, handle: int) -> None:
+        pass
+
+    def rename(self, source: Path, target: Path) -> None:
+        pass
+
+    def unlink(self, path: Path) -> None:
+        pass
+
+
 def read_file(files: Files, path: Path) -> bytes:
     """Return the content of a file. Raises FileNotFoundError if it does not exist."""
     handle = files.open(path)

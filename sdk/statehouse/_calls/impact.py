@@ -9,7 +9,7 @@ from statehouse_proto.v2 import state_pb2
 from statehouse._calls import history
 from statehouse._session.session import Session
 from statehouse._wire import decode, requests
-from statehouse.errors import InvalidRequestError, NotFoundError, UpgradeNeededError
+from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.events import ReplayEvent
 from statehouse.models.impact import Impact
 
@@ -37,8 +37,6 @@ async def page(
         responses: list[wire.ImpactResponse] = await session.collect(request)
         readers += [_reader(event) for response in responses for event in response.events]
         last = responses[-1]
-        if last.also_count != len(request.also):
-            raise UpgradeNeededError("this node finds the readers of only one key; upgrade it")
         # Stop at the first response's head, so that concurrent commits cannot prolong the scan.
         request.after, trimmed, end = last.through, trimmed or last.trimmed, end or last.served_at
         if progress is not None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from statehouse_cluster import recovery
-from statehouse_cluster.disk.files import RealFiles
+from statehouse_cluster.disk.files import DryRunFiles
 from statehouse_cluster.disk.identity import IDENTITY_FILE, LOCK_FILE, DataDirectory, Identity
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.segment import parse_segment_name
@@ -28,25 +28,9 @@ _CLOSED_FILE: Final = f"{local_socket.SUBDIRECTORY}/closed"
 """The fingerprint of the files when they were last closed. It only saves time."""
 
 
-class _DryRunFiles(RealFiles):
-    """Discards all changes, so that opening a journal cleans nothing up."""
-
-    def create(self, path: Path) -> int:
-        return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
-
-    def sync(self, handle: int) -> None:
-        pass
-
-    def rename(self, source: Path, target: Path) -> None:
-        pass
-
-    def unlink(self, path: Path) -> None:
-        pass
-
-
 def check_not_mixed(directory: DataDirectory, identity: Identity) -> None:
     """Raise DivergedError, JournalCorruptError or StoreOpenError unless the files fit together."""
-    path, files = directory.path, _DryRunFiles()
+    path, files = directory.path, DryRunFiles()
     with suppress(FileNotFoundError):
         if (path / _CLOSED_FILE).read_bytes() == _fingerprint(path):
             return

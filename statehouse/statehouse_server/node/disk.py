@@ -23,6 +23,7 @@ from statehouse_server.core.model import (
     Submission,
     UploadPart,
 )
+from statehouse_server.node import old_data
 from statehouse_server.node.monitoring.counters import Histogram
 from statehouse_server.storage.files.directory import TemporaryDirectory
 from statehouse_server.storage.state_store import StateStore
@@ -77,6 +78,7 @@ class NodeFiles:
         _restrict_permissions(directory.path)
         try:
             self.directory.identify(name)
+            old_data.check_directory(self.directory)
             self.reserve_bytes = reserve_bytes or reserve_bytes_of(directory.path)
             self.store = StateStore(
                 self.directory.state, now_us=now_us, reserve_bytes=self.reserve_bytes

@@ -63,6 +63,17 @@ def test_level_rises_only_when_all_members_support_it(cluster: Cluster) -> None:
     assert cluster.leader().machine.levels[-1] == NEW
 
 
+def test_required_level_is_reached_without_an_absent_member(cluster: Cluster) -> None:
+    for name in cluster.nodes.copy():
+        cluster.kill(name)
+    for name in ("n1", "n2"):
+        cluster.nodes[name] = Node(
+            cluster.directory, name, cluster.peers, level=NEWEST, required_level=NEW
+        )
+    cluster.commit("first")
+    assert cluster.leader().machine.levels == [NEW]
+
+
 def test_outdated_node_cannot_start_or_join(cluster: Cluster) -> None:
     for name in cluster.nodes.copy():
         restart(cluster, name, NEW)

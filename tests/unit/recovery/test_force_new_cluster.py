@@ -23,6 +23,7 @@ from statehouse_cluster.raft.configuration import (
     encode_change,
 )
 from statehouse_cluster.raft.log import MEMBERSHIP
+from statehouse_server.core.feature_levels import FEATURE_LEVEL
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery import force_new_cluster
 from statehouse_server.recovery.errors import RecoveryError
@@ -59,7 +60,7 @@ def make_member(directory, removed="n1"):
     )
     files.directory.store(identity)
     journal = Journal(files.directory.journal, RealFiles(), report=print)
-    recovery.bootstrap(journal, files.store, Configuration(members))
+    recovery.bootstrap(journal, files.store, Configuration(members, level=FEATURE_LEVEL))
     writer = Writer()
     commits = [
         files.store.build_payload([writer.submit(write(f"k{number}"))]) for number in range(3)

@@ -205,7 +205,7 @@ def test_type_checker_infers_the_requested_type(tmp_path):
     program.write_text(
         """
 from typing import Any, assert_type
-from statehouse import AsyncStatehouse, Queue, Statehouse, convert
+from statehouse import AsyncStatehouse, Statehouse, convert
 
 class Order: ...
 
@@ -217,9 +217,6 @@ async def use(client: Statehouse, other: AsyncStatehouse) -> None:
     assert_type(client.as_of(1).get("a", "k", 0, type=Order), Order | int)
     assert_type(client.effect("a", "r", "n", Order, type=Order), Order)
     assert_type(convert({}, Order), Order)
-    assert_type(Queue(client, "a"), Queue[Any])
-    if task := Queue(client, "a", type=Order).claim():
-        assert_type(task.value, Order)
 """
     )
     command = [sys.executable, "-m", "mypy", "--follow-imports=silent", str(program)]

@@ -5,7 +5,6 @@ from datetime import datetime
 
 import pytest
 from statehouse._sync.client import Statehouse
-from statehouse._sync.queue import Queue
 from statehouse._wire import requests
 from statehouse.errors import InvalidRequestError, TooLargeError
 from statehouse.models.events import MetadataFields, TransactionFields
@@ -88,7 +87,6 @@ def test_invalid_timeout_is_rejected_before_any_request(timeout):
         lambda: CLIENT.lease("a", "l", timeout=timeout),
         lambda: CLIENT.claim("a", timeout=timeout),
         lambda: CLIENT.transact(print, timeout=timeout),
-        lambda: Queue(CLIENT, "a").claim(timeout),
     ):
         with pytest.raises(InvalidRequestError, match="pass seconds or a timedelta, 0 or more"):
             call()
