@@ -1,9 +1,12 @@
 """Deletes or erases the threads that have been idle since a given time.
 
-`preview` decides from reads that all follow one commit. `expire` then makes each thread's commit
-conditional on the thread having been neither written nor forked since that commit, so a plan may be
-of any age. A fork goes before its parent, and a parent stays if one of its forks does. Nothing else
-is stored: after an interruption, a new plan has what is left.
+`preview` notes the latest commit, and then decides which threads expire. `expire` makes each
+thread's commit conditional on the thread having been neither written nor forked since the noted
+commit, so a plan of any age is safe to carry out.
+
+A fork reads its parent's history. So a fork goes before its parent, and a parent stays if one of
+its forks does. No progress is stored: after an interruption, a new plan has what is left.
+
 See docs/design/data-lifecycle.md#expiry-of-idle-threads.
 """
 
@@ -27,53 +30,53 @@ from statehouse.errors import (
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
 
-Progress = Callable[[str], None]
-Reason = Literal["active", "importing", "claimed", "waiting", "paused", "fork", "denied"]
-"""Why a thread is spared."""
+SpareReason = Literal["active", "importing", "claimed", "waiting", "paused", "fork", "denied"]
+"""Why a thread that is listed as idle stays. `cli/expire.py` has a sentence for each."""
 
 _PAGE_SIZE: Final = 500
-_LANGGRAPH: Final = "langgraph"
-_UNKNOWN_FORK: Final = ""
 _HISTORY_MIN: Final = timedelta(hours=1)
 """Retention never trims the last hour."""
 _IMPORT_PAUSE_MAX: Final = timedelta(minutes=1)
-"""A thread is imported oldest first, so it looks idle until the rest follows within this time."""
+"""The longest pause that is expected between two commits of one thread's import."""
 
 
 @dataclass(slots=True)
-class Plan:
+class ExpiryPlan:
     """What an expiry is to do.
 
     Attributes:
-        erase: Whether it erases the threads.
+        erase: Whether it erases the threads, rather than deleting them.
         since: A commit_ts that precedes all reads of the preview.
         threads: The threads that expire, each after its forks.
         spared: The threads that are listed as idle but stay, each with the reason.
-        forks: The forks of each thread that was examined.
+        forks: The agent ids of the forks of each thread that may expire, by its agent id.
         postponed: How many more threads would expire without the limit.
     """
 
     erase: bool
     since: int
     threads: list[Thread] = field(default_factory=list)
-    spared: list[tuple[Thread, Reason]] = field(default_factory=list)
+    spared: list[tuple[Thread, SpareReason]] = field(default_factory=list)
     forks: dict[str, set[str]] = field(default_factory=dict)
     postponed: int = 0
 
 
 @dataclass(slots=True)
-class Outcome:
+class ExpiryOutcome:
     """What an expiry did.
 
     Attributes:
         threads: The threads that it deleted or erased.
-        spared: Those of the plan, and those that it found while it ran.
+        spared: The threads that the plan spared, and those that had to be spared after all.
         waiting: The members that have not confirmed that they purged the erased values.
     """
 
     threads: list[Thread] = field(default_factory=list)
-    spared: list[tuple[Thread, Reason]] = field(default_factory=list)
+    spared: list[tuple[Thread, SpareReason]] = field(default_factory=list)
     waiting: tuple[str, ...] = ()
+
+
+# -- Deciding which threads expire -----------------------------------------------------------------
 
 
 @for_both_clients
@@ -81,13 +84,13 @@ async def preview(
     client: Client,
     cutoff: datetime,
     filters: Mapping[str, Any],
-    progress: Progress,
+    progress: Callable[[str], object],
     *,
     erase: bool = False,
     include_waiting: bool = False,
     limit: int | None = None,
     now: datetime | None = None,
-) -> Plan:
+) -> ExpiryPlan:
     """Find the threads that expire, without writing anything.
 
     Args:
@@ -98,40 +101,35 @@ async def preview(
         erase: Whether the plan is to erase the threads.
         include_waiting: Whether threads that wait for a human, or may do so, expire too.
         limit: At most this many expire, the oldest first.
-        now: The current time. With it, the commits of a finished import are no activity.
+        now: The current time. Without it, no import since the cutoff counts as finished.
     """
     client = client.with_options(stale=False)
-    plan = Plan(erase, (await resolved(client.head())).commit_ts)
-    examiner, idle = _Examiner(client, plan, cutoff, now or cutoff), list[Thread]()
-    async for thread in _threads(client, {**filters, "until": cutoff}):
+    head = await resolved(client.head())
+    plan = ExpiryPlan(erase=erase, since=head.commit_ts)
+    examiner = _Examiner(
+        client, plan, cutoff=cutoff, now=now or cutoff, include_waiting=include_waiting
+    )
+
+    idle: list[Thread] = []
+    async for thread in _list_threads(client, {**filters, "until": cutoff}):
         progress(f"Checking thread {len(idle) + len(plan.spared) + 1:,}")
-        is_waiting = thread.status == "waiting" and not include_waiting
-        reason = "waiting" if is_waiting else await examiner.reason_to_spare(thread)
-        if not (reason or include_waiting) and await _is_paused(client, thread):
-            reason = "paused"
-        if reason:
-            plan.spared.append((thread, reason))
-        else:
+        reason = await examiner.reason_to_spare(thread)
+        if reason is None:
             idle.append(thread)
-    ordered, blocked = _forks_first(idle[::-1], plan.forks)
-    plan.spared += [(thread, "fork") for thread in blocked]
-    plan.threads = ordered[:limit]
-    plan.postponed = len(ordered) - len(plan.threads)
+        else:
+            plan.spared.append((thread, reason))
+
+    oldest_first = list(reversed(idle))
+    expiring, blocked = _order_forks_first(oldest_first, plan.forks)
+    for thread in blocked:
+        plan.spared.append((thread, "fork"))
+    plan.threads = expiring[:limit]
+    plan.postponed = len(expiring) - len(plan.threads)
     return plan
 
 
-async def _is_paused(client: Client, thread: Thread) -> bool:
-    """A LangGraph thread at a breakpoint has no status, and looks like a run that was killed."""
-    if thread.framework != _LANGGRAPH or thread.status:
-        return False
-    try:
-        conversation = await resolved(read(client, thread.agent_id, limit=1))
-    except UNREADABLE:
-        return False
-    return any(step.status == "pending" for step in conversation.steps)
-
-
-async def _threads(client: Client, filters: dict[str, Any]) -> AsyncIterator[Thread]:
+async def _list_threads(client: Client, filters: dict[str, Any]) -> AsyncIterator[Thread]:
+    """Yield the threads that `find_threads` lists, the most recently active first."""
     cursor = None
     while page := await resolved(find_threads(client, **filters, limit=_PAGE_SIZE, cursor=cursor)):
         for thread in page:
@@ -139,102 +137,181 @@ async def _threads(client: Client, filters: dict[str, Any]) -> AsyncIterator[Thr
         cursor = page[-1].cursor
 
 
-@dataclass(slots=True)
 class _Examiner:
     """Checks the threads that are listed as idle, and adds their forks to a plan."""
 
-    client: Client
-    plan: Plan
-    cutoff: datetime
-    now: datetime
-    _on_namespace: dict[str, bool] = field(default_factory=dict)
-    """Whether the user has a verb on all agents."""
+    def __init__(
+        self,
+        client: Client,
+        plan: ExpiryPlan,
+        *,
+        cutoff: datetime,
+        now: datetime,
+        include_waiting: bool,
+    ) -> None:
+        self._client = client
+        self._plan = plan
+        self._cutoff = cutoff
+        self._now = now
+        self._include_waiting = include_waiting
+        self._namespace_permissions: dict[str, bool] = {}
 
-    async def reason_to_spare(self, thread: Thread) -> Reason | None:
-        # Found only by its commit, a denied thread would take a place within the limit of each run.
-        if not await self._may("erase", thread.agent_id):
+    async def reason_to_spare(self, thread: Thread) -> SpareReason | None:
+        """Return why a thread stays, or None if it expires once its forks have."""
+        if thread.status == "waiting" and not self._include_waiting:
+            return "waiting"
+        # If only its commit revealed the denial, the thread would use up the limit in every run.
+        if not await self._may_erase(thread.agent_id):
             return "denied"
         try:
-            return await self._examine_agent(thread)
+            reason = await self._recent_activity(thread.agent_id)
+            if reason is not None:
+                return reason
+            forks = await self._forks_of(thread.agent_id)
         except PermissionDeniedError:
             return "denied"
-
-    async def _may(self, verb: str, agent_id: str = "") -> bool:
-        check = self.client.auth.check_access
-        if verb not in self._on_namespace:
-            self._on_namespace[verb] = (await resolved(check(verb))).allowed
-        if self._on_namespace[verb] or not agent_id:
-            return self._on_namespace[verb]
-        return (await resolved(check(verb, agent_id))).allowed
-
-    async def _examine_agent(self, thread: Thread) -> Reason | None:
-        # A new fork is listed with its parent's last activity, and not every write updates it.
-        last = await self._recent_commits(thread.agent_id, last=1)
-        if (
-            last
-            and _are_imports(last)
-            and _are_imports(await self._recent_commits(thread.agent_id))
-        ):
-            imported_at = last[0].committed_at
-            if imported_at is None or self.now - imported_at < _IMPORT_PAUSE_MAX:
-                return "importing"
-        elif last:
-            return "active"
-        self.plan.forks[thread.agent_id] = await self._forks_of(thread.agent_id)
+        if not self._include_waiting and await self._is_paused(thread):
+            return "paused"
+        if forks is None:
+            return "fork"
+        self._plan.forks[thread.agent_id] = forks
         return None
 
-    async def _recent_commits(self, agent_id: str, last: int | None = None) -> list[ReplayEvent]:
+    async def _may_erase(self, agent_id: str) -> bool:
+        """Return whether the user has the `erase` permission, which a removal needs too."""
+        if await self._may_in_namespace("erase"):
+            return True
+        access = await resolved(self._client.auth.check_access("erase", agent_id))
+        return access.allowed
+
+    async def _may_in_namespace(self, verb: str) -> bool:
+        """Return whether the user has a permission on all agents."""
+        if verb not in self._namespace_permissions:
+            access = await resolved(self._client.auth.check_access(verb))
+            self._namespace_permissions[verb] = access.allowed
+        return self._namespace_permissions[verb]
+
+    async def _recent_activity(self, agent_id: str) -> Literal["active", "importing"] | None:
+        """Return what a thread's commits since the cutoff show, or None if it is idle.
+
+        The listing's last activity is not enough. A fork made today is listed with its parent's
+        last activity, and a plain `put` does not update it.
+        """
+        latest_commits = await self._commits_since_cutoff(agent_id, last=1)
+        if not latest_commits:
+            return None
+        (latest_commit,) = latest_commits
+
+        # An import is no activity: a thread from last year that was imported today is idle. The
+        # latest commit is tested first, so that an active thread's history need not be read.
+        if not _is_import(latest_commit):
+            return "active"
+        for commit in await self._commits_since_cutoff(agent_id):
+            if not _is_import(commit):
+                return "active"
+
+        # A thread is imported oldest first, so an active one looks idle until the rest follows.
+        imported_at = latest_commit.committed_at
+        if imported_at is None or self._now - imported_at < _IMPORT_PAUSE_MAX:
+            return "importing"
+        return None
+
+    async def _commits_since_cutoff(
+        self, agent_id: str, *, last: int | None = None
+    ) -> list[ReplayEvent]:
         """Return an agent's commits since the cutoff, or those among its `last` ones."""
-        events = each(self.client.replay(agent_id, last=last, preview_bytes=0))
-        cutoff = self.cutoff
-        return [event async for event in events if (event.committed_at or cutoff) >= cutoff]
+        commits = []
+        async for event in each(self._client.replay(agent_id, last=last, preview_bytes=0)):
+            # A commit of unknown time may be recent.
+            if event.committed_at is None or event.committed_at >= self._cutoff:
+                commits.append(event)
+        return commits
 
-    async def _forks_of(self, agent_id: str) -> set[str]:
-        client = self.client
-        forks = {fork.agent_id for fork in (await resolved(client.lineage(agent_id))).forks}
-        if not self.plan.erase and await self._may("read"):
+    async def _forks_of(self, agent_id: str) -> set[str] | None:
+        """Return the agents that must expire before a thread. None if some cannot be listed."""
+        lineage = await resolved(self._client.lineage(agent_id))
+        forks = {fork.agent_id for fork in lineage.forks}
+        if not self._plan.erase and await self._may_in_namespace("read"):
             return forks
-        # Unlike the lineage, this tells of forks that the user may not read. An erasure also
-        # reaches the forks of removed forks, and of earlier agents with this id.
-        reach = await resolved(
-            client.erase(agent_id, everything=True, forks=True, remove=True, dry_run=True)
+
+        # Unlike the lineage, a dry run tells of forks that the user may not read.
+        dry_run = await resolved(
+            self._client.erase(agent_id, everything=True, forks=True, remove=True, dry_run=True)
         )
-        for name in _descendants(reach) if self.plan.erase else ():
-            if await resolved(client.list_agents(prefix=name, limit=1)) == [name]:
-                forks.add(name)
-        return forks | ({_UNKNOWN_FORK} if reach.incomplete else set())
+        if dry_run.incomplete:
+            return None
+        if self._plan.erase:
+            # An erasure also reaches the forks of removed forks, and of earlier agents of this id.
+            for descendant in _descendants(dry_run):
+                if await self._exists(descendant):
+                    forks.add(descendant)
+        return forks
+
+    async def _exists(self, agent_id: str) -> bool:
+        return await resolved(self._client.list_agents(prefix=agent_id, limit=1)) == [agent_id]
+
+    async def _is_paused(self, thread: Thread) -> bool:
+        """Return whether a LangGraph thread has stopped with a step still to run.
+
+        A thread at a breakpoint, such as `interrupt_before=["refund"]`, waits for a human but has
+        no status. It cannot be told from a run that was killed, so both are spared.
+        """
+        if thread.framework != "langgraph" or thread.status:
+            return False
+        try:
+            conversation = await resolved(read(self._client, thread.agent_id, limit=1))
+        except UNREADABLE:
+            return False
+        return any(step.status == "pending" for step in conversation.steps)
 
 
-def _are_imports(events: Iterable[ReplayEvent]) -> bool:
-    return all(event.metadata.reason == IMPORT_REASON for event in events)
+def _is_import(commit: ReplayEvent) -> bool:
+    return commit.metadata.reason == IMPORT_REASON
 
 
-def _descendants(reach: ErasureStatus) -> set[str]:
-    copies = {copy.agent for copy in reach.remaining if copy.relation == "fork"}
-    return copies | {fork.agent for fork in reach.forks}
+def _descendants(dry_run: ErasureStatus) -> set[str]:
+    """Return the forks that an erasure would cover, and those that it would skip."""
+    descendants = {fork.agent for fork in dry_run.forks}
+    for copy in dry_run.remaining:
+        if copy.relation == "fork":
+            descendants.add(copy.agent)
+    return descendants
 
 
-def _forks_first(
+def _order_forks_first(
     threads: list[Thread], forks: Mapping[str, set[str]]
 ) -> tuple[list[Thread], list[Thread]]:
-    """Return the threads that can go, each after its forks, and those with a fork that stays."""
-    ordered: dict[str, Thread] = {}
+    """Return the threads that can expire, each after its forks, and those whose fork stays."""
+    ordered: list[Thread] = []
+    ordered_ids: set[str] = set()
+    remaining = threads
+    # Each pass takes the threads whose forks have all been taken, until one takes none.
     while True:
         blocked = []
-        for thread in threads:
-            if ordered.keys() >= forks[thread.agent_id]:
-                ordered[thread.agent_id] = thread
+        for thread in remaining:
+            if forks[thread.agent_id].issubset(ordered_ids):
+                ordered.append(thread)
+                ordered_ids.add(thread.agent_id)
             else:
                 blocked.append(thread)
-        if len(blocked) == len(threads):
-            return list(ordered.values()), blocked
-        threads = blocked
+        if len(blocked) == len(remaining):
+            return ordered, blocked
+        remaining = blocked
+
+
+# -- Carrying out a plan ---------------------------------------------------------------------------
 
 
 @for_both_clients
 async def expire(
-    client: Client, plan: Plan, progress: Progress, *, wait_s: float, actor: str, reason: str
-) -> Outcome:
+    client: Client,
+    plan: ExpiryPlan,
+    progress: Callable[[str], object],
+    *,
+    wait_s: float,
+    actor: str,
+    reason: str,
+) -> ExpiryOutcome:
     """Delete or erase the threads of a plan, with one conditional commit each.
 
     Args:
@@ -248,33 +325,39 @@ async def expire(
     Raises:
         StatehouseError: A call failed. A new plan has the threads that are left.
     """
-    run = _Run(client.with_options(stale=False), plan, {"actor": actor, "reason": reason})
-    outcome, expired = Outcome(spared=list(plan.spared)), set[str]()
-    for number, thread in enumerate(plan.threads, 1):
-        progress(f"{'Erasing' if plan.erase else 'Deleting'} {number:,} of {len(plan.threads):,}")
-        has_fork = not expired >= plan.forks[thread.agent_id]
-        if spared_for := "fork" if has_fork else await run.try_expire(thread):
-            outcome.spared.append((thread, spared_for))
-        else:
+    executor = _Executor(client.with_options(stale=False), plan, actor=actor, reason=reason)
+    outcome = ExpiryOutcome(spared=list(plan.spared))
+    expired_ids: set[str] = set()
+    action = "Erasing" if plan.erase else "Deleting"
+    for number, thread in enumerate(plan.threads, start=1):
+        progress(f"{action} {number:,} of {len(plan.threads):,}")
+        # A fork that became active after the preview was spared, so its parent stays too.
+        if not plan.forks[thread.agent_id].issubset(expired_ids):
+            outcome.spared.append((thread, "fork"))
+            continue
+        spare_reason = await executor.try_expire(thread.agent_id)
+        if spare_reason is None:
             outcome.threads.append(thread)
-            expired.add(thread.agent_id)
-    outcome.waiting = await run.wait_for_disks(wait_s, progress)
+            expired_ids.add(thread.agent_id)
+        else:
+            outcome.spared.append((thread, spare_reason))
+    outcome.waiting = await executor.wait_for_disks(wait_s, progress)
     return outcome
 
 
-@dataclass(slots=True)
-class _Run:
-    """The commits of one `expire`."""
+class _Executor:
+    """Makes the commits of one call of `expire`."""
 
-    client: Client
-    plan: Plan
-    metadata: dict[str, Any]
-    _last_erasure: dict[str, Any] | None = None
-    """Arguments of `erase` that repeat the last erasure, and cover nothing newer."""
+    def __init__(self, client: Client, plan: ExpiryPlan, *, actor: str, reason: str) -> None:
+        self._client = client
+        self._plan = plan
+        self._metadata: dict[str, Any] = {"actor": actor, "reason": reason}
+        self._last_erasure: ErasureStatus | None = None
 
-    async def try_expire(self, thread: Thread) -> Reason | None:
+    async def try_expire(self, agent_id: str) -> SpareReason | None:
+        """Delete or erase a thread. Return None, or the reason why the node refused."""
         try:
-            await self._commit(thread)
+            await self._commit(agent_id)
         except (ConflictError, AgentNotFoundError):
             return "active"
         except StaleOwnerError:
@@ -283,34 +366,59 @@ class _Run:
             return "denied"
         return None
 
-    async def _commit(self, thread: Thread) -> None:
-        client, agent_id, since = self.client, thread.agent_id, self.plan.since
+    async def _commit(self, agent_id: str) -> None:
         try:
-            if self.plan.erase:
-                scope: dict[str, Any] = {"agent_id": agent_id, "everything": True}
-                options: dict[str, Any] = {"remove": True, "if_unchanged_since": since}
-                options |= self.metadata
-                status = await resolved(client.erase(**scope, **options, timeout=0))
-                self._last_erasure = scope | {"before": status.commit_ts}
+            if self._plan.erase:
+                await self._erase(agent_id)
             else:
-                tx = client.begin_transaction(**self.metadata)
-                tx.require(agent_id, unchanged_since=since)
-                tx.remove_agent(agent_id)
-                await resolved(tx.commit())
+                await self._delete(agent_id)
         except TransactionAbortedError as error:
+            # The cause says which condition failed.
             raise error.cause or error from None
 
-    async def wait_for_disks(self, wait_s: float, progress: Progress) -> tuple[str, ...]:
-        """A member that has purged one erasure has purged all earlier ones."""
+    async def _erase(self, agent_id: str) -> None:
+        erasure = self._client.erase(
+            agent_id,
+            everything=True,
+            remove=True,
+            if_unchanged_since=self._plan.since,
+            timeout=0,
+            **self._metadata,
+        )
+        self._last_erasure = await resolved(erasure)
+
+    async def _delete(self, agent_id: str) -> None:
+        tx = self._client.begin_transaction(**self._metadata)
+        tx.require(agent_id, unchanged_since=self._plan.since)
+        tx.remove_agent(agent_id)
+        await resolved(tx.commit())
+
+    async def wait_for_disks(
+        self, wait_s: float, progress: Callable[[str], object]
+    ) -> tuple[str, ...]:
+        """Wait until all members have purged the erased values, and return those that have not.
+
+        A member that has purged one erasure has purged all earlier ones, so this repeats the last
+        one and waits for that. The repeat covers nothing newer, in case the id has been reused.
+        """
         if self._last_erasure is None:
             return ()
 
         def show(status: ErasureStatus) -> None:
             progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
-        options: dict[str, Any] = self._last_erasure | self.metadata
-        status = await resolved(self.client.erase(**options, timeout=wait_s, on_progress=show))
-        return status.waiting
+        repeat = self._client.erase(
+            self._last_erasure.agent,
+            everything=True,
+            before=self._last_erasure.commit_ts,
+            timeout=wait_s,
+            on_progress=show,
+            **self._metadata,
+        )
+        return (await resolved(repeat)).waiting
+
+
+# -- What retention keeps of deleted threads -------------------------------------------------------
 
 
 def history_lifetimes(
@@ -318,19 +426,28 @@ def history_lifetimes(
 ) -> Counter[timedelta | None]:
     """Count the threads by how long the rules keep their history once they are deleted.
 
-    None counts those of which some or all history is kept forever.
+    The key None counts the threads of which some or all history is kept forever.
     """
     # The longest agent prefix takes precedence, then the longest key prefix.
-    ordered = sorted(rules, key=lambda rule: (-len(rule.agents), -len(rule.keys)))
-    return Counter(_lifetime(thread.agent_id, ordered) for thread in threads)
+    by_precedence = sorted(rules, key=lambda rule: (len(rule.agents), len(rule.keys)), reverse=True)
+    return Counter(_history_lifetime(thread.agent_id, by_precedence) for thread in threads)
 
 
-def _lifetime(agent_id: str, rules: Sequence[RetentionRule]) -> timedelta | None:
+def _history_lifetime(agent_id: str, by_precedence: Sequence[RetentionRule]) -> timedelta | None:
+    """Return how long the longest-lived key of a deleted agent stays. None stands for forever.
+
+    With 90 days for the keys `audit/` and 30 days for all keys, that is 90 days. With only the
+    first rule it is forever, because nothing trims the other keys.
+    """
     longest = _HISTORY_MIN
-    for rule in (rule for rule in rules if agent_id.startswith(rule.agents)):
-        if not (rule.versions or rule.max_age):
+    for rule in by_precedence:
+        if not agent_id.startswith(rule.agents):
+            continue
+        keeps_everything = not rule.versions and not rule.max_age
+        if keeps_everything:
             return None
         longest = max(longest, timedelta(seconds=rule.max_age))
-        if not rule.keys:
+        covers_all_keys = not rule.keys
+        if covers_all_keys:
             return longest
     return None

@@ -1,35 +1,48 @@
-"""Marks the erasures of a request, and reads back those of its earlier attempts."""
+"""Marks the erasures of a request, and reads back those of its earlier attempts.
 
-from typing import Final, NamedTuple, cast, get_args
+An erasure destroys the attributes by which a thread was found, but its own commit stays. That
+commit has the request's `run_id`, and the kind of the item in its `extra`.
+"""
 
-from statehouse._forget.model import Address, Item, Kind, Request
+from dataclasses import dataclass
+from typing import Final, cast, get_args
+
+from statehouse._forget.model import Address, Item, ItemKind, Request
 from statehouse.conversations.clients import Client, each
 from statehouse.models.events import ErasureChange
 
-_KIND: Final = "forget"
+_KIND_FIELD: Final = "forget"
 
 
-class Erased(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Erasure:
     """An item, and the commit that erased it."""
 
     item: Item
     commit_ts: int
 
 
-def extra_of(item: Item) -> dict[str, str]:
-    """Return the `extra` of the erasure that completes an item."""
-    return {_KIND: item.kind}
+def erasure_extra(item: Item) -> dict[str, str]:
+    """Return the `extra` metadata of the commit that erases an item."""
+    return {_KIND_FIELD: item.kind}
 
 
-async def earlier_erasures(client: Client, request: Request) -> list[Erased]:
-    """Return what the request has erased, oldest first. Needs read access to the namespace."""
-    erased = []
+async def earlier_erasures(client: Client, request: Request) -> list[Erasure]:
+    """Return what the request has erased so far, oldest first.
+
+    Raises:
+        PermissionDeniedError: The caller may not read the whole namespace.
+    """
+    erasures = []
     async for event in each(client.replay(run_id=request.run_id, preview_bytes=0)):
+        kind = event.metadata.extra.get(_KIND_FIELD)
+        if kind not in get_args(ItemKind):
+            continue
         for operation in event.operations:
             change = operation.system_change
+            # An erasure with `before` only waited for the disks, and covered no value.
             if isinstance(change, ErasureChange) and not change.before:
-                address = Address(operation.agent_id, change.key, change.prefix)
-                kind = event.metadata.extra.get(_KIND)
-                if kind in get_args(Kind):
-                    erased.append(Erased(Item(cast("Kind", kind), address), event.commit_ts))
-    return erased
+                address = Address(operation.agent_id, key=change.key, prefix=change.prefix)
+                item = Item(cast("ItemKind", kind), address)
+                erasures.append(Erasure(item, event.commit_ts))
+    return erasures

@@ -1,10 +1,10 @@
 """What to forget, and the report of what is erased and what remains."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, get_args
 from urllib.parse import unquote
 
 from statehouse._text_matching import letters_and_digits
@@ -14,11 +14,11 @@ from statehouse.errors import InvalidRequestError
 from statehouse.integrations.langgraph import store_layout
 from statehouse.models.state import Model
 
-Progress = Callable[[str], object]
-"""Receives a line of text that replaces the previous one."""
+ProgressCallback = Callable[[str], object]
+"""Receives a line of text that describes the current step, and replaces the previous line."""
 
-Kind = Literal["thread", "memory", "agent", "copy"]
-State = Literal["selected", "erased", "proposed", "shared", "kept", "failed"]
+ItemKind = Literal["thread", "memory", "agent", "copy"]
+ItemState = Literal["selected", "erased", "proposed", "shared", "kept", "failed"]
 
 LIMITS: Final = (
     "This covers one namespace. Names, reasons, backups, and text that your application copied"
@@ -31,7 +31,21 @@ LOST_WRITERS: Final = (
     " those by checking a text"
 )
 
+SEARCHED_CHARS_MAX: Final = 250
+"""How much of a long id is searched for. That finds candidates, which are then compared exactly."""
+
 _CHECK_CHARS_MAX: Final = 256
+
+
+def user_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
+    """Return the metadata in a filter that names a user, such as `{"user_id": "u217"}`."""
+    user_names = user_metadata()
+    return {name: value for name, value in thread_filter.metadata.items() if name in user_names}
+
+
+def identifying_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
+    """Return the metadata in a filter that identifies the customer: the user, or else all of it."""
+    return user_conditions(thread_filter) or thread_filter.metadata
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,49 +72,52 @@ class Request:
     checks: tuple[str, ...] = field(default=(), repr=False)
 
     def __post_init__(self) -> None:
+        # A filter of only a framework, a status or a time would select every customer's threads.
         values = [*self.filter.metadata.values(), *self.filter.tag]
-        if (self.filter or not self.memories) and not (values and all(map(str.strip, values))):
+        names_customer = bool(values) and all(value.strip() for value in values)
+        names_only_memories = bool(self.memories) and not self.filter
+        if not (names_customer or names_only_memories):
             raise InvalidRequestError(
                 "say whom to forget, with metadata such as user_id=u217 or a tag, and no empty"
                 " value; nothing was erased"
             )
-        # With an unset shell variable, memories/$USER_ID would select everyone's memories.
-        if not all(all(name.split("/")) for name in self.memories):
-            raise InvalidRequestError(
-                "the name of a memory is empty or has an empty part; nothing was erased"
-            )
-        if both := self.erase & self.keep:
-            raise InvalidRequestError(f"{min(both)} cannot be both erased and kept")
-        if not all(letters_and_digits(t) and len(t) <= _CHECK_CHARS_MAX for t in self.checks):
-            raise InvalidRequestError(
-                f"a text to check needs a letter or digit, and at most {_CHECK_CHARS_MAX}"
-                " characters; nothing was erased"
-            )
-
-    @property
-    def user(self) -> dict[str, str]:
-        """The conditions of the filter that name a user."""
-        names = user_metadata()
-        return {name: value for name, value in self.filter.metadata.items() if name in names}
-
-    @property
-    def identity(self) -> dict[str, str]:
-        """The conditions that identify the customer: the user, or else all metadata."""
-        return self.user or self.filter.metadata
+        for name in self.memories:
+            # With an unset shell variable, memories/$USER_ID would select everyone's memories.
+            if "" in name.split("/"):
+                raise InvalidRequestError(
+                    "the name of a memory is empty or has an empty part; nothing was erased"
+                )
+        if contradictions := self.erase & self.keep:
+            raise InvalidRequestError(f"{min(contradictions)} cannot be both erased and kept")
+        for text in self.checks:
+            if not letters_and_digits(text) or len(text) > _CHECK_CHARS_MAX:
+                raise InvalidRequestError(
+                    f"a text to check needs a letter or digit, and at most {_CHECK_CHARS_MAX}"
+                    " characters; nothing was erased"
+                )
 
     @property
     def run_id(self) -> str:
-        """Marks the erasures if `is_marked`, so that a later attempt recognizes them."""
+        """A hash of the selection, by which a later attempt recognizes this request's erasures.
+
+        It is stored in commits, so what enters it must not change between releases.
+        """
         conditions = self.filter.query() or {"memories": sorted(self.memories)}
-        labels = [sorted(conditions.pop(name, ())) for name in ("where", "tag")]
-        digest = sha256(json.dumps([*labels, *conditions.items()]).encode()).hexdigest()
-        return f"forget-{digest[:16]}"
+        metadata = sorted(conditions.pop("where", ()))
+        tags = sorted(conditions.pop("tag", ()))
+        selection = json.dumps([metadata, tags, *conditions.items()])
+        return f"forget-{sha256(selection.encode()).hexdigest()[:16]}"
 
     @property
-    def is_marked(self) -> bool:
-        """False if `run_id`, which is never erased, would be a hash of one of `checks`."""
-        hashed = [str(self.filter)] if self.filter else map(unquote, self.memories)
-        return not any(map(self.mentions_check, hashed))
+    def may_store_run_id(self) -> bool:
+        """Whether `run_id` is free of the checked texts.
+
+        A run id is never erased. For `user_id=ada@example.com --check ada@example.com` it would let
+        a reader confirm a guess of the very address that has to disappear.
+        """
+        if self.filter:
+            return not self.mentions_check(str(self.filter))
+        return not any(self.mentions_check(unquote(name)) for name in self.memories)
 
     def mentions_check(self, text: str) -> bool:
         """Return whether a text contains one of `checks`, whatever its case and punctuation."""
@@ -115,30 +132,56 @@ class Request:
             )
 
 
-class Address(NamedTuple):
-    """An agent, or in it one key or the keys with a prefix."""
+@dataclass(frozen=True, slots=True, order=True)
+class Address:
+    """What one erasure covers: a whole agent, one of its keys, or its keys with a prefix."""
 
     agent_id: str
-    key: str = ""
-    prefix: str = ""
+    key: str = field(default="", kw_only=True)
+    prefix: str = field(default="", kw_only=True)
+
+    @property
+    def is_whole_agent(self) -> bool:
+        """Whether it covers all keys of its agent."""
+        return not self.key and not self.prefix
+
+    @property
+    def is_in_store(self) -> bool:
+        """Whether its agent belongs to the LangGraph store."""
+        return self.agent_id.startswith(store_layout.AGENTS)
 
     @property
     def name(self) -> str:
         """Its name in the console and the CLI."""
         if self.key:
             return store_layout.memory_name(self.agent_id, self.key)
-        if self.agent_id.startswith(store_layout.AGENTS):
+        if self.is_in_store:
             labels, _ = store_layout.item_names(self.agent_id, f"{self.prefix}:", {})
             return store_layout.namespace_name(labels)
-        return "/".join(filter(None, (self.agent_id, self.prefix)))
+        if self.prefix:
+            return f"{self.agent_id}/{self.prefix}"
+        return self.agent_id
+
+    def in_agent(self, agent_id: str) -> "Address":
+        """Return the address of the same keys in another agent, such as a fork."""
+        return replace(self, agent_id=agent_id)
 
     def contains(self, other: "Address") -> bool:
-        """Return whether erasing this erases the other too."""
+        """Return whether erasing this address erases the other too."""
         if self.key:
             return self == other
-        return self.agent_id == other.agent_id and (other.key or other.prefix).startswith(
-            self.prefix
-        )
+        if self.agent_id != other.agent_id:
+            return False
+        return (other.key or other.prefix).startswith(self.prefix)
+
+    def erase_scope(self) -> dict[str, Any]:
+        """Return the keyword arguments that select this address in `client.erase`."""
+        return {
+            "agent_id": self.agent_id,
+            "key": self.key,
+            "prefix": self.prefix,
+            "everything": self.is_whole_agent,
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,11 +199,11 @@ class Item:
         key_count: The keys that have a value at some point in history, also in those forks.
     """
 
-    kind: Kind
+    kind: ItemKind
     address: Address
     why: str = ""
     group: str = ""
-    state: State = "selected"
+    state: ItemState = "selected"
     forks: tuple[str, ...] = ()
     key_count: int = 0
 
@@ -169,22 +212,42 @@ class Item:
         """Its name in the console and the CLI."""
         return self.address.name
 
-    def contains(self, other: Address) -> bool:
-        """Return whether erasing this item erases an address too."""
-        agents = (self.address.agent_id, *self.forks)
-        return other.agent_id in agents and self.address._replace(agent_id=other.agent_id).contains(
-            other
-        )
+    @property
+    def agent_ids(self) -> tuple[str, ...]:
+        """Its own agent and its forks."""
+        return (self.address.agent_id, *self.forks)
 
-    def becomes(self, state: State, why: str | None = None) -> "Item":
-        """Return the item in another state."""
-        return replace(self, state=state, why=self.why if why is None else why)
+    @property
+    def is_memory_namespace(self) -> bool:
+        """Whether it stands for many memories."""
+        return self.kind == "memory" and not self.address.key
+
+    def contains(self, other: Address) -> bool:
+        """Return whether erasing this item, with its forks, erases an address too."""
+        if other.agent_id not in self.agent_ids:
+            return False
+        return self.address.in_agent(other.agent_id).contains(other)
+
+    def erase_arguments(self) -> dict[str, Any]:
+        """Return the keyword arguments of the `client.erase` that erases this item."""
+        # An erased thread is removed too, so that it is no longer listed. An agent of the store
+        # stays, since the application goes on using it.
+        removes_agent = self.address.is_whole_agent and self.kind != "memory"
+        return self.address.erase_scope() | {"forks": True, "remove": removes_agent}
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields that are set, as a JSON-compatible dict."""
-        fields = {"name": self.name, "kind": self.kind, **self.address._asdict()}
-        details = {"why": self.why, "group": self.group, "forks": list(self.forks)}
-        return {name: value for name, value in (fields | details).items() if value}
+        fields = {
+            "name": self.name,
+            "kind": self.kind,
+            "agent_id": self.address.agent_id,
+            "key": self.address.key,
+            "prefix": self.address.prefix,
+            "why": self.why,
+            "group": self.group,
+            "forks": list(self.forks),
+        }
+        return {name: value for name, value in fields.items() if value}
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,8 +270,9 @@ class Finding(Model):
 
     @property
     def summary(self) -> str:
-        """Says what is where, without quoting it."""
-        return f"text {', '.join(map(str, self.texts))} is in {', '.join(self.places)}"
+        """A phrase that says which texts are where, without quoting them."""
+        numbers = ", ".join(str(number) for number in self.texts)
+        return f"text {numbers} is in {', '.join(self.places)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,12 +293,17 @@ class Check(Model):
 
     @property
     def summary(self) -> str:
-        """Says what was searched, and the result."""
+        """One or two sentences that say what was searched, and the result."""
         scope = "what you may read" if self.is_limited else "all history"
-        scope += f", except {self.encrypted:,} encrypted value(s)" if self.encrypted else ""
+        if self.encrypted:
+            scope += f", except {self.encrypted:,} encrypted value(s)"
         result = f"found in {len(self.findings):,} place(s)" if self.findings else "not found"
-        binary = f" Images and other binary data in {self.embedded:,} value(s) were not searched."
-        return f"Searched {scope}: {result}.{binary if self.embedded else ''}"
+        summary = f"Searched {scope}: {result}."
+        if self.embedded:
+            summary += (
+                f" Images and other binary data in {self.embedded:,} value(s) were not searched."
+            )
+        return summary
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,11 +324,11 @@ class Report:
     check: Check | None = None
     waiting: tuple[str, ...] = ()
 
-    def having(self, *states: State) -> list[Item]:
+    def having(self, *states: ItemState) -> list[Item]:
         """Return the items in some states."""
         return [item for item in self.items if item.state in states]
 
-    def groups(self, *states: State) -> dict[str, list[Item]]:
+    def groups(self, *states: ItemState) -> dict[str, list[Item]]:
         """Return the items in some states, by the name that decides about them together."""
         groups: dict[str, list[Item]] = {}
         for item in self.having(*states):
@@ -268,61 +337,75 @@ class Report:
 
     @property
     def check_summary(self) -> str:
-        """Says which search was made, if any."""
+        """A sentence that says which search was made, if any."""
         return self.check.summary if self.check else "No text was searched."
 
     @property
     def problems(self) -> list[str]:
         """After `forget`: why the request is not complete. Empty if it is."""
-        return list(self._problems())
+        problems = []
+        if self.request.filter and not self._has_found_customer():
+            problems.append(self._no_match_problem())
+        if selected := self.having("selected"):
+            problems.append(
+                f"{len(selected):,} item(s) were written after the preview; repeat the request"
+            )
+        if failed := self.having("failed"):
+            problems.append(f"{len(failed):,} item(s) could not be erased")
+        if undecided := self.having("proposed", "shared"):
+            problems.append(f"{len(undecided):,} proposal(s) or shared thread(s) are undecided")
+        if self.waiting:
+            problems.append(f"the disks of {', '.join(self.waiting)} are not yet purged")
+        if self.check and self.check.findings:
+            problems.append("a checked text remains")
+        if self.check and self.check.encrypted:
+            problems.append("encrypted values could not be checked")
+        problems.extend(self.unknown)
+        return problems
 
-    def _has_match(self) -> bool:
-        """Return whether the filter has found the customer, and so is not mistyped."""
-        request, chosen = self.request, self.having("selected", "erased", "failed")
+    def _has_found_customer(self) -> bool:
+        """Return whether the filter has led to any data, which shows that it is not mistyped."""
+        chosen = self.having("selected", "erased", "failed")
         if self.having("shared") or any(item.kind == "thread" for item in chosen):
             return True
-        # The threads may have expired. Only a user's id also finds memories, and those that the
-        # request names would have been selected with any filter.
-        by_user = ThreadFilter(where=tuple(map("=".join, request.user.items())))
-        if not self.check or request.filter.query() != by_user.query():
-            return False
-        ids = set(request.user.values())
-        return any(
-            item.name not in request.memories or ids & set(map(unquote, item.name.split("/")))
-            for item in chosen
-        )
 
-    def _problems(self) -> Iterator[str]:
-        if self.request.filter and not self._has_match():
-            yield (
+        # A customer whose threads have all expired still has memories. Those prove the filter
+        # right only if it is nothing but the user, since no other condition applies to memories,
+        # and if a check confirms that no thread was missed.
+        users = user_conditions(self.request.filter)
+        users_only = ThreadFilter(where=tuple(f"{name}={value}" for name, value in users.items()))
+        if self.check is None or self.request.filter.query() != users_only.query():
+            return False
+        for item in chosen:
+            # `user_id=u7 --memories memories/u1` erases memories/u1 whoever u7 is, so a memory
+            # that the operator named counts only if its name has the user's id.
+            if item.name not in self.request.memories:
+                return True
+            labels = {unquote(label) for label in item.name.split("/")}
+            if not labels.isdisjoint(users.values()):
+                return True
+        return False
+
+    def _no_match_problem(self) -> str:
+        if self.request.may_store_run_id:
+            return (
                 f"no thread matches {self.request.filter}; check the filter, or leave it out to"
                 " erase only the memories that you name"
-                if self.request.is_marked
-                else "no thread matches. The filter has a checked text, so it is not recorded, and"
-                " an earlier erasure cannot be told from a mistyped filter. If an earlier run"
-                " exited with 0, it was complete; `statehousectl erasures` lists what it erased,"
-                " with its reason. Otherwise check the filter, and pass any memories that it left"
-                " as --memories"
             )
-        if count := len(self.having("selected")):
-            yield f"{count:,} item(s) were written after the preview; repeat the request"
-        if count := len(self.having("failed")):
-            yield f"{count:,} item(s) could not be erased"
-        if count := len(self.having("proposed", "shared")):
-            yield f"{count:,} proposal(s) or shared thread(s) are undecided"
-        if self.waiting:
-            yield f"the disks of {', '.join(self.waiting)} are not yet purged"
-        if self.check and self.check.findings:
-            yield "a checked text remains"
-        if self.check and self.check.encrypted:
-            yield "encrypted values could not be checked"
-        yield from self.unknown
+        return (
+            "no thread matches. The filter has a checked text, so it is not recorded, and"
+            " an earlier erasure cannot be told from a mistyped filter. If an earlier run"
+            " exited with 0, it was complete; `statehousectl erasures` lists what it erased,"
+            " with its reason. Otherwise check the filter, and pass any memories that it left"
+            " as --memories"
+        )
 
     def to_dict(self) -> dict[str, Any]:
         """Return a JSON-compatible dict, with a list of items for each state."""
-        states: tuple[State, ...] = ("selected", "erased", "proposed", "shared", "kept", "failed")
-        return {state: [item.to_dict() for item in self.having(state)] for state in states} | {
-            "unknown": list(self.unknown),
-            "check": self.check and self.check.to_dict(),
-            "waiting": list(self.waiting),
-        }
+        document: dict[str, Any] = {}
+        for state in get_args(ItemState):
+            document[state] = [item.to_dict() for item in self.having(state)]
+        document["unknown"] = list(self.unknown)
+        document["check"] = self.check.to_dict() if self.check else None
+        document["waiting"] = list(self.waiting)
+        return document

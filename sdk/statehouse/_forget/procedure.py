@@ -32,16 +32,16 @@ Whatever has to look at all agents is a query in the node. The number of calls d
 customer's own data. See docs/design/data-lifecycle.md#forgetting-a-customer.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
-from statehouse._forget.attempts import Erased, extra_of
+from statehouse._forget.attempts import Erasure, erasure_extra
 from statehouse._forget.check import check
-from statehouse._forget.model import UNREADABLE, Address, Item, Progress, Report, Request
-from statehouse._forget.plan import Plan, erase_arguments
+from statehouse._forget.model import UNREADABLE, Address, Item, ProgressCallback, Report, Request
+from statehouse._forget.plan import Planner
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.errors import (
     InvalidRequestError,
@@ -52,12 +52,17 @@ from statehouse.errors import (
 from statehouse.models.retention import ErasureStatus
 
 ERASING: Final = "Erasing"
-"""Begins the progress of each erasure. Nothing is erased before the first."""
+"""The first word of the progress line of each erasure. Until it is shown, nothing is erased."""
 
 
 @for_both_clients
 async def preview(
-    client: Client, request: Request, now: datetime, progress: Progress, *, search: bool = False
+    client: Client,
+    request: Request,
+    now: datetime,
+    progress: ProgressCallback,
+    *,
+    search: bool = False,
 ) -> Report:
     """Report what `forget` would erase and leave.
 
@@ -74,11 +79,11 @@ async def preview(
         NotFoundError: A named memory never existed.
     """
     client = client.with_options(stale=False)
-    report = await Plan(client, request, progress).read(now)
-    _check_decisions(report)
-    if not search:
-        return report
-    return await _with_check(client, report, progress, list(report.having("selected")))
+    report = await Planner(client, request, progress).read(now)
+    _reject_ineffective_decisions(report)
+    if search:
+        return await _add_check(client, report, progress, assume_erased=report.having("selected"))
+    return report
 
 
 @for_both_clients
@@ -86,7 +91,7 @@ async def forget(
     client: Client,
     request: Request,
     now: datetime,
-    progress: Progress,
+    progress: ProgressCallback,
     *,
     confirmed: Collection[str] | None,
     wait_s: float,
@@ -112,102 +117,160 @@ async def forget(
     """
     request.check_reason(reason, actor)
     client = client.with_options(stale=False)
-    run_id = request.run_id if request.is_marked else ""
+    run_id = request.run_id if request.may_store_run_id else ""
     metadata = {"actor": actor, "reason": reason, "run_id": run_id}
-    before = await Plan(client, request, progress).read(now)
-    _check_decisions(before)
-    items = [x for x in before.having("selected") if confirmed is None or x.name in confirmed]
-    erased, failures = await _erase(client, items, metadata, progress)
-    waiting = await _wait_for_disks(
-        client, [*before.having("erased"), *(x.item for x in erased)], metadata, wait_s, progress
-    )
 
-    after = await Plan(client, request, lambda step: progress(f"Verifying. {step}")).read(
-        now, erased
-    )
-    items = [
-        item.becomes("failed", failures[item.address]) if item.address in failures else item
-        for item in after.items
-    ]
-    return await _with_check(
-        client, replace(after, items=tuple(items), waiting=waiting), progress, []
-    )
+    plan = await Planner(client, request, progress).read(now)
+    _reject_ineffective_decisions(plan)
+    to_erase = plan.having("selected")
+    if confirmed is not None:
+        to_erase = [item for item in to_erase if item.name in confirmed]
+    attempt = await _erase_items(client, to_erase, metadata, progress)
+
+    # An earlier attempt may have been interrupted before the disks were cleared.
+    erased_items = plan.having("erased") + [erasure.item for erasure in attempt.erasures]
+    waiting = await _wait_for_disks(client, erased_items, metadata, progress, wait_s=wait_s)
+
+    verifier = Planner(client, request, lambda step: progress(f"Verifying. {step}"))
+    report = await verifier.read(now, just_erased=attempt.erasures)
+    items = []
+    for item in report.items:
+        if item.address in attempt.failures:
+            items.append(replace(item, state="failed", why=attempt.failures[item.address]))
+        else:
+            items.append(item)
+    report = replace(report, items=tuple(items), waiting=waiting)
+    return await _add_check(client, report, progress)
 
 
-def _check_decisions(report: Report) -> None:
-    """Reject a decision that would have no effect, since the operator relies on it."""
-    names = {name for item in report.items for name in (item.name, item.group, *item.forks)}
-    erased = [
-        f"{item.name}/" for item in report.having("selected", "erased") if item.kind == "memory"
-    ]
-    for name in sorted(report.request.erase - names):
-        if not any(f"{name}/".startswith(x) or x.startswith(f"{name}/") for x in erased):
-            raise InvalidRequestError(f"{name} is not proposed, so nothing was erased")
-    kept = report.having("kept")
-    others = report.request.keep - {name for item in kept for name in (item.name, item.group)}
-    for item in report.having("selected"):
-        lost = [other.name for other in kept if item.contains(other.address)]
-        lost += [
-            name
-            for name in sorted(others)
-            if name in (item.name, *item.forks)
-            or (item.kind == "memory" and not item.address.key and name.startswith(f"{item.name}/"))
-        ]
-        if lost:
+def _reject_ineffective_decisions(plan: Report) -> None:
+    """Raise InvalidRequestError for a decision without effect, since the operator relies on it."""
+    if unknown_names := _unknown_names_to_erase(plan):
+        raise InvalidRequestError(f"{unknown_names[0]} is not proposed, so nothing was erased")
+    for item in plan.having("selected"):
+        if lost_names := _kept_names_erased_with(item, plan):
             raise InvalidRequestError(
-                f"{lost[0]} cannot be kept, because {item.name} is selected; nothing was erased"
+                f"{lost_names[0]} cannot be kept, because {item.name} is selected; nothing was"
+                " erased"
             )
 
 
-async def _erase(
-    client: Client, items: list[Item], metadata: dict[str, Any], progress: Progress
-) -> tuple[list[Erased], dict[Address, str]]:
-    """Return what was erased, and why the other items could not be."""
+def _unknown_names_to_erase(plan: Report) -> list[str]:
+    """Return the names that the request accepts, but that stand for nothing in the plan."""
+    known_names = set()
+    for item in plan.items:
+        known_names.update([item.name, item.group, *item.forks])
+    chosen_memories = []
+    for item in plan.having("selected", "erased"):
+        if item.kind == "memory":
+            chosen_memories.append(item.name)
 
-    async def erase(**arguments: Any) -> ErasureStatus:
-        return await resolved(client.erase(**arguments, **metadata, timeout=0))
+    unknown_names = []
+    for name in sorted(plan.request.erase - known_names):
+        # A repeat of `--erase memories/u1` no longer finds that group, only the erased item
+        # `memories/u1/note`. And that item is not listed if `--memories memories/u1` covers it.
+        overlaps_chosen_memory = any(
+            _is_at_or_below(name, memory) or _is_at_or_below(memory, name)
+            for memory in chosen_memories
+        )
+        if not overlaps_chosen_memory:
+            unknown_names.append(name)
+    return unknown_names
 
-    erased, failures = [], {}
-    # Last found first: after an interruption, what led to an item is still there.
-    for number, item in enumerate(reversed(items), 1):
+
+def _kept_names_erased_with(selected: Item, plan: Report) -> list[str]:
+    """Return the names that the request keeps, but that the erasure of an item would cover."""
+    lost_names = []
+    unlisted_names = set(plan.request.keep)
+    for kept in plan.having("kept"):
+        unlisted_names -= {kept.name, kept.group}
+        if selected.contains(kept.address):
+            lost_names.append(kept.name)
+    # The plan has no item for a name that a selected item covers, so these are compared by name.
+    for name in sorted(unlisted_names):
+        is_item_or_fork = name == selected.name or name in selected.forks
+        is_in_namespace = selected.is_memory_namespace and _is_at_or_below(name, selected.name)
+        if is_item_or_fork or is_in_namespace:
+            lost_names.append(name)
+    return lost_names
+
+
+def _is_at_or_below(name: str, namespace: str) -> bool:
+    return name == namespace or name.startswith(f"{namespace}/")
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """What one call of `forget` has done.
+
+    Attributes:
+        erasures: One for each erased item, and one for each of its forks.
+        failures: Why each of the other items could not be erased.
+    """
+
+    erasures: list[Erasure] = field(default_factory=list)
+    failures: dict[Address, str] = field(default_factory=dict)
+
+
+async def _erase_items(
+    client: Client, items: list[Item], metadata: dict[str, Any], progress: ProgressCallback
+) -> _Attempt:
+    """Erase items with their forks, without waiting for the disks."""
+    attempt = _Attempt()
+    # The item that was found last goes first. After an interruption, whatever led to a remaining
+    # item is then still there, so that a repeat finds it again.
+    for number, item in enumerate(reversed(items), start=1):
         progress(f"{ERASING} {number:,} of {len(items):,}")
+        arguments = item.erase_arguments() | metadata
         try:
-            status = await erase(**erase_arguments(item), extra=extra_of(item))
+            status = await resolved(client.erase(**arguments, extra=erasure_extra(item), timeout=0))
         except (PermissionDeniedError, ManagedKeyError) as error:
-            failures[item.address] = str(error)
+            attempt.failures[item.address] = str(error)
             continue
-        erased += [
-            Erased(Item(item.kind, item.address._replace(agent_id=part.agent)), part.commit_ts)
-            for part in (*status.forks, status)
-        ]
-    return erased, failures
+        for agent_status in (*status.forks, status):
+            erased = Item(item.kind, item.address.in_agent(agent_status.agent))
+            attempt.erasures.append(Erasure(erased, agent_status.commit_ts))
+    return attempt
 
 
 async def _wait_for_disks(
-    client: Client, erased: list[Item], metadata: dict[str, Any], wait_s: float, progress: Progress
+    client: Client,
+    erased: list[Item],
+    metadata: dict[str, Any],
+    progress: ProgressCallback,
+    *,
+    wait_s: float,
 ) -> tuple[str, ...]:
-    """Return the members that have not cleared their disks, also of earlier attempts.
+    """Wait until all members have cleared their disks, and return those that have not.
 
-    A member that has cleared an erasure has cleared all earlier ones. This one covers no value, so
-    it is harmless even if the item's name has been reused.
+    A member that has cleared one erasure has cleared all earlier ones, so this makes one more and
+    waits for that. It covers only what was written before the first commit, which is nothing, so it
+    is harmless even if the item's name has been reused.
     """
 
     def show(status: ErasureStatus) -> None:
         progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
     for item in reversed(erased):
-        arguments = erase_arguments(item) | metadata
-        arguments.update(before=1, forks=False, remove=False, timeout=wait_s, on_progress=show)
+        arguments = item.address.erase_scope() | metadata
         with suppress(NotFoundError):  # It was erased so long ago that retention removed its name.
-            return (await resolved(client.erase(**arguments))).waiting
+            erasure = client.erase(**arguments, before=1, timeout=wait_s, on_progress=show)
+            return (await resolved(erasure)).waiting
     return ()
 
 
-async def _with_check(
-    client: Client, report: Report, progress: Progress, assume_erased: list[Item]
+async def _add_check(
+    client: Client,
+    report: Report,
+    progress: ProgressCallback,
+    *,
+    assume_erased: Sequence[Item] = (),
 ) -> Report:
+    """Return a report with the result of searching for its request's texts, if it has any."""
     if not report.request.checks:
         return report
-    result = await check(client, report.request.checks, progress, assume_erased)
-    unknown = dict.fromkeys([*report.unknown, *([UNREADABLE] if result.is_limited else [])])
-    return replace(report, check=result, unknown=tuple(unknown))
+    result = await check(client, report.request.checks, progress, assume_erased=assume_erased)
+    unknown = report.unknown
+    if result.is_limited and UNREADABLE not in unknown:
+        unknown = (*unknown, UNREADABLE)
+    return replace(report, check=result, unknown=unknown)

@@ -1,7 +1,9 @@
-"""Reads whose a thread ever was, and its latest labels, even if it was deleted.
+"""Reads every user that a thread has had, and its latest labels, even if it was deleted.
 
-The attributes are not enough. They may have overflowed, they lack long values, and those of a
-LangGraph thread have the values of all its runs, in no order. So this reads its keys too.
+A thread's *labels* are its metadata and tags. Its agent's attributes are an index of them, but are
+not enough to decide an erasure. They may have overflowed, they lack long values, and those of a
+LangGraph thread have the values of all its runs in no order. So this also reads the keys that store
+the labels: a LangGraph thread's checkpoints, and the `LABELS` keys of any other thread.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,117 +27,182 @@ from statehouse.conversations.tagging import (
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph.decoder.summary import past_labels
 
-Values = Mapping[str, Sequence[str]]
-"""All values that a thread ever had, by name."""
+PastValues = Mapping[str, Sequence[str]]
+"""All values that a thread has ever had, by attribute name."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ThreadHistory:
-    """What the readable history of one agent says.
+    """What the readable history of one agent says about its users and labels.
 
     Attributes:
-        values: All its frameworks, users, and values of the requested names, as in attributes.
-        last: Its labels now, or when it was deleted.
-        runs: The labels of its LangGraph checkpoints, oldest first.
-        accumulates: Whether `last` has the values of earlier runs too.
-        has_overflowed: Whether `last` may lack any pair.
+        values: Its past frameworks, users and values of the requested names. Long values are
+            shortened, as they are in attributes.
+        last_labels: Its labels now, or when it was deleted.
+        runs: The labels of each of its LangGraph checkpoints, oldest first.
+        accumulates_labels: Whether `last_labels` also has the values of earlier runs. That is so
+            for LangGraph; in other frameworks a new value replaces the old one.
+        has_overflowed: Whether some labels did not fit in the attributes, and so may be missing
+            from `last_labels`.
     """
 
-    values: Values
-    last: Labels
-    runs: Sequence[Labels]
-    accumulates: bool
-    has_overflowed: bool
+    values: PastValues
+    last_labels: Labels
+    runs: Sequence[Labels] = ()
+    accumulates_labels: bool = False
+    has_overflowed: bool = False
 
     @classmethod
     async def read(cls, client: Client, agent_id: str, names: Iterable[str]) -> Self:
-        """Read all generations of an agent. `names` are further attributes to put in `values`."""
+        """Read the history of every agent that has had an id.
+
+        Args:
+            client: The client.
+            agent_id: The id.
+            names: The attributes to put in `values`, besides the frameworks and users.
+        """
         names = list(dict.fromkeys([*user_metadata(), *names]))
-        own = [FRAMEWORK, USER_ATTRIBUTE, UNINDEXED]
-        found = await resolved(client.attribute_history(agent_id=agent_id, names=own + names))
-        if not found:
-            return cls({}, Labels(), (), accumulates=False, has_overflowed=False)
-        values, attributes = [found[0].values], found[0].last
-        # The writer may know other names for the user than this process does.
-        if declared := [name for name in user_names(values[0]) if name not in names]:
-            query = client.attribute_history(agent_id=agent_id, names=declared)
-            values += [agent.values for agent in await resolved(query)]
-        is_langgraph = "langgraph" in values[0].get(FRAMEWORK, ())
-        runs = await past_labels(client, agent_id) if is_langgraph else []
-        rows = await readable_versions(client, agent_id, LABELS) if UNINDEXED in values[0] else []
-        values += [
-            {name: [attribute_value(value)]}
-            for labels in (*runs, *(merged_labels({}, [row]) for row in rows))
-            for name in (*names, *declared)
-            for value in labels.metadata.get(name, ())
-        ]
-        current = {row.key: row for row in rows if UNINDEXED in attributes}
-        last = merged_labels(attributes, current.values())
-        accumulates = "langgraph" in attributes.get(FRAMEWORK, ())
+        query = client.attribute_history(
+            agent_id=agent_id, names=[FRAMEWORK, USER_ATTRIBUTE, UNINDEXED, *names]
+        )
+        agents = await resolved(query)
+        if not agents:
+            return cls(values={}, last_labels=Labels())
+        (agent,) = agents
+        sources: list[PastValues] = [agent.values]
+
+        # The writer may have declared user names that this process does not know.
+        writers_names = [name for name in user_names(agent.values) if name not in names]
+        if writers_names:
+            query = client.attribute_history(agent_id=agent_id, names=writers_names)
+            for result in await resolved(query):
+                sources.append(result.values)
+            names += writers_names
+
+        runs = []
+        if "langgraph" in agent.values.get(FRAMEWORK, ()):
+            runs = await past_labels(client, agent_id)
+        for run in runs:
+            sources.append(_values_in(run, names))
+
+        label_versions = []
+        if UNINDEXED in agent.values:
+            label_versions = await readable_versions(client, agent_id, LABELS)
+        latest_label_versions = {}
+        for version in label_versions:
+            sources.append(_values_in(merged_labels({}, [version]), names))
+            if UNINDEXED in agent.last:
+                latest_label_versions[version.key] = version
+
+        # Another framework may have reused the id, and the old runs then say nothing about it.
+        is_langgraph_now = "langgraph" in agent.last.get(FRAMEWORK, ())
         return cls(
-            union(values), last, runs if accumulates else (), accumulates, OVERFLOW in attributes
+            values=merge_values(sources),
+            last_labels=merged_labels(agent.last, latest_label_versions.values()),
+            runs=runs if is_langgraph_now else (),
+            accumulates_labels=is_langgraph_now,
+            has_overflowed=OVERFLOW in agent.last,
         )
 
     @property
-    def is_partial(self) -> bool:
+    def is_thread(self) -> bool:
+        """Whether a framework has ever written the agent as a thread."""
+        return FRAMEWORK in self.values
+
+    @property
+    def has_unreadable_run(self) -> bool:
         """Whether the metadata of a checkpoint cannot be read, as when it is encrypted."""
         return any(not run.metadata for run in self.runs)
 
-    def has(self, wanted: Labels) -> bool:
-        """Return whether it has some labels, as a listing would show them. Past users count."""
-        pairs = {
-            *self.last.pairs(),
-            *(pair for run in self.runs for pair in self._kept(run).pairs()),
-        }
-        return pairs.issuperset(self._except_users(wanted).pairs())
+    def has_labels(self, wanted: Labels) -> bool:
+        """Return whether a listing shows the wanted labels, or did when the thread was deleted."""
+        pairs = set(self.last_labels.pairs())
+        for run in self.runs:
+            pairs.update(self._without_deleted_labels(run).pairs())
+        return pairs.issuperset(self._without_users(wanted).pairs())
 
-    def is_outdated(self, wanted: Labels) -> bool:
-        """Return whether a later run gave another value to any of this metadata."""
-        metadata = self._except_users(wanted).metadata
-        return any(self._latest(name) not in ((), metadata[name]) for name in metadata)
+    def has_newer_value(self, wanted: Labels) -> bool:
+        """Return whether the latest run to set one of the wanted names gave it another value."""
+        for name, wanted_values in self._without_users(wanted).metadata.items():
+            latest_values = self._latest_values(name)
+            if latest_values and latest_values != wanted_values:
+                return True
+        return False
 
-    def is_ambiguous(self, wanted: Labels) -> bool:
-        """Return whether a name has several values, and no checkpoint says which is the latest."""
-        return self.accumulates and any(
-            len(self.last.metadata.get(name, ())) > 1 and not self._latest(name)
-            for name in self._except_users(wanted).metadata
-        )
+    def is_latest_value_unknown(self, wanted: Labels) -> bool:
+        """Return whether a wanted name has several values, and no run says which is the latest."""
+        if not self.accumulates_labels:
+            return False
+        for name in self._without_users(wanted).metadata:
+            has_several_values = len(self.last_labels.metadata.get(name, ())) > 1
+            if has_several_values and not self._latest_values(name):
+                return True
+        return False
 
-    def _latest(self, name: str) -> tuple[str, ...]:
-        given = (self._kept(run).metadata.get(name) for run in reversed(self.runs))
-        return next(filter(None, given), ())
+    def _latest_values(self, name: str) -> tuple[str, ...]:
+        """Return what the latest run that set a name set it to. Empty if no readable run did."""
+        for run in reversed(self.runs):
+            if values := self._without_deleted_labels(run).metadata.get(name):
+                return values
+        return ()
 
-    def _kept(self, run: Labels) -> Labels:
-        """Leave out what the attributes have lost, because that run was deleted."""
-        lost = set(run.indexed_pairs()).difference(self.last.pairs())
-        if self.has_overflowed or not lost:
+    def _without_deleted_labels(self, run: Labels) -> Labels:
+        """Return a run's labels, except those that the thread has lost since.
+
+        The history still has the checkpoints of deleted runs. A label that belongs in the
+        attributes but is not there shows that its run was deleted: if a thread with plan=free is
+        deleted and its id is reused without a plan, `plan=free` must not select the new thread.
+        After an overflow a missing label proves nothing, so all are kept.
+        """
+        deleted = set(run.indexed_pairs()).difference(self.last_labels.pairs())
+        if self.has_overflowed or not deleted:
             return run
-        return Labels.of_attributes(grouped(pair for pair in run.pairs() if pair not in lost))
+        remaining = [pair for pair in run.pairs() if pair not in deleted]
+        return Labels.of_attributes(grouped(remaining))
 
-    def _except_users(self, wanted: Labels) -> Labels:
+    def _without_users(self, wanted: Labels) -> Labels:
+        """Return the wanted labels, except those that name a past user of this thread.
+
+        A user matches even if a later run had another. This process takes `customer=ada` for
+        ordinary metadata, but it names a user if the thread's writer declared `customer` so.
+        """
         users = users_in(self.values)
-        metadata = {
-            name: values
-            for name, values in wanted.metadata.items()
-            if User(name, attribute_value(values[0])) not in users
-        }
+        metadata = {}
+        for name, values in wanted.metadata.items():
+            (value,) = values  # A filter has one value for each name.
+            if User(name, attribute_value(value)) not in users:
+                metadata[name] = values
         return Labels(metadata, wanted.tags)
 
 
-def user_names(values: Values) -> list[str]:
-    """Return the names that identify a thread's users, to this process or to a writer."""
+def user_names(values: PastValues) -> list[str]:
+    """Return the metadata names that identify a thread's users, to this process or to a writer."""
     return list(dict.fromkeys([*user_metadata(), *values.get(USER_ATTRIBUTE, ())]))
 
 
-def users_in(values: Values) -> list[User]:
-    """Return the ids under all those names."""
-    return [User(name, x) for name in user_names(values) for x in values.get(name, ()) if x]
+def users_in(values: PastValues) -> list[User]:
+    """Return the users under all of `user_names`. An empty id names nobody."""
+    users = []
+    for name in user_names(values):
+        for user_id in values.get(name, ()):
+            if user_id:
+                users.append(User(name, user_id))
+    return users
 
 
-def union(histories: Iterable[Values]) -> Values:
-    """Merge values, and keep their order."""
-    values: dict[str, dict[str, None]] = {}
-    for history in histories:
-        for name, items in history.items():
-            values.setdefault(name, {}).update(dict.fromkeys(items))
-    return {name: list(items) for name, items in values.items()}
+def merge_values(sources: Iterable[PastValues]) -> PastValues:
+    """Return the distinct values of each name, in the order in which they first occur."""
+    merged: dict[str, list[str]] = {}
+    for source in sources:
+        for name, values in source.items():
+            merged.setdefault(name, []).extend(values)
+    return {name: list(dict.fromkeys(values)) for name, values in merged.items()}
+
+
+def _values_in(labels: Labels, names: Iterable[str]) -> PastValues:
+    """Return the values of some names, in the form that they have in attributes."""
+    values = {}
+    for name in names:
+        if name in labels.metadata:
+            values[name] = [attribute_value(value) for value in labels.metadata[name]]
+    return values

@@ -1,14 +1,53 @@
-"""Finds the threads that a filter selects, and says who else they belong to."""
+"""Decides which threads a filter selects, and whether they belong to someone else too.
+
+An erasure covers a thread's whole history, so the selection looks at that history. A listing such
+as `find_threads` is not enough: it omits deleted threads, and it matches outdated metadata.
+
+A thread matches if it meets every condition of the filter:
+
+    condition               the thread matches if                        deleted threads
+    user_id=u1 (a user)     it ever had that id, under any user name     can match
+    plan=free (other data)  that is its latest value of `plan`           can match
+    a tag                   it has the tag, or had it when deleted       can match
+    a framework             that framework ever wrote it                 can match
+    a status or a time      `find_threads` lists it now                  never match
+
+A "user name" is a metadata name that identifies users, such as `user_id` or `langfuse_user_id`.
+
+`ThreadSelector.select` works in two steps. Queries in the node first narrow all agents down to a
+few *candidates*, which may include too many but never too few. Then `examine` reads the history of
+each candidate, and has one of three results:
+
+    selected   It certainly matches.
+    proposed   It may match, but the evidence is missing, so the operator has to decide.
+    None       It does not match.
+
+Nothing is erased here. `plan.py` passes each selected thread to `why_shared`, and holds it back if
+it, or one of its forks, has had another user too. So a thread is erased without a further decision
+only if it certainly matches and is not shared, and its forks are then erased with it.
+"""
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from statehouse._forget.model import Address, Item, Kind, Request
-from statehouse._forget.thread_history import ThreadHistory, Values, union, user_names, users_in
+from statehouse._forget.model import (
+    SEARCHED_CHARS_MAX,
+    Address,
+    Item,
+    identifying_conditions,
+    user_conditions,
+)
+from statehouse._forget.thread_history import (
+    PastValues,
+    ThreadHistory,
+    merge_values,
+    user_names,
+    users_in,
+)
 from statehouse.config import user_metadata
 from statehouse.conversations.clients import Client, each, resolved
+from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.tagging import (
     FRAMEWORK,
     LABELS,
@@ -21,141 +60,256 @@ from statehouse.conversations.threads import find_threads
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph.layout import CHECKPOINTS, LARGE_METADATA
 
-_SEARCHED_CHARS_MAX: Final = 250
+USERS_SHOWN_MAX: Final = 3
+"""How many of a thread's users an explanation names."""
 
 
-@dataclass(slots=True)
-class Threads:
-    """One reading of the threads of a request."""
+class ThreadSelector:
+    """Applies one filter. It reads each thread's history once, so use a new one to see changes."""
 
-    client: Client
-    request: Request
-    _histories: dict[str, ThreadHistory] = field(default_factory=dict)
+    def __init__(self, client: Client, thread_filter: ThreadFilter) -> None:
+        self._client = client
+        self._filter = thread_filter
+        self._histories: dict[str, ThreadHistory] = {}
 
-    async def select(self, now: datetime) -> list[Item]:
-        """Return the matches, deleted ones too. Those that are not certain are only proposed."""
-        if not self.request.filter:
-            return []
-        # Only this decides the conditions on status and time.
-        live = await resolved(find_threads(self.client, **self.request.filter.arguments(now)))
-        listed = {thread.agent_id for thread in live}
-        candidates = await self._candidates()
-        examined = [await self._examine(x, is_listed=x in listed) for x in listed | candidates]
-        return sorted(filter(None, examined), key=lambda item: item.address)
+        # Users match at any point in history and other labels only at its end, so the filter's
+        # metadata is split: `user_id=u1 plan=free` into {"user_id": "u1"} and {"plan": "free"}.
+        self._wanted_users = user_conditions(thread_filter)
+        other_metadata = dict(sorted(thread_filter.metadata.items()))
+        for name in self._wanted_users:
+            del other_metadata[name]
+        self._wanted_labels = Labels.of([other_metadata], thread_filter.tag)
 
-    async def _candidates(self) -> set[str]:
-        """Return the agents that may ever have matched."""
-        user = self.request.user
-        labels = Labels.of([user]) if user else self._other_labels
-        pairs = labels.indexed_pairs()
-        where = {name: [value] for name, value in pairs[:1]}
-        if user:
-            where = {name: [*map(attribute_value, user.values())] for name in user_metadata()}
-        query = self.client.attribute_history(where | {OVERFLOW: ["true"]})
-        found, overflowed = set(), set()
-        for agent in await resolved(query):
-            if any(set(where[name]) & set(agent.values.get(name, ())) for name in where):
-                found.add(agent.agent_id)
-            else:
-                overflowed.add(agent.agent_id)
-        if user or overflowed or not pairs:
-            _, value = (pairs or labels.pairs())[0]
-            found |= await self._agents_with(value, overflowed if pairs else None)
-        return found
-
-    async def _agents_with(self, value: str, overflowed: set[str] | None) -> set[str]:
-        """Search all history for the threads whose attributes do not show a value as expected.
-
-        Either they have it under a name that only their writer knew as the user's, or only their
-        keys have it. If it is indexed, the latter is possible only for those that `overflowed`.
-        """
-        texts = [f'["{USER_ATTRIBUTE}",', f',"{attribute_value(value)}"]']
-        texts += [] if overflowed == set() else [value[:_SEARCHED_CHARS_MAX]]
-        declared, stored = set(), set()
-        async for page in each(self.client.find_text(texts, history=True, commits=False)):
-            for match in page.matches:
-                if match.place == "attributes" and {0, 1}.issubset(match.texts):
-                    declared.add(match.agent_id)
-                elif match.place == "value" and 2 in match.texts and _has_labels(match.key):
-                    stored.add(match.agent_id)
-            stored.update(row.agent_id for row in page.unsearchable if _has_labels(row.key))
-        return declared | (stored if overflowed is None else stored & overflowed)
-
-    async def _examine(self, agent_id: str, *, is_listed: bool) -> Item | None:
-        address, history = Address(agent_id), await self._history(agent_id)
-        if not (is_listed or self._may_match(history.values)):
-            is_unknown = history.is_partial and not users_in(history.values)
-            if is_unknown and self.request.user and not self._needs_listing:
-                why = "its metadata cannot be read, so its user is unknown"
-                return Item("thread", address, why, state="proposed")
-            return None
-        wanted = self._other_labels
-        if history.is_outdated(wanted) or not (is_listed or history.has(wanted)):
-            return None
-        if FRAMEWORK not in history.values:
-            why = "it is not a thread, but its attributes match"
-        elif history.is_ambiguous(wanted):
-            why = "it has had several values of that metadata, and the latest is unknown"
-        else:
-            return Item("thread", address)
-        kind: Kind = "thread" if FRAMEWORK in history.values else "agent"
-        return Item(kind, address, why, state="proposed")
-
-    @property
-    def _other_labels(self) -> Labels:
-        """The filter's tags, and its metadata except the user."""
-        metadata = self.request.filter.metadata.items() - self.request.user.items()
-        return Labels.of([dict(sorted(metadata))], self.request.filter.tag)
-
-    @property
-    def _needs_listing(self) -> bool:
-        wanted = self.request.filter
-        return bool(wanted.status or wanted.since or wanted.until)
-
-    def _may_match(self, values: Values) -> bool:
-        """Test the conditions that look at a thread's whole history."""
-        ids = [user.id for user in users_in(values)]
-        return (
-            not self._needs_listing
-            and self.request.filter.framework in ("", *values.get(FRAMEWORK, ()))
-            and all({x, attribute_value(x)}.intersection(ids) for x in self.request.user.values())
+        # A status and a last activity exist only in the listing, not in a thread's history.
+        self._requires_listing = bool(
+            thread_filter.status or thread_filter.since or thread_filter.until
         )
 
-    async def users_of(self, address: Address) -> list[User]:
-        """Return all users that a readable thread ever had."""
-        return users_in(await self._values_of(address))
+    async def select(self, now: datetime) -> list[Item]:
+        """Return the threads that match or may match, ordered by id. An empty filter selects none.
 
-    async def _values_of(self, address: Address) -> Values:
-        return (await self._history(address.agent_id)).values
+        Args:
+            now: Ages in the filter, such as `1h ago`, count back from this time.
+        """
+        if not self._filter:
+            return []
+        listing = await resolved(find_threads(self._client, **self._filter.arguments(now)))
+        listed = {thread.agent_id for thread in listing}
+        candidates = listed | await self.find_candidates()
 
-    async def _history(self, agent_id: str) -> ThreadHistory:
+        items = []
+        for agent_id in sorted(candidates):
+            item = await self.examine(agent_id, is_listed=agent_id in listed)
+            if item is not None:
+                items.append(item)
+        return items
+
+    # -- Step 1: find the candidates ---------------------------------------------------------------
+
+    async def find_candidates(self) -> set[str]:
+        """Return the agents that may ever have met one condition of the filter.
+
+        One condition is enough, because `examine` tests them all. The user is the most selective
+        one, so it is used if the filter has one.
+
+        Most threads are found by their attributes, which are an index of their metadata. That index
+        has three holes, each of which takes a text search of all history.
+        """
+        labels = Labels.of([self._wanted_users]) if self._wanted_users else self._wanted_labels
+        indexed_pairs = labels.indexed_pairs()
+        is_indexed = bool(indexed_pairs)
+        name, value = (indexed_pairs or labels.pairs())[0]
+
+        wanted_attributes = {}
+        if self._wanted_users:
+            # `user_id=u1` also finds a thread with `langfuse_user_id=u1`.
+            user_ids = [attribute_value(user_id) for user_id in self._wanted_users.values()]
+            wanted_attributes = dict.fromkeys(user_metadata(), user_ids)
+        elif is_indexed:
+            wanted_attributes = {name: [value]}
+        candidates, overflowed = await self._query_attributes(wanted_attributes)
+
+        if is_indexed and not overflowed and not self._wanted_users:
+            return candidates
+        in_user_attributes, in_keys = await self._search_history(
+            value, search_keys=bool(overflowed) or not is_indexed
+        )
+        # Hole 1: the writer had a user name that this process does not know. An application with
+        # STATEHOUSE_USER_METADATA=customer stores `customer=ada`, and `user_id=ada` must find it.
+        candidates |= in_user_attributes
+        if is_indexed:
+            # Hole 2: a thread with more metadata than fits in its attributes has the rest only in
+            # its keys. With 50 names, `ticket=7` may be one of those that did not fit.
+            candidates |= in_keys & overflowed
+        else:
+            # Hole 3: some metadata is never indexed, such as `run_id` or a value of 400 characters.
+            candidates |= in_keys
+        return candidates
+
+    async def _query_attributes(self, wanted: dict[str, list[str]]) -> tuple[set[str], set[str]]:
+        """Return the agents that ever had a wanted attribute, and the others that overflowed."""
+        matching, overflowed = set(), set()
+        query = self._client.attribute_history(wanted | {OVERFLOW: ["true"]})
+        for agent in await resolved(query):
+            if _has_any(agent.values, wanted):
+                matching.add(agent.agent_id)
+            else:
+                overflowed.add(agent.agent_id)
+        return matching, overflowed
+
+    async def _search_history(self, value: str, *, search_keys: bool) -> tuple[set[str], set[str]]:
+        """Search all history for a metadata value.
+
+        Returns:
+            The agents that have it in attributes which also declare a user name, and the agents
+            that may have it in a key that stores metadata.
+        """
+        # Attributes are stored as JSON pairs: [["user_attribute","customer"],["customer","ada"]].
+        user_name_declaration = f'["{USER_ATTRIBUTE}",'
+        value_in_attributes = f',"{attribute_value(value)}"]'
+        value_in_key = value[:SEARCHED_CHARS_MAX]
+        texts = [user_name_declaration, value_in_attributes]
+        if search_keys:
+            texts.append(value_in_key)
+
+        in_user_attributes, in_keys = set(), set()
+        async for page in each(self._client.find_text(texts, history=True, commits=False)):
+            for match in page.matches:
+                found = {texts[index] for index in match.texts}
+                if match.place == "attributes":
+                    if user_name_declaration in found and value_in_attributes in found:
+                        in_user_attributes.add(match.agent_id)
+                elif match.place == "value" and value_in_key in found and _has_metadata(match.key):
+                    in_keys.add(match.agent_id)
+            # An encrypted checkpoint may have any value.
+            for version in page.unsearchable:
+                if _has_metadata(version.key):
+                    in_keys.add(version.agent_id)
+        return in_user_attributes, in_keys
+
+    # -- Step 2: examine each candidate ------------------------------------------------------------
+
+    async def examine(self, agent_id: str, *, is_listed: bool) -> Item | None:
+        """Return a candidate as a selected or proposed item, or None if it does not match.
+
+        Args:
+            agent_id: The candidate.
+            is_listed: Whether `find_threads` lists it for this filter. That proves every condition
+                except that its metadata is still the latest.
+        """
+        address = Address(agent_id)
+        history = await self.history_of(agent_id)
+
+        if not is_listed:
+            if self._requires_listing:
+                return None
+            if not (self._had_framework(history) and self._had_users(history)):
+                # A thread with no known user and unreadable metadata may be anyone's. For example,
+                # its attributes overflowed, and its checkpoints are encrypted.
+                is_user_hidden = history.has_unreadable_run and not users_in(history.values)
+                if self._wanted_users and is_user_hidden:
+                    why = "its metadata cannot be read, so its user is unknown"
+                    return Item("thread", address, why=why, state="proposed")
+                return None
+            if not history.has_labels(self._wanted_labels):
+                return None
+
+        # A LangGraph thread keeps the labels of all its runs. After a run with plan=free and then
+        # one with plan=pro it has both, but `plan=free` must not erase a customer who has upgraded.
+        if history.has_newer_value(self._wanted_labels):
+            return None
+
+        if not history.is_thread:
+            # For example, the application's own agent `account-u1` with the attribute user_id=u1.
+            why = "it is not a thread, but its attributes match"
+            return Item("agent", address, why=why, state="proposed")
+        if history.is_latest_value_unknown(self._wanted_labels):
+            # For example, it has had plan=free and plan=pro, and its checkpoints were erased.
+            why = "it has had several values of that metadata, and the latest is unknown"
+            return Item("thread", address, why=why, state="proposed")
+        return Item("thread", address, state="selected")
+
+    def _had_framework(self, history: ThreadHistory) -> bool:
+        """Return whether the filter's framework ever wrote a thread. True if it names none."""
+        framework = self._filter.framework
+        return not framework or framework in history.values.get(FRAMEWORK, ())
+
+    def _had_users(self, history: ThreadHistory) -> bool:
+        """Return whether a thread has had every user in the filter. True if it names none."""
+        past_ids = {user.id for user in users_in(history.values)}
+        for user_id in self._wanted_users.values():
+            # A long id is stored in a shortened form.
+            if user_id not in past_ids and attribute_value(user_id) not in past_ids:
+                return False
+        return True
+
+    # -- Whose a thread is -------------------------------------------------------------------------
+
+    async def history_of(self, agent_id: str) -> ThreadHistory:
+        """Return what can still be read about an agent's users and labels."""
         if agent_id not in self._histories:
-            names = [name for name, _ in Labels.of([self.request.identity]).indexed_pairs()]
-            self._histories[agent_id] = await ThreadHistory.read(self.client, agent_id, names)
+            identity = Labels.of([identifying_conditions(self._filter)])
+            names = [name for name, _ in identity.indexed_pairs()]
+            self._histories[agent_id] = await ThreadHistory.read(self._client, agent_id, names)
         return self._histories[agent_id]
 
-    async def sharing(self, address: Address, forks: Iterable[str]) -> str:
-        """Say who else has a thread, or a fork that its erasure would break. Empty if nobody."""
-        values: Values = {}
-        for other in [address, *map(Address, forks)]:
-            values = union([values, await self._values_of(other)])
-            if people := self._several_people(values):
-                subject = "it is" if other == address else f"its fork {other.name} is"
-                return f"{subject} shared: {people}"
+    async def users_of(self, agent_id: str) -> list[User]:
+        """Return every user that a thread has had, as far as its history is readable."""
+        history = await self.history_of(agent_id)
+        return users_in(history.values)
+
+    async def why_shared(self, agent_id: str, forks: Iterable[str]) -> str:
+        """Explain who else would lose data if a thread were erased. Empty if nobody would.
+
+        A fork reads its parent's history, and so loses it too. The thread and its forks are
+        therefore judged together: u1's thread is shared if u2 has continued a fork of it.
+        """
+        values = (await self.history_of(agent_id)).values
+        if people := self._describe_several_people(values):
+            return f"it is shared: {people}"
+        for fork in forks:
+            values = merge_values([values, (await self.history_of(fork)).values])
+            if people := self._describe_several_people(values):
+                return f"its fork {Address(fork).name} is shared: {people}"
         return ""
 
-    def _several_people(self, values: Values) -> str:
-        for name in [*user_names(values), *self.request.identity]:
-            if len(ids := sorted(filter(None, values.get(name, ())))) > 1:
-                return f"{name} has been {' and '.join(ids[:3])}"
-        # Only the operator can know that ids under different names are one person's.
-        given = self.request.filter.metadata.values()
+    def _describe_several_people(self, values: PastValues) -> str:
+        """Describe the people in a thread's past metadata. Empty if there is at most one."""
+        # Two values of one name are two people, as with user_id=u1 and later user_id=u2. If the
+        # filter names no user, its own names stand for the customer: `account=7` makes a thread
+        # shared that has also had account=8.
+        for name in [*user_names(values), *identifying_conditions(self._filter)]:
+            ids = sorted(value for value in values.get(name, ()) if value)
+            if len(ids) > 1:
+                return f"{name} has been {' and '.join(ids[:USERS_SHOWN_MAX])}"
+
+        # Different ids under different names, such as user_id=42 and langfuse_user_id=ada, may be
+        # one person or two. Only the operator knows, and says "one" by putting both in the filter.
         users = users_in(values)
-        ids = [*{user.id for user in users}]
-        if ids[1:] and not {*given, *map(attribute_value, given)}.issuperset(ids):
-            return f"it has had {' and '.join(user.condition for user in users[:3])}"
+        user_ids = {user.id for user in users}
+        ids_in_filter = set()
+        for value in self._filter.metadata.values():
+            ids_in_filter.update([value, attribute_value(value)])
+        if len(user_ids) > 1 and not user_ids.issubset(ids_in_filter):
+            return f"it has had {describe_users(users)}"
         return ""
 
 
-def _has_labels(key: str) -> bool:
+def describe_users(users: list[User]) -> str:
+    """Name the first few users, as in `user_id=u1 and user_id=u2`."""
+    if not users:
+        return "no user"
+    return " and ".join(user.condition for user in users[:USERS_SHOWN_MAX])
+
+
+def _has_any(values: PastValues, wanted: dict[str, list[str]]) -> bool:
+    """Return whether an agent has had at least one of the wanted attribute values."""
+    for name, wanted_values in wanted.items():
+        if not set(wanted_values).isdisjoint(values.get(name, ())):
+            return True
+    return False
+
+
+def _has_metadata(key: str) -> bool:
+    """Return whether a key is one of those in which a thread stores its metadata."""
     return key.startswith((LABELS, CHECKPOINTS)) or f"/{LARGE_METADATA}/" in key
