@@ -1,11 +1,19 @@
-"""Attributes a version of a key to the step that wrote it and the steps that read it."""
+"""Attributes a version of a key to the step that wrote it and the steps that read it.
+
+The node knows commits: which one wrote a version, and which ones read it. People ask about
+conversations. This module translates, in three parts:
+
+1. Versions. Replacing a key's attachment, such as a memory's vector, makes a new version with the
+   same value. We call that an *attach*, and treat a write and the attaches after it as one value.
+2. Commits. Each is assigned to one agent, and decoded into the steps of that agent's framework.
+3. Answers. From a step that read the value, we follow the conversation to the end of its turn.
+"""
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import takewhile
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.decoders import Decoder, decoder_of, installed
@@ -26,12 +34,13 @@ from statehouse.errors import (
     TrimmedError,
 )
 from statehouse.models.diff import same
-from statehouse.models.events import ReplayEvent
+from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
 from statehouse.models.history import KeyVersion
 from statehouse.models.impact import Impact
 
-Progress = Callable[[int, int], object]
+ScanProgress = Callable[[int, int], object]
+"""Receives the number of commits that were scanned, and the total."""
 
 CORRECTION: Final = "provenance.correction"
 """The name in `extra` with which a commit declares that it does not build on what it replaces."""
@@ -42,7 +51,12 @@ _LINKED_COMMITS_MAX: Final = 64
 _FOLLOWING_COMMITS_PER_PAGE: Final = 16
 _FOLLOWING_COMMITS_MAX: Final = 1024
 """How far to follow a run for its answer."""
+
 _TURN_STARTS: Final = (INPUT, "fork")
+"""The names of the steps that begin a turn even without a message of the user."""
+
+_READ_ERRORS: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
+"""Raised for data that was deleted, that the caller may not read, or that retention removed."""
 
 
 class Key(NamedTuple):
@@ -62,7 +76,7 @@ async def impact(
     *,
     limit: int | None = 100,
     after: int = 0,
-    progress: Progress | None = None,
+    progress: ScanProgress | None = None,
     with_repeats: bool = False,
 ) -> Impact[AgentCommit]:
     """Find the threads and steps that read a version of a key, such as a store item.
@@ -92,48 +106,56 @@ async def impact(
     """
     check_positive(version=version, limit=limit)
     address = Key(client.namespace, agent_id, key)
-    origin = await _origin(client, address, version)
-    if origin is None:
-        subject = "was never written" if version is None else f"has no version {version}"
-        raise NotFoundError(f"key {key!r} of agent {agent_id!r} {subject}")
-    last_version = await _last_attach(client, address, origin.requested)
-    first_version, written_at = origin.first, origin.commit_ts
-    if with_repeats and not origin.is_trimmed:
-        earliest = await _last_repeat(client, address, first_version, newest_first=True)
-        latest = await _last_repeat(client, address, last_version, newest_first=False)
-        if earliest and latest:
-            first_version, written_at = earliest.version, earliest.commit_ts
-            last_version = latest.version
-    options: dict[str, Any] = {"last_version": last_version, "progress": progress}
-    trimmed, end = origin.is_trimmed, 0
+    write = await _find_write(client, address, version)
+    if write is None:
+        problem = "was never written" if version is None else f"has no version {version}"
+        raise NotFoundError(f"key {key!r} of agent {agent_id!r} {problem}")
+    versions = await _versions_with_value(client, address, write, with_repeats=with_repeats)
+
     readers: list[AgentCommit] = []
     corrections: list[AgentCommit] = []
+    is_trimmed = write.is_trimmed
+    scan_end = 0
+    # Attaches and corrections are not readers, so one page of the client may not fill ours.
     while True:
-        remaining = limit and limit - len(readers)
-        page = await resolved(
-            client.impact(agent_id, key, first_version, limit=remaining, after=after, **options)
+        request = client.impact(
+            agent_id,
+            key,
+            versions.first,
+            last_version=versions.last,
+            limit=None if limit is None else limit - len(readers),
+            after=after,
+            progress=progress,
         )
+        page = await resolved(request)
         for event in page.readers:
-            if not _only_attaches(event, address):
-                commit = replace(
-                    await agent_commit(client, event, address),
-                    read=next(iter(event.reads or ()), None),
-                )
-                is_correction = await _is_correction(client, event, written_at)
-                (corrections if is_correction else readers).append(commit)
-        trimmed, end = trimmed or page.trimmed, end or page.served_at
-        # Attaches and corrections are not readers, so a page of the client may not fill ours.
-        if page.next is None or page.next >= end or len(readers) == limit:
+            if _only_attaches(event, address):
+                continue
+            commit = await agent_commit(client, event, address)
+            commit = replace(commit, read=_matching_read(event))
+            if await _is_correction(client, event, versions.written_at):
+                corrections.append(commit)
+            else:
+                readers.append(commit)
+        is_trimmed = is_trimmed or page.trimmed
+        # Stop where the first page's scan would have, however many commits arrive meanwhile.
+        scan_end = scan_end or page.served_at
+        if page.next is None or page.next >= scan_end or len(readers) == limit:
             break
         after = page.next
-    decoded = _with_steps(readers, await _decode(client, readers))
+
+    answered_readers = []
+    for reader in _with_steps(readers, await _decode(client, readers)):
+        answered_readers.append(replace(reader, answer=await _answer(client, reader)))
     return Impact(
-        *address,
-        version=origin.requested,
-        commit_ts=origin.commit_ts,
-        readers=tuple([replace(row, answer=await _answer(client, row)) for row in decoded]),
+        namespace=address.namespace,
+        agent_id=agent_id,
+        key=key,
+        version=write.requested_version,
+        commit_ts=write.commit_ts,
+        readers=tuple(answered_readers),
         next=page.next,
-        trimmed=trimmed,
+        trimmed=is_trimmed,
         served_at=page.served_at,
         corrections=tuple(corrections),
     )
@@ -164,235 +186,428 @@ async def written_by(
     """
     check_positive(version=version)
     address = Key(client.namespace, agent_id, key)
-    origin = await _origin(client, address, version)
-    if origin is None:
-        return None
-    if origin.is_trimmed:
-        raise TrimmedError(
-            f"retention has removed the write of version {origin.requested} of key {key!r}",
-            origin.commit_ts,
-        )
-    explanation = await resolved(
-        client.explain(agent_id, key, version=origin.first, limit=_LINKED_COMMITS_MAX)
-    )
-    write = explanation.root
+    write = await _find_write(client, address, version)
     if write is None:
         return None
-    linked = [explanation.commits.get(ts) for ts in write.linked]
-    visible = [write, *(commit for commit in linked if commit is not None and commit.txn_id)]
-    commits = [await agent_commit(client, commit, address) for commit in visible]
-    decoded = await _decode(client, commits)
-    own, *causes = _with_steps(commits, decoded)
-    if own.steps:
-        decoder = cast("Decoder", decoder_of(decoded[own.commit_ts].framework))
-        is_author = decoder.owns(agent_id, key) or decoder.steps_wrote_other_keys(own.metadata)
-        return own if is_author else replace(own, steps=())
-    return _calling_step(own, causes, decoded) or await _listing_step(client, own, address) or own
-
-
-def _calling_step(
-    write: AgentCommit, causes: Sequence[AgentCommit], decoded: Mapping[int, DecodedCommit]
-) -> AgentCommit | None:
-    """Choose among the attempts of the task that made a write, and of the tasks that enclose it.
-
-    An attempt commits after its writes, except for those of work that it left in the background.
-    """
-    decoders = {decoder.framework: decoder for decoder in installed()}
-    candidates = []
-    for commit in filter(lambda cause: cause.steps, causes):
-        decoder = decoders[decoded[commit.commit_ts].framework]
-        steps = decoder.calling_steps(write.metadata, commit.steps)
-        candidates += [replace(commit, steps=tuple(steps))] if steps else []
-
-    def rank(commit: AgentCommit) -> tuple[int, bool, int]:
-        distance = commit.commit_ts - write.commit_ts
-        return -len(commit.steps[0].path), distance < 0, abs(distance)
-
-    return min(candidates, key=rank, default=None)
-
-
-async def _listing_step(client: Client, write: AgentCommit, key: Key) -> AgentCommit | None:
-    """Find the commit that lists a write, in the thread that the write names.
-
-    With LangGraph's `durability="exit"`, a write cannot link to it: its key is not known yet.
-    """
-    thread = write.metadata.extra.get("thread_id")
-    if not thread:
+    if write.is_trimmed:
+        raise TrimmedError(
+            f"retention has removed the write of version {write.requested_version} of key {key!r}",
+            write.commit_ts,
+        )
+    explanation = await resolved(
+        client.explain(agent_id, key, version=write.version, limit=_LINKED_COMMITS_MAX)
+    )
+    if explanation.root is None:
         return None
-    with suppress(InvalidRequestError, NotFoundError, PermissionDeniedError, TrimmedError):
-        events = client.replay(thread, write.commit_ts, limit=_LINKED_COMMITS_MAX, preview_bytes=0)
+
+    commits = [await agent_commit(client, explanation.root, address)]
+    for commit_ts in explanation.root.linked:
+        linked = explanation.commits.get(commit_ts)
+        # A commit that the caller may not read has no transaction id.
+        if linked is not None and linked.txn_id:
+            commits.append(await agent_commit(client, linked, address))
+    decoded = await _decode(client, commits)
+    write_commit, *linked_commits = _with_steps(commits, decoded)
+
+    # The key may have been written in the same commit as a step, as with a chat's own keys.
+    if write_commit.steps:
+        decoder = cast("Decoder", decoder_of(decoded[write_commit.commit_ts].framework))
+        if decoder.owns(agent_id, key) or decoder.steps_wrote_other_keys(write_commit.metadata):
+            return write_commit
+        return replace(write_commit, steps=())
+
+    # Otherwise the write is a commit of its own, as with a LangGraph store. Either it links to its
+    # step, or its step lists it.
+    step_commit = _step_linked_from(write_commit, linked_commits, decoded)
+    if step_commit is None:
+        step_commit = await _step_that_lists(client, write_commit, address)
+    return step_commit or write_commit
+
+
+def _step_linked_from(
+    write: AgentCommit, linked: Sequence[AgentCommit], decoded: Mapping[int, DecodedCommit]
+) -> AgentCommit | None:
+    """Choose the step that made a write, among the commits that the write links to.
+
+    A write links to every attempt of its task, and of the tasks that enclose that one. The rule:
+    take the most deeply nested task, and of its attempts the first that committed after the write.
+    An attempt commits its result after its writes. If there is none after it, the write came from
+    work that an attempt left in the background, so take the last attempt before it.
+
+    For example, a node fails at commit 10, is retried, writes a memory at 12 and completes at 13.
+    The attempt at 13 made the write.
+    """
+    candidates = []
+    for commit in linked:
+        if not commit.steps:
+            continue
+        decoder = cast("Decoder", decoder_of(decoded[commit.commit_ts].framework))
+        steps = decoder.calling_steps(write.metadata, commit.steps)
+        if steps:
+            candidates.append(replace(commit, steps=tuple(steps)))
+
+    def preference(commit: AgentCommit) -> tuple[int, bool, int]:
+        # A nested task's path extends that of its caller, so it is the longer one.
+        nesting = len(commit.steps[0].path)
+        follows_write = commit.commit_ts >= write.commit_ts
+        distance = abs(commit.commit_ts - write.commit_ts)
+        return nesting, follows_write, -distance
+
+    return max(candidates, key=preference, default=None)
+
+
+async def _step_that_lists(client: Client, write: AgentCommit, key: Key) -> AgentCommit | None:
+    """Find the step whose commit lists a write, in the thread that the write's metadata names.
+
+    With LangGraph's `durability="exit"`, a write cannot link to its step, because the key of the
+    run's only checkpoint is not known yet. That checkpoint lists the run's writes instead.
+    """
+    thread_id = write.metadata.extra.get("thread_id")
+    if not thread_id:
+        return None
+    # Anyone can write metadata, so the thread's id may be invalid.
+    with suppress(InvalidRequestError, *_READ_ERRORS):
+        events = client.replay(
+            thread_id, write.commit_ts, limit=_LINKED_COMMITS_MAX, preview_bytes=0
+        )
         async with aclosing(each(events)) as stream:
             async for event in stream:
-                if str(write.commit_ts) in event.metadata.extra.get(STORE_WRITES, "").split():
-                    commits = [await agent_commit(client, event, key)]
-                    (commit,) = _with_steps(commits, await _decode(client, commits))
-                    return commit if commit.steps else None
+                listed_writes = event.metadata.extra.get(STORE_WRITES, "").split()
+                if str(write.commit_ts) not in listed_writes:
+                    continue
+                commits = [await agent_commit(client, event, key)]
+                (commit,) = _with_steps(commits, await _decode(client, commits))
+                return commit if commit.steps else None
     return None
 
 
 # -- Versions that share a value
 
 
-class _Origin(NamedTuple):
-    """The write that set the value of the requested version."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ValueWrite:
+    """The write that set the value of a version.
 
-    requested: int
-    first: int
-    """The version that wrote the value. Those after it, up to `requested`, are attaches."""
+    If version 3 wrote a memory and versions 4 and 5 replaced its vector, then the write of version
+    5 is version 3.
+
+    Attributes:
+        requested_version: The version that was asked about.
+        version: The version that wrote the value. Those after it, up to `requested_version`, are
+            attaches. If the write was trimmed, this may be its oldest remaining attach.
+        commit_ts: The commit of `version`, or 0 if that was trimmed too.
+        is_trimmed: Whether retention has removed the write.
+    """
+
+    requested_version: int
+    version: int
     commit_ts: int
-    """The commit_ts of `first`; 0 if it was trimmed."""
     is_trimmed: bool
-    """Whether retention removed the write. Then `first` may be its oldest remaining attach."""
 
 
-async def _origin(client: Client, key: Key, version: int | None) -> _Origin | None:
-    after = 0 if version is None else version + 1
-    rows = await _attaches(client, key, after, newest_first=True)
-    if not rows:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _VersionRange:
+    """Consecutive versions of a key that have the same value.
+
+    Attributes:
+        first: The first of them.
+        last: The last of them.
+        written_at: The commit of the first.
+    """
+
+    first: int
+    last: int
+    written_at: int
+
+
+@dataclass(slots=True)
+class _Attaches:
+    """Consecutive attaches, seen from a version in one direction, and the version that ends them.
+
+    Attributes:
+        nearest: The first version in that direction, whether or not it is an attach.
+        farthest: The last of the attaches, if there are any.
+        end: The first version that is not an attach, unless the history ends before one.
+    """
+
+    nearest: KeyVersion
+    farthest: KeyVersion | None = None
+    end: KeyVersion | None = None
+
+
+async def _find_write(client: Client, key: Key, version: int | None) -> _ValueWrite | None:
+    """Return the write that set the value of a version, or None if there is no such version."""
+    # Read backwards, starting with the version itself. 0 starts with the latest.
+    start = 0 if version is None else version + 1
+    attaches = await _read_attaches(client, key, start, newest_first=True)
+    if attaches is None:
         return None
-    requested = version or rows[0].version
-    if rows[0].version != requested and not rows[0].trimmed:
+    requested = version or attaches.nearest.version
+    if attaches.nearest.trimmed:
+        return _ValueWrite(
+            requested_version=requested, version=requested, commit_ts=0, is_trimmed=True
+        )
+    if attaches.nearest.version != requested:
         return None
-    if rows[0].trimmed:
-        return _Origin(requested, requested, 0, is_trimmed=True)
-    first = rows[-2] if rows[-1].trimmed else rows[-1]
-    return _Origin(requested, first.version, first.commit_ts, rows[-1].trimmed)
+
+    oldest = attaches.end or attaches.farthest or attaches.nearest
+    is_trimmed = oldest.trimmed
+    if is_trimmed:
+        oldest = attaches.farthest or attaches.nearest
+    return _ValueWrite(
+        requested_version=requested,
+        version=oldest.version,
+        commit_ts=oldest.commit_ts,
+        is_trimmed=is_trimmed,
+    )
+
+
+async def _versions_with_value(
+    client: Client, key: Key, write: _ValueWrite, *, with_repeats: bool
+) -> _VersionRange:
+    """Return a write's version and its attaches, and optionally the writes that repeat it."""
+    last_attach = await _last_attach(client, key, write.requested_version)
+    if with_repeats and not write.is_trimmed:
+        first = await _farthest_repeat(client, key, write.version, newest_first=True)
+        last = await _farthest_repeat(client, key, last_attach, newest_first=False)
+        if first and last:
+            return _VersionRange(first=first.version, last=last.version, written_at=first.commit_ts)
+    return _VersionRange(first=write.version, last=last_attach, written_at=write.commit_ts)
 
 
 async def _last_attach(client: Client, key: Key, version: int) -> int:
-    rows = await _attaches(client, key, version, newest_first=False)
-    if rows and rows[0].version != version + 1:
-        return version  # After a gap, attaches may belong to a newer, trimmed write.
-    return max([row.version for row in rows if row.attached], default=version)
+    """Return the last of the attaches that directly follow a version, or else the version."""
+    attaches = await _read_attaches(client, key, version, newest_first=False)
+    if attaches is None or attaches.farthest is None:
+        return version
+    if attaches.nearest.version != version + 1:
+        # Retention left a gap, so the attaches may belong to a newer write that it removed.
+        return version
+    return attaches.farthest.version
 
 
-async def _last_repeat(
+async def _farthest_repeat(
     client: Client, key: Key, version: int, *, newest_first: bool
 ) -> KeyVersion | None:
-    """Return the farthest version in one direction up to which the value stays the same."""
-    step, last = -1 if newest_first else 1, None
-    versions = client.history(
-        key.agent_id, key.key, after_version=version - step, reverse=newest_first
-    )
-    async with aclosing(each(versions)) as stream:
-        async for row in stream:
-            is_next = row.version == (last.version + step if last else version)
-            is_known = row.exists and not (row.erased or row.trimmed)
-            if not (is_next and is_known) or (last and not same(row.value, last.value)):
-                break
-            last = row
-    return last
+    """Return the farthest version in one direction up to which the value stays the same.
 
-
-async def _attaches(
-    client: Client, key: Key, after: int, *, newest_first: bool
-) -> list[KeyVersion]:
-    """Return the versions after `after`, up to and including the first that is not an attach.
-
-    Only the first and the last of consecutive attaches are kept.
+    Returns None if the value of `version` itself cannot be read.
     """
-    options: dict[str, Any] = {"reverse": newest_first, "preview_bytes": 0}
-    rows: list[KeyVersion] = []
+    direction = -1 if newest_first else 1
+    rows = client.history(
+        key.agent_id, key.key, after_version=version - direction, reverse=newest_first
+    )
+    farthest = None
+    expected_version = version
+    async with aclosing(each(rows)) as stream:
+        async for row in stream:
+            has_value = row.exists and not row.erased and not row.trimmed
+            if row.version != expected_version or not has_value:
+                break
+            if farthest is not None and not same(row.value, farthest.value):
+                break
+            farthest = row
+            expected_version += direction
+    return farthest
+
+
+async def _read_attaches(
+    client: Client, key: Key, start: int, *, newest_first: bool
+) -> _Attaches | None:
+    """Read the versions beyond `start` until one is not an attach. None if there are none."""
+    attaches = None
     # Most keys have no attaches, so read one version before streaming them all.
     for limit in (1, None):
-        versions = client.history(
-            key.agent_id, key.key, after_version=after, limit=limit, **options
+        rows = client.history(
+            key.agent_id,
+            key.key,
+            after_version=start,
+            limit=limit,
+            reverse=newest_first,
+            preview_bytes=0,
         )
-        async with aclosing(each(versions)) as stream:
+        async with aclosing(each(rows)) as stream:
             async for row in stream:
-                rows[1:] = [*rows[1:][-1:], row]
+                if attaches is None:
+                    attaches = _Attaches(nearest=row)
                 if not row.attached:
-                    return rows
-        if not rows:
-            break
-        after = rows[0].version
-    return rows
+                    attaches.end = row
+                    return attaches
+                attaches.farthest = row
+        if attaches is None:
+            return None
+        start = attaches.nearest.version
+    return attaches
+
+
+# -- Commits that read a version without using it
+
+
+def _matching_read(event: ReplayEvent) -> Read | None:
+    """Return the read for which `Statehouse.impact` lists an event."""
+    return event.reads[0] if event.reads else None
+
+
+def _keys_written(event: ReplayEvent) -> set[Key]:
+    return {Key(row.namespace, row.agent_id, row.key) for row in event.operations}
+
+
+def _only_attaches(event: ReplayEvent, key: Key) -> bool:
+    """Return whether a commit changed no value, and read the key to replace its attachment."""
+    changes_no_value = all(operation.action == "attach" for operation in event.operations)
+    return changes_no_value and key in _keys_written(event)
+
+
+async def _is_correction(client: Client, event: ReplayEvent, written_at: int) -> bool:
+    """Return whether a commit read a version only in order to get rid of it.
+
+    Such a commit is not a reader, because it left nothing behind that can depend on the version.
+    That is certain in two cases:
+
+    - It changed only that key, and deleted it or declared itself a correction.
+    - It undid the version: see `_restores_earlier_values`.
+
+    Any other new value may have been computed from the version. For example, a commit that reads
+    "refunds take 90 days" and deletes it is a correction. One that reads it and writes "refunds
+    take 90 working days" is a reader.
+
+    Args:
+        client: The client.
+        event: The commit.
+        written_at: The commit that wrote the version.
+    """
+    read = _matching_read(event)
+    if read is None:
+        return False
+    key = Key(read.namespace, read.agent_id, read.key)
+    if _keys_written(event) == {key}:
+        is_deletion = all(operation.deleted for operation in event.operations)
+        if is_deletion or CORRECTION in event.metadata.extra:
+            return True
+    try:
+        return await _restores_earlier_values(client, event, key, written_at)
+    except _READ_ERRORS:
+        return False
+
+
+async def _restores_earlier_values(
+    client: Client, event: ReplayEvent, key: Key, written_at: int
+) -> bool:
+    """Return whether a commit only put keys of one agent back to how they were before a write."""
+    written = _keys_written(event)
+    if key not in written:
+        return False
+    for other in written:
+        is_same_agent = other.namespace == key.namespace and other.agent_id == key.agent_id
+        # An operation without a key changes the agent as a whole.
+        if not is_same_agent or not other.key:
+            return False
+    before_write = written_at - 1
+    if before_write < 1:
+        return False  # The write was the first commit, or was trimmed.
+
+    for restored in (key, *(written - {key})):
+        if not await _has_same_value(client, restored, before_write, event.commit_ts):
+            return False
+    if len(written) > 1:
+        return True
+    # If the version repeated its predecessor, writing that value again undoes nothing.
+    return not await _has_same_value(client, key, written_at, event.commit_ts)
+
+
+async def _has_same_value(client: Client, key: Key, first_ts: int, second_ts: int) -> bool:
+    """Return whether a key is known to have had the same value, or none, at two commits."""
+    first = await resolved(client.get_state(key.agent_id, key.key, key.namespace, at=first_ts))
+    second = await resolved(client.get_state(key.agent_id, key.key, key.namespace, at=second_ts))
+    if first.erased or second.erased:
+        return False
+    return bool(first.exists == second.exists and first.value == second.value)
 
 
 # -- Commits as steps
 
 
-async def _is_correction(client: Client, event: ReplayEvent, written_at: int) -> bool:
-    """Whether a reader left nothing behind that can depend on the version of commit `written_at`.
-
-    It changed only that key, as a deletion or a declared correction, or it put keys of that agent
-    back to how they were before. Any other new value may have been computed from the version.
-    """
-    written = {Key(row.namespace, row.agent_id, row.key) for row in event.operations}
-    for read in event.reads or ():
-        key = Key(read.namespace, read.agent_id, read.key)
-        is_deletion = all(row.deleted for row in event.operations)
-        if written == {key} and (is_deletion or CORRECTION in event.metadata.extra):
-            return True
-        is_one_agent = all(other[:2] == key[:2] and other.key for other in written)
-        if key not in written or not is_one_agent or written_at < 2:
-            return False
-        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            for other in (key, *(written - {key})):
-                if not await _is_same(client, other, written_at - 1, event.commit_ts):
-                    return False
-            # If the version repeated its predecessor, writing that value again undoes nothing.
-            return len(written) > 1 or not await _is_same(client, key, written_at, event.commit_ts)
-    return False
-
-
-async def _is_same(client: Client, key: Key, *points: int) -> bool:
-    first, second = [
-        await resolved(client.get_state(key.agent_id, key.key, key.namespace, at=at))
-        for at in points
-    ]
-    is_known = not (first.erased or second.erased)
-    return is_known and (first.exists, first.value) == (second.exists, second.value)
-
-
-def _only_attaches(event: ReplayEvent, key: Key) -> bool:
-    """Whether a commit changed no value, and read the key to replace its attachment."""
-    return all(row.action == "attach" for row in event.operations) and any(
-        (row.namespace, row.agent_id, row.key) == key for row in event.operations
-    )
-
-
 async def agent_commit(
     client: Client, commit: ReplayEvent | ExplainedCommit, key: Key
 ) -> AgentCommit:
-    """Attribute a commit to one agent. Prefer conversations, then agents other than the key's."""
-    # Operations on agents that the caller may not read have no namespace.
-    visible = [operation for operation in commit.operations if operation.namespace]
-    rows = sorted(visible, key=lambda row: row.agent_id == key.agent_id)
-    main = next(iter(rows), None)
-    if len({(row.namespace, row.agent_id) for row in rows}) > 1:
-        for row in rows:
-            scoped = client.with_options(namespace=row.namespace)
-            if await resolved(framework_keys(scoped, row.agent_id, [row.key], commit.commit_ts)):
-                main = row
+    """Assign a commit, which may have written to several agents, to one of them.
+
+    The rule: prefer an agent in which it wrote a conversation, and then any agent other than that
+    of `key`, which the caller already knows about. For example, a commit that adds a chat's
+    message and updates a shared memory belongs to the chat.
+    """
+    visible = []
+    for operation in commit.operations:
+        # An operation on an agent that the caller may not read has no namespace.
+        if operation.namespace:
+            visible.append(operation)
+    candidates = [operation for operation in visible if operation.agent_id != key.agent_id]
+    candidates += [operation for operation in visible if operation.agent_id == key.agent_id]
+
+    namespace, agent_id = key.namespace, key.agent_id
+    if candidates:
+        namespace, agent_id = candidates[0].namespace, candidates[0].agent_id
+    agents = {(operation.namespace, operation.agent_id) for operation in candidates}
+    if len(agents) > 1:
+        for operation in candidates:
+            scoped = client.with_options(namespace=operation.namespace)
+            request = framework_keys(scoped, operation.agent_id, [operation.key], commit.commit_ts)
+            if await resolved(request):
+                namespace, agent_id = operation.namespace, operation.agent_id
                 break
-    agent = key[:2] if main is None else (main.namespace, main.agent_id)
-    keys = tuple(row.key for row in visible if (row.namespace, row.agent_id) == agent and row.key)
-    committed_at = cast("datetime", commit.committed_at)
-    return AgentCommit(*agent, commit.commit_ts, committed_at, commit.metadata, keys)
+
+    keys = []
+    for operation in visible:
+        if operation.namespace == namespace and operation.agent_id == agent_id and operation.key:
+            keys.append(operation.key)
+    return AgentCommit(
+        namespace=namespace,
+        agent_id=agent_id,
+        commit_ts=commit.commit_ts,
+        committed_at=cast("datetime", commit.committed_at),
+        metadata=commit.metadata,
+        keys=tuple(keys),
+    )
 
 
 async def _decode(client: Client, commits: Sequence[AgentCommit]) -> dict[int, DecodedCommit]:
-    by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
+    """Decode the commits that an integration made, by commit_ts. Each agent is read once."""
+    keys_by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
     for commit in commits:
-        by_agent.setdefault((commit.namespace, commit.agent_id), {})[commit.commit_ts] = commit.keys
+        keys_by_commit = keys_by_agent.setdefault((commit.namespace, commit.agent_id), {})
+        keys_by_commit[commit.commit_ts] = commit.keys
     decoded: dict[int, DecodedCommit] = {}
-    for (namespace, agent_id), keys in by_agent.items():
+    for (namespace, agent_id), keys_by_commit in keys_by_agent.items():
+        scoped = client.with_options(namespace=namespace)
         # The commit is still listed if its steps can no longer be read.
-        with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-            decoded |= await decode_keys(client.with_options(namespace=namespace), agent_id, keys)
+        with suppress(*_READ_ERRORS):
+            decoded.update(await decode_keys(scoped, agent_id, keys_by_commit))
     return decoded
 
 
 def _with_steps(
     commits: Sequence[AgentCommit], decoded: Mapping[int, DecodedCommit]
-) -> tuple[AgentCommit, ...]:
-    return tuple(
-        replace(commit, steps=decoded[commit.commit_ts].steps)
-        if commit.commit_ts in decoded
-        else commit
-        for commit in commits
-    )
+) -> list[AgentCommit]:
+    """Return the commits, with the steps of those that were decoded."""
+    result = []
+    for commit in commits:
+        if commit.commit_ts in decoded:
+            commit = replace(commit, steps=decoded[commit.commit_ts].steps)
+        result.append(commit)
+    return result
+
+
+async def _steps_of_events(
+    client: Client, agent_id: str, events: Sequence[ReplayEvent]
+) -> list[Step]:
+    """Return the steps that some of an agent's commits recorded, in commit order."""
+    keys_by_commit = {}
+    for event in events:
+        keys_by_commit[event.commit_ts] = [operation.key for operation in event.operations]
+    steps: list[Step] = []
+    for commit in (await decode_keys(client, agent_id, keys_by_commit)).values():
+        steps.extend(commit.steps)
+    return steps
 
 
 # -- The answer that followed a read
@@ -402,64 +617,94 @@ async def _answer(client: Client, reader: AgentCommit) -> Message | None:
     """Return the assistant's last text from a reader's step until the end of its turn."""
     if not reader.steps:
         return None
-    can_overlap = reader.steps[-1].run_id and any(
-        decoder.turns_overlap and decoder.owns(reader.agent_id, reader.steps[-1].id)
-        for decoder in installed()
-    )
+    if _turns_can_overlap(reader):
+        turn = _rest_of_overlapping_turn(client, reader)
+    else:
+        turn = _rest_of_turn(client, reader)
     answer = None
-    with suppress(NotFoundError, PermissionDeniedError, TrimmedError):
-        turn = (_overlapping_turn if can_overlap else _turn)(client, reader)
+    with suppress(*_READ_ERRORS):
         async with aclosing(turn) as steps:
             async for step in steps:
-                texts = [item for item in step.messages if item.role == "assistant" and item.text]
-                answer = texts[-1] if texts else answer
+                for message in step.messages:
+                    if message.role == "assistant" and message.text:
+                        answer = message
     return answer
 
 
-async def _turn(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
-    """Yield the steps from a reader's until the next input."""
+def _turns_can_overlap(reader: AgentCommit) -> bool:
+    """Return whether steps of other turns can follow a reader's, and a run id tells them apart."""
+    step = reader.steps[-1]
+    if not step.run_id:
+        return False
+    for decoder in installed():
+        if decoder.turns_overlap and decoder.owns(reader.agent_id, step.id):
+            return True
+    return False
+
+
+async def _rest_of_turn(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
+    """Yield a reader's steps and those that follow, until the next turn starts."""
     async with aclosing(_steps_from(client, reader)) as steps:
         async for step in steps:
-            if starts_turn(step) and _is_later(step, reader):
+            if starts_turn(step) and _is_after(step, reader):
                 return
             yield step
 
 
-async def _overlapping_turn(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
-    """Yield the steps from a reader's that belong to its turn, among those of other turns.
+async def _rest_of_overlapping_turn(
+    client: Client, reader: AgentCommit
+) -> AsyncGenerator[Step, None]:
+    """Yield the steps of a reader's turn, where those of other turns are stored in between.
 
-    These are the steps of its run. Another run takes over an unanswered turn, as after an approval
-    or a failure, unless that run has a question of its own or follows a later one.
+    The rule: the steps of the reader's run belong to the turn. So do those of another run that
+    appears while the turn is unanswered, because an approval or a retry continues a turn under a
+    new run id. But a run is not such a continuation if it has a question of its own, or if a later
+    question was asked before it appeared.
+
+    For example, run A asks for a refund, reads a memory and waits for approval. Run B has no
+    question, and answers "Refunded". B's steps belong to A's turn. Had the user asked something
+    else before B appeared, they would not.
     """
-    runs, other_runs = {reader.steps[-1].run_id}, set[str]()
-    is_answered = has_later_question = False
+    own_runs = {reader.steps[-1].run_id}
+    other_runs: set[str] = set()
+    is_answered = False
+    has_later_question = False
     async with aclosing(_steps_from(client, reader)) as steps:
         async for step in steps:
-            if _has_question(step) and _is_later(step, reader):
-                if is_answered or step.run_id in runs:
+            is_new_run = step.run_id not in own_runs and step.run_id not in other_runs
+            if _has_question(step) and _is_after(step, reader):
+                if is_answered or step.run_id in own_runs:
                     return
                 has_later_question = True
-            elif step.run_id not in runs | other_runs and not (is_answered or has_later_question):
-                is_other = await _run_has_question(client, reader, step.run_id)
-                (other_runs if is_other else runs).add(step.run_id)
-            if step.run_id in runs and step.messages:
+            elif is_new_run and not is_answered and not has_later_question:
+                if await _run_has_question(client, reader, step.run_id):
+                    other_runs.add(step.run_id)
+                else:
+                    own_runs.add(step.run_id)
+
+            if step.run_id in own_runs and step.messages:
                 yield step
-                last = step.messages[-1]
-                is_answered = last.role == "assistant" and bool(last.text) and not last.tool_calls
+                is_answered = _is_final_answer(step.messages[-1])
                 if is_answered and has_later_question:
                     return
 
 
+def _is_final_answer(message: Message) -> bool:
+    """Return whether a message is the assistant's text, without a tool call to wait for."""
+    return message.role == "assistant" and bool(message.text) and not message.tool_calls
+
+
 async def _run_has_question(client: Client, reader: AgentCommit, run_id: str) -> bool:
-    """Whether a run of the reader's conversation began with a question, before the reader."""
+    """Return whether a run in the reader's conversation began with a question, before the read."""
     if not run_id:
         return False
     client = client.with_options(namespace=reader.namespace)
-    options: dict[str, Any] = {"run_id": run_id, "limit": 1, "preview_bytes": 0}
-    events = each(client.replay(reader.agent_id, None, reader.commit_ts, **options))
-    keys = {event.commit_ts: [row.key for row in event.operations] async for event in events}
-    commits = await decode_keys(client, reader.agent_id, keys)
-    return any(_has_question(step) for commit in commits.values() for step in commit.steps)
+    first_commit = client.replay(
+        reader.agent_id, None, reader.commit_ts, run_id=run_id, limit=1, preview_bytes=0
+    )
+    events = [event async for event in each(first_commit)]
+    steps = await _steps_of_events(client, reader.agent_id, events)
+    return any(_has_question(step) for step in steps)
 
 
 def _has_question(step: Step) -> bool:
@@ -467,55 +712,92 @@ def _has_question(step: Step) -> bool:
 
 
 def starts_turn(step: Step) -> bool:
-    """A run that only resumes, after an approval or a failure, still uses what was read before."""
+    """Return whether a step begins a new turn.
+
+    The rule: a turn begins with a run that has new input. A run that only resumes, after an
+    approval or a failure, continues its turn, because it still uses what was read before. For
+    example, `invoke({"messages": [question]})` begins a turn and `invoke(Command(resume=True))`
+    does not.
+    """
     return step.starts_run and (_has_question(step) or step.name in _TURN_STARTS)
 
 
-def _is_later(step: Step, reader: AgentCommit) -> bool:
-    """LangGraph may commit a run's input after the steps that follow it."""
-    started_at = reader.steps[-1].started_at
-    if step.started_at and started_at and step.started_at < started_at:
+def _is_after(step: Step, reader: AgentCommit) -> bool:
+    """Return whether a step, which was committed with or after a reader's, also ran after it.
+
+    LangGraph may commit a run's input after the steps that follow it, so compare start times.
+    """
+    reader_started_at = reader.steps[-1].started_at
+    if step.started_at and reader_started_at and step.started_at < reader_started_at:
         return False
     return all(step.id != own.id for own in reader.steps)
 
 
 async def _steps_from(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
-    """Yield a reader's steps, then the later ones of its conversation and of those around it."""
+    """Yield a reader's steps, then the later steps of its graph and of the graphs that called it.
+
+    It stops at a commit that removes the reader's step, because no later answer is based on that.
+    """
     for step in reader.steps:
         yield step
-    client, path = client.with_options(namespace=reader.namespace), reader.steps[-1].path
+    client = client.with_options(namespace=reader.namespace)
+    reader_step = reader.steps[-1]
     async with aclosing(_pages_after(client, reader)) as pages:
-        async for events in pages:
-            kept = list(takewhile(lambda event: not _undoes(event, reader), events))
-            keys = {event.commit_ts: [row.key for row in event.operations] for event in kept}
-            for commit in (await decode_keys(client, reader.agent_id, keys)).values():
-                for step in commit.steps:
-                    if step.path in ("", path) or path.startswith(f"{step.path}|"):
-                        yield step
-            if len(kept) < len(events):
+        async for page in pages:
+            events = []
+            is_removed = False
+            for event in page:
+                is_removed = _deletes(event, reader_step.id)
+                if is_removed:
+                    break
+                events.append(event)
+            for step in await _steps_of_events(client, reader.agent_id, events):
+                if _is_or_encloses(step.path, reader_step.path):
+                    yield step
+            if is_removed:
                 return
 
 
-def _undoes(event: ReplayEvent, reader: AgentCommit) -> bool:
-    """Whether a commit removes a reader's message, so that no later answer is based on it."""
-    return any(row.deleted and row.key == reader.steps[-1].id for row in event.operations)
+def _is_or_encloses(outer_path: str, path: str) -> bool:
+    """Return whether a graph is another or one of its callers, as `a:1` is for `a:1|b:2`."""
+    return outer_path in ("", path) or path.startswith(f"{outer_path}|")
+
+
+def _deletes(event: ReplayEvent, key: str) -> bool:
+    return any(operation.deleted and operation.key == key for operation in event.operations)
 
 
 async def _pages_after(
     client: Client, commit: AgentCommit
 ) -> AsyncGenerator[list[ReplayEvent], None]:
     """Yield the later events of a commit's agent, but not those of one that reused its name."""
-    start, end, step_id = commit.commit_ts, None, commit.steps[-1].id
-    # Retention trims a session's attributes but not its items, whose replay thus stays complete.
-    prefix = step_id[: step_id.find("/") + 1] if step_id in commit.keys else ""
-    options: dict[str, Any] = {"limit": _FOLLOWING_COMMITS_PER_PAGE + 1, "preview_bytes": 0}
+    # In a session, a step's id is its key, such as `items/000007`. Replay only such keys: retention
+    # trims a session's attributes but not its items, so their replay stays complete.
+    prefix = ""
+    step_id = commit.steps[-1].id
+    if step_id in commit.keys and "/" in step_id:
+        prefix = step_id.partition("/")[0] + "/"
+
+    start = commit.commit_ts
+    end = None
     for _ in range(_FOLLOWING_COMMITS_MAX // _FOLLOWING_COMMITS_PER_PAGE):
-        stream = client.replay(commit.agent_id, start, end, prefix=prefix, **options)
+        # Each request begins with an event that we already have, to show that nothing is missing.
+        stream = client.replay(
+            commit.agent_id,
+            start,
+            end,
+            prefix=prefix,
+            limit=_FOLLOWING_COMMITS_PER_PAGE + 1,
+            preview_bytes=0,
+        )
         events = [event async for event in each(stream)]
         if events and events[0].commit_ts != start:
-            end = events[0].commit_ts - 1  # A replay shows the generation at its end.
+            # These belong to a later agent of the same name. A replay shows the agent that has
+            # the name at its end, so end it earlier.
+            end = events[0].commit_ts - 1
             continue
-        yield events[1:]
-        if len(events) <= _FOLLOWING_COMMITS_PER_PAGE:
+        new_events = events[1:]
+        yield new_events
+        if len(new_events) < _FOLLOWING_COMMITS_PER_PAGE:
             return
-        start = events[-1].commit_ts
+        start = new_events[-1].commit_ts

@@ -8,8 +8,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
-from itertools import takewhile
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from statehouse import ABSENT
 from statehouse._text_matching import WORD, words_in
@@ -20,6 +19,7 @@ from statehouse.conversations.model import (
     IMPORT_REASON,
     UNRECORDED,
     AgentCommit,
+    Conversation,
     Message,
     Placeholder,
     Step,
@@ -48,14 +48,21 @@ UNRECORDED_NOTICE: Final = (
 )
 
 _VERSIONS_COMPARED_MAX: Final = 100
+
 _TURN_LOOKBACK_STEPS: Final = (16, 256)
+"""How many steps to search for a turn's question: first a few, which usually suffices."""
+
 _READ_ERRORS: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
+
 _TEXT_FIELDS: Final = ("", "text", "content", "memory")
+"""The names of fields that are not worth showing, because they only say that text follows."""
+
+_ELLIPSIS: Final = "..."
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
-    """What had entered a conversation, in the turn of a step. Any of it may have caused a write.
+class TurnInputs:
+    """What a turn had received by the time of one of its steps. Any of it may have caused a write.
 
     Attributes:
         question: The user's last message, or "" if there is none or it cannot be read.
@@ -66,9 +73,26 @@ class Turn:
     tool_results: tuple[Message, ...] = ()
 
 
+class TextPart(NamedTuple):
+    """A piece of a memory's text, and whether it consists of words that the answer has too."""
+
+    text: str
+    is_shared: bool
+
+
+class _Span(NamedTuple):
+    """The characters of a text from `start` up to, but not including, `end`."""
+
+    start: int
+    end: int
+
+    def contains(self, other: "_Span") -> bool:
+        return self.start <= other.start and other.end <= self.end
+
+
 @dataclass(frozen=True, slots=True)
 class MemoryLine:
-    """A version that an answer read.
+    """A version of a memory that was read for an answer, described for display.
 
     Attributes:
         read: The version.
@@ -84,42 +108,83 @@ class MemoryLine:
     writer: AgentCommit | None = None
     other_users: tuple[User, ...] = ()
 
-    def parts(self, width_max: int = 200) -> list[tuple[str, bool]]:
+    def parts(self, width_max: int = 200) -> list[TextPart]:
         """Split the text into pieces, each with whether to highlight it.
 
         A longer text is cut to the `width_max` characters that have the most shared words.
         """
-        found = [
-            (match.span(), word)
-            for match in WORD.finditer(self.text)
-            if (word := match[0].casefold()) in self.shared_words
-        ]
-        start = _best_start(found, len(self.text), width_max)
-        end = start + width_max
-        spans: list[tuple[int, int]] = []
-        for (first, last), _ in found:
-            if start <= first and last <= end:
-                is_adjacent = spans and first - spans[-1][1] <= 1
-                spans.append((spans.pop()[0] if is_adjacent else first, last))
-        parts, position = [("..." * bool(start), False)], start
-        for first, last in spans:
-            parts += [(self.text[position:first], False), (self.text[first:last], True)]
-            position = last
-        parts.append((self.text[position:end] + "..." * (end < len(self.text)), False))
-        return [part for part in parts if part[0]]
+        shared_spans = []
+        first_spans: dict[str, _Span] = {}
+        for match in WORD.finditer(self.text):
+            word = match.group().casefold()
+            if word in self.shared_words:
+                span = _Span(match.start(), match.end())
+                shared_spans.append(span)
+                first_spans.setdefault(word, span)
+        window = _best_window(list(first_spans.values()), len(self.text), width_max)
+        highlights = _join_adjacent(span for span in shared_spans if window.contains(span))
+
+        parts = []
+        if window.start > 0:
+            parts.append(TextPart(_ELLIPSIS, is_shared=False))
+        position = window.start
+        for span in highlights:
+            parts.append(TextPart(self.text[position : span.start], is_shared=False))
+            parts.append(TextPart(self.text[span.start : span.end], is_shared=True))
+            position = span.end
+        rest = self.text[position : window.end]
+        if window.end < len(self.text):
+            rest += _ELLIPSIS
+        parts.append(TextPart(rest, is_shared=False))
+        return [part for part in parts if part.text]
 
 
-def _best_start(found: Sequence[tuple[tuple[int, int], str]], length: int, width: int) -> int:
-    """Return where the window with the most distinct words begins. The earliest wins."""
+def _best_window(words: Sequence[_Span], text_length: int, width: int) -> _Span:
+    """Return the part of a text, `width` characters wide, that contains the most of these words.
+
+    The candidates begin at the start of the text, or shortly before one of the words, so that the
+    word has some context. The earliest of the best wins. For example, with a width of 80 and words
+    at 300 and 340, the window begins at 290.
+    """
     margin = width // 8
-    firsts = {word: span for span, word in reversed(found)}.values()
-    starts = sorted({0, *(max(min(first - margin, length - width), 0) for first, _ in firsts)})
-    return max(starts, key=lambda at: sum(at <= a and b <= at + width for a, b in firsts))
+    last_start = max(text_length - width, 0)
+    starts = {0}
+    for word in words:
+        starts.add(min(max(word.start - margin, 0), last_start))
+    windows = [_Span(start, start + width) for start in sorted(starts)]
+
+    def word_count(window: _Span) -> int:
+        return len([word for word in words if window.contains(word)])
+
+    return max(windows, key=word_count)
+
+
+def _join_adjacent(spans: Iterable[_Span]) -> list[_Span]:
+    """Join the words that at most one character separates, so that a phrase is one highlight."""
+    joined: list[_Span] = []
+    for span in spans:
+        if joined and span.start - joined[-1].end <= 1:
+            joined[-1] = _Span(joined[-1].start, span.end)
+        else:
+            joined.append(span)
+    return joined
 
 
 def in_guessed_order(lines: Iterable[MemoryLine]) -> list[MemoryLine]:
-    """Sort as `ORDER_NOTICE` says. A memory that was requested by name counts as a first result."""
-    return sorted(lines, key=lambda line: (-len(line.shared_words), max(line.read.rank, 1)))
+    """Sort memories by a guess at how much the answer relied on each.
+
+    The rule: first by the number of words that a memory shares with the answer but not with the
+    question, because the model must have taken those from somewhere else. Then by search rank. For
+    example, after "How long do refunds take?" and "Refunds take 90 days", the memory "refund
+    window: 90 days" shares two words, and precedes "refunds take a form", which shares none.
+    """
+
+    def order(line: MemoryLine) -> tuple[int, int]:
+        # A memory that was requested by name has rank 0, and counts as a first search result.
+        rank = max(line.read.rank, 1)
+        return -len(line.shared_words), rank
+
+    return sorted(lines, key=order)
 
 
 @for_both_clients
@@ -128,22 +193,31 @@ async def memory_line(
 ) -> MemoryLine:
     """Describe a version that an answer read. `users` are those of the answer's thread."""
     if not read.version:
-        return MemoryLine(read, Placeholder("<absent>"))
+        return MemoryLine(read, text=Placeholder("<absent>"))
     scoped: Any = client.with_options(namespace=read.namespace)
-    text = await _text_read(scoped, read)
-    line = MemoryLine(read, text)
+    text = await _text_of_version(scoped, read)
+    line = MemoryLine(read, text=text)
     if not isinstance(text, Placeholder):
-        line = replace(line, shared_words=words_in(text) & words_in(answer) - words_in(question))
-    with suppress(*_READ_ERRORS):
+        new_in_answer = words_in(answer) - words_in(question)
+        line = replace(line, shared_words=words_in(text) & new_in_answer)
+
+    try:
         writer = await resolved(written_by(scoped, read.agent_id, read.key, read.version))
-        if writer is not None and (write := await _write_of(scoped, read)) is not None:
-            authors = await resolved(authors_of(scoped, writer, write))
-            others = tuple(user for user in authors if user.id not in {own.id for own in users})
-            line = replace(line, writer=writer, other_users=others)
-    return line
+        if writer is None:
+            return line
+        write = await _metadata_of_write(scoped, read)
+        if write is None:
+            return line
+        authors = await resolved(authors_of(scoped, writer, write))
+    except _READ_ERRORS:
+        return line
+    own_user_ids = {user.id for user in users}
+    other_users = tuple(author for author in authors if author.id not in own_user_ids)
+    return replace(line, writer=writer, other_users=other_users)
 
 
-async def _text_read(client: Client, read: Read) -> str:
+async def _text_of_version(client: Client, read: Read) -> str:
+    """Return the value that was read as one line, or a `Placeholder` that says why it cannot."""
     if not read.commit_ts:
         return Placeholder.of("trimmed")
     try:
@@ -159,31 +233,51 @@ async def _text_read(client: Client, read: Read) -> str:
     return text_of(redacted_value(read.key, record.value))
 
 
-async def _write_of(client: Client, read: Read) -> Metadata | None:
-    """None if the agent's name has been reused, so that the version's number means another."""
-    options: dict[str, Any] = {"after_version": read.version - 1, "limit": 1, "preview_bytes": 0}
-    rows = [row async for row in each(client.history(read.agent_id, read.key, **options))]
-    return next((row.metadata for row in rows if row.commit_ts == read.commit_ts), None)
+async def _metadata_of_write(client: Client, read: Read) -> Metadata | None:
+    """Return the metadata of the commit that wrote the version that was read.
+
+    Returns None if the agent's name has been reused, because the same version number then belongs
+    to a different write.
+    """
+    versions = client.history(
+        read.agent_id, read.key, after_version=read.version - 1, limit=1, preview_bytes=0
+    )
+    rows = [row async for row in each(versions)]
+    if rows and rows[0].commit_ts == read.commit_ts:
+        return rows[0].metadata
+    return None
 
 
 def text_of(value: Any) -> str:
     """Return a value as one line: its text, or `name: value` for each field."""
     if isinstance(value, dict) and value.keys() == {"kind", "content"}:  # LangMem's envelope.
         value = value["content"]
-    return " ".join("; ".join(_fields(value, "")).split())
+    text = "; ".join(_fields(value, name=""))
+    return " ".join(text.split())
 
 
 def _fields(value: Any, name: str) -> Iterator[str]:
+    """Yield `name: value` for each field of a value, with nested fields flattened.
+
+    A field in `_TEXT_FIELDS` takes the name of the field around it. For example,
+    `{"diet": {"text": "vegan"}, "tags": ["a", "b"]}` yields `diet: vegan` and `tags: a, b`.
+    """
     if isinstance(value, dict) and value:
-        for inner_name, inner in value.items():
-            yield from _fields(inner, name if inner_name in _TEXT_FIELDS else inner_name)
+        for inner_name, inner_value in value.items():
+            shown_name = name if inner_name in _TEXT_FIELDS else inner_name
+            yield from _fields(inner_value, shown_name)
         return
     if isinstance(value, list) and value:
-        text = ", ".join(field for item in value for field in _fields(item, ""))
+        item_texts: list[str] = []
+        for item in value:
+            item_texts.extend(_fields(item, name=""))
+        text = ", ".join(item_texts)
     elif isinstance(value, bytes):
         text = f"<{len(value)} bytes>"
+    elif isinstance(value, str):
+        text = value
     else:
-        text = value if isinstance(value, str) else json.dumps(value)
+        text = json.dumps(value)
     yield f"{name}: {text}" if name else text
 
 
@@ -205,15 +299,21 @@ async def authors_of(
     `write` is the metadata of the store write, which names those threads.
     """
     scoped: Any = client.with_options(namespace=writer.namespace)
-    threads: list[tuple[str, int | None]] = []
+    # Where to look, in order: an agent, and a commit or None for now.
+    candidates: list[tuple[str, int | None]] = []
     if writer.steps:
-        # A thread's first checkpoint may follow the result of its first step.
-        threads += [(writer.agent_id, applied_at(writer.steps[-1])), (writer.agent_id, None)]
+        candidates.append((writer.agent_id, applied_at(writer.steps[-1])))
+        # A thread gets its user with its first checkpoint, which may follow its first step.
+        candidates.append((writer.agent_id, None))
     extra = (write or writer.metadata).extra
-    threads += [(extra[name], None) for name in (CALLING_THREAD, "thread_id") if extra.get(name)]
-    for agent_id, at in threads:
-        with suppress(InvalidRequestError):  # Anyone can write metadata.
-            if users := await resolved(thread_users(scoped, agent_id, at)):
+    for name in (CALLING_THREAD, "thread_id"):
+        if extra.get(name):
+            candidates.append((extra[name], None))
+
+    for agent_id, at in candidates:
+        with suppress(InvalidRequestError):  # Anyone can write metadata, so the id may be invalid.
+            users = await resolved(thread_users(scoped, agent_id, at))
+            if users:
                 return tuple(users)
     return ()
 
@@ -227,7 +327,8 @@ def has_unknown_sources(write: Metadata) -> bool:
 async def replaced_value(client: Client, read: Read) -> Any:
     """Return the last different value that a key had before the version that was read, or ABSENT.
 
-    A version that repeats its value, such as a backfill of vectors, neither is nor hides a change.
+    Versions that repeat the value, as a backfill of vectors does, are skipped. For example, if
+    version 1 is "30 days" and versions 2 and 3 are "90 days", then version 3 replaced "30 days".
     """
     if read.version < 2 or not read.commit_ts:
         return ABSENT
@@ -238,7 +339,7 @@ async def replaced_value(client: Client, read: Read) -> Any:
         after_version=read.version + 1,
         limit=_VERSIONS_COMPARED_MAX,
     )
-    value = ABSENT
+    value_read = ABSENT
     with suppress(*_READ_ERRORS):
         async with aclosing(each(versions)) as stream:
             async for row in stream:
@@ -247,8 +348,8 @@ async def replaced_value(client: Client, read: Read) -> Any:
                 if row.version == read.version:
                     if row.commit_ts != read.commit_ts:  # The agent's name has been reused.
                         break
-                    value = row.value if row.exists else ABSENT
-                elif row.exists and row.value != value:
+                    value_read = row.value if row.exists else ABSENT
+                elif row.exists and row.value != value_read:
                     return row.value
     return ABSENT
 
@@ -256,58 +357,91 @@ async def replaced_value(client: Client, read: Read) -> Any:
 @for_both_clients
 async def question_before(client: Client, commit: AgentCommit) -> str:
     """Return the text of the user's last message before a commit's step, or "" if there is none."""
-    return (await _turn_of(client, commit)).question
+    inputs = await _turn_inputs(client, commit)
+    return inputs.question
 
 
 @for_both_clients
-async def turn_of(client: Client, commit: AgentCommit) -> Turn:
+async def turn_inputs(client: Client, commit: AgentCommit) -> TurnInputs:
     """Return the user's last message before a commit's step, and the tool results since."""
-    return await _turn_of(client, commit)
+    return await _turn_inputs(client, commit)
 
 
-async def _turn_of(client: Client, commit: AgentCommit) -> Turn:
-    turn = Turn()
-    with suppress(*_READ_ERRORS):
-        for limit in _TURN_LOOKBACK_STEPS if commit.steps else ():
-            messages, has_earlier = await _messages_before(client, commit, limit)
-            since = list(takewhile(lambda item: item.role != "user" or not item.text, messages))
-            question = next((item.text for item in messages[len(since) :]), "")
-            turn = Turn(question, tuple(item for item in since[::-1] if item.role == "tool"))
-            if question or not has_earlier:
-                break
-    return turn
-
-
-async def _messages_before(
-    client: Client, commit: AgentCommit, limit: int
-) -> tuple[list[Message], bool]:
-    """Return the messages up to a commit's step, newest first, and whether there are more."""
+async def _turn_inputs(client: Client, commit: AgentCommit) -> TurnInputs:
+    inputs = TurnInputs()
+    if not commit.steps:
+        return inputs
     step = commit.steps[-1]
     scoped: Any = client.with_options(namespace=commit.namespace)
-    page = await resolved(
-        read_conversation(
-            scoped, commit.agent_id, applied_at(step), path=step.path or None, limit=limit
-        )
-    )
-    messages = [message for each in _leading_to(step, page.steps) for message in each.messages]
-    if any(item.role != "user" for item in step.messages):
-        # What the user said after the step's own work did not lead to it.
-        while messages and (messages[-1].role, messages[-1].step_id) == ("user", step.id):
+    with suppress(*_READ_ERRORS):
+        for limit in _TURN_LOOKBACK_STEPS:
+            request = read_conversation(
+                scoped, commit.agent_id, at=applied_at(step), path=step.path or None, limit=limit
+            )
+            page = await resolved(request)
+            inputs = _inputs_of_last_turn(_messages_leading_to(step, page))
+            if inputs.question or page.earlier is None:
+                break
+    return inputs
+
+
+def _inputs_of_last_turn(messages: Sequence[Message]) -> TurnInputs:
+    """Return the user's last text among some messages, and the tool results after it."""
+    question = ""
+    tool_results: list[Message] = []
+    for message in messages:
+        if message.role == "user" and message.text:
+            question = message.text
+            tool_results.clear()
+        elif message.role == "tool":
+            tool_results.append(message)
+    return TurnInputs(question=question, tool_results=tuple(tool_results))
+
+
+def _messages_leading_to(step: Step, page: Conversation) -> list[Message]:
+    """Return the messages of a page that a step can have seen, oldest first."""
+    messages: list[Message] = []
+    for earlier_step in _without_concurrent_turns(step, page.steps):
+        messages.extend(earlier_step.messages)
+
+    # One step can hold an answer and then the user's next message, as with a node that answers and
+    # then asks for input. That message came after the step's work, so it did not lead to it.
+    if any(message.role != "user" for message in step.messages):
+        while messages and messages[-1].role == "user" and messages[-1].step_id == step.id:
             messages.pop()
-    if step.path and not any(item.role == "user" for item in messages):
-        # No step of a subgraph shows the messages that it inherits.
-        messages = [
-            item for item in page.messages if item.step_id != step.id or item.role == "tool"
-        ]
-    return messages[::-1], page.earlier is not None
+
+    has_question = any(message.role == "user" for message in messages)
+    if step.path and not has_question:
+        # A subgraph inherits its caller's messages. They are in its state, but in none of its
+        # steps.
+        messages = []
+        for message in page.messages:
+            if message.step_id != step.id or message.role == "tool":
+                messages.append(message)
+    return messages
 
 
-def _leading_to(step: Step, steps: Sequence[Step]) -> list[Step]:
-    """Leave out the turns that began while the step's own run was under way."""
-    own = [each for each in steps if step.run_id and each.run_id == step.run_id]
-    return [*takewhile(lambda each: each not in own[:1], steps), *own]
+def _without_concurrent_turns(step: Step, steps: Sequence[Step]) -> list[Step]:
+    """Leave out the steps of other runs that were stored after a step's own run began.
+
+    For example, of the steps A1, B1, C1, B2, where the letter is the run, those that led to B2 are
+    A1, B1 and B2. Without run ids, nothing is left out.
+    """
+    kept = []
+    has_run_begun = False
+    for other in steps:
+        is_own_run = bool(step.run_id) and other.run_id == step.run_id
+        has_run_begun = has_run_begun or is_own_run
+        if is_own_run or not has_run_begun:
+            kept.append(other)
+    return kept
 
 
 def applied_at(step: Step) -> int:
-    """Return the first commit whose state includes the result of a step."""
-    return max(step.commit_ts, step.resume.commit_ts if step.resume else 0)
+    """Return the first commit whose state includes the result of a step.
+
+    LangGraph commits a node's result first, and then the checkpoint that applies it.
+    """
+    if step.resume is None:
+        return step.commit_ts
+    return max(step.commit_ts, step.resume.commit_ts)

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -21,12 +21,18 @@ MALFORMED_ERRORS: Final = (
 """What pure decoding code can raise when data does not have the expected shape."""
 
 DEPTH_MAX: Final = 64
+"""The deepest nesting that is decoded, so that no stored value can exhaust the stack."""
 
 _ROLES: Final[dict[str, Role]] = {
-    **dict.fromkeys(("system", "developer"), "system"),
-    **dict.fromkeys(("user", "human"), "user"),
-    **dict.fromkeys(("assistant", "ai", "model"), "assistant"),
-    **dict.fromkeys(("tool", "function"), "tool"),
+    "system": "system",
+    "developer": "system",
+    "user": "user",
+    "human": "user",
+    "assistant": "assistant",
+    "ai": "assistant",
+    "model": "assistant",
+    "tool": "tool",
+    "function": "tool",
 }
 _REASONING_BLOCKS: Final = ("thinking", "reasoning", "redacted_thinking")
 _TOOL_BLOCKS: Final = ("tool_use", "tool_result", "tool_call", "function_call")
@@ -52,7 +58,9 @@ def plain(value: Any, convert: Callable[[Any], Any] | None = None, depth: int = 
             return {str(key): plain(item, convert, depth + 1) for key, item in value.items()}
         case bytes():
             return Placeholder.of("unsupported", f"{len(value)} bytes")
-    return str(value) if convert is None else plain(convert(value), convert, depth + 1)
+    if convert is None:
+        return str(value)
+    return plain(convert(value), convert, depth + 1)
 
 
 def as_dict(value: Any) -> dict[str, Any]:
@@ -73,7 +81,7 @@ def as_text(value: Any) -> str:
 
 
 def as_time(value: Any) -> datetime | None:
-    """Parse ISO 8601 text or Unix seconds."""
+    """Parse ISO 8601 text or Unix seconds. Anything else, or a time without a zone, is None."""
     try:
         if isinstance(value, str):
             parsed = datetime.fromisoformat(value)
@@ -90,7 +98,7 @@ def role_of(name: Any) -> Role:
 
 def unreadable(placeholder: Placeholder, message_id: str = "") -> Message:
     """Return a placeholder message for one or more unreadable messages."""
-    return Message("unknown", placeholder, message_id)
+    return Message(role="unknown", text=placeholder, id=message_id)
 
 
 def count_of(value: Any) -> int:
@@ -98,10 +106,17 @@ def count_of(value: Any) -> int:
     return value if isinstance(value, int) and 0 <= value < 2**63 else 0
 
 
-def usage_of(*counts: Any) -> TokenUsage | None:
-    """Build a usage from input, output, cache read and cache write counts, unless all are 0."""
-    numbers = [count_of(count) for count in counts]
-    return TokenUsage(*numbers) if any(numbers) else None
+def usage_of(
+    *, input_tokens: Any, output_tokens: Any, cache_read_tokens: Any, cache_write_tokens: Any = 0
+) -> TokenUsage | None:
+    """Build a usage from stored counts. Returns None if each of them is 0 or invalid."""
+    usage = TokenUsage(
+        input_tokens=count_of(input_tokens),
+        output_tokens=count_of(output_tokens),
+        cache_read_tokens=count_of(cache_read_tokens),
+        cache_write_tokens=count_of(cache_write_tokens),
+    )
+    return None if usage == TokenUsage() else usage
 
 
 def tool_call(call_id: Any, name: Any, arguments: Any) -> ToolCall:
@@ -109,43 +124,53 @@ def tool_call(call_id: Any, name: Any, arguments: Any) -> ToolCall:
     if isinstance(arguments, str):
         with suppress(*MALFORMED_ERRORS):
             arguments = plain(json.loads(arguments))
-    return ToolCall(as_text(call_id), as_text(name), arguments)
+    return ToolCall(id=as_text(call_id), name=as_text(name), arguments=arguments)
 
 
 def tool_calls_of(content: Any) -> list[ToolCall]:
     """Return the tool calls in a list of Anthropic's content blocks."""
-    return [
-        tool_call(*map(block.get, ("id", "name", "input")))
-        for block in map(as_dict, as_list(content))
-        if block.get("type") == "tool_use"
-    ]
+    calls = []
+    for block in _blocks_of_type(content, "tool_use"):
+        calls.append(tool_call(block.get("id"), block.get("name"), block.get("input")))
+    return calls
 
 
 def tool_results_of(content: Any) -> list[Message]:
     """Return the tool results in a list of Anthropic's content blocks."""
-    return [
-        Message(
-            "tool",
-            text_of(block.get("content")),
+    results = []
+    for block in _blocks_of_type(content, "tool_result"):
+        result = Message(
+            role="tool",
+            text=text_of(block.get("content")),
             tool_call_id=as_text(block.get("tool_use_id")),
             is_error=bool(block.get("is_error")),
             images=images_of(block.get("content")),
         )
-        for block in map(as_dict, as_list(content))
-        if block.get("type") == "tool_result"
-    ]
+        results.append(result)
+    return results
+
+
+def _blocks_of_type(content: Any, *types: str) -> list[dict[str, Any]]:
+    return [block for block in as_list(content) if as_dict(block).get("type") in types]
 
 
 def text_of(content: Any) -> str:
     """Return the text of a string or a list of content blocks, without reasoning and tool use."""
     if not isinstance(content, list):
         return as_text(content)
-    return "\n".join(filter(None, map(_block_text, content)))
+    return join_lines(_block_text(block) for block in content)
+
+
+def join_lines(texts: Iterable[str]) -> str:
+    """Join the texts that are not empty, each on a line of its own."""
+    return "\n".join(text for text in texts if text)
 
 
 def _block_text(block: Any) -> str:
+    """Return the text of a content block, or else its type in brackets, such as `[audio]`."""
     if image_url(block):
         return MARKER
+    # Pydantic AI says `kind` where the others say `type`.
     kind = as_dict(block).get("type") or as_dict(block).get("kind")
     if not isinstance(kind, str):
         return as_text(block)
@@ -158,7 +183,9 @@ def _block_text(block: Any) -> str:
             return text_of(content)
         case {"type": "document", "source": {"type": "text", "data": str(text)}}:
             return text
-    return as_text(block.get("text", block.get("refusal", f"[{kind}]")))
+        case {"text": text} | {"refusal": text}:
+            return as_text(text)
+    return f"[{kind}]"
 
 
 def summary_of(text: Any) -> str:
@@ -168,9 +195,9 @@ def summary_of(text: Any) -> str:
 
 def reasoning_of(content: Any) -> str:
     """Return the reasoning in a list of content blocks."""
-    texts = [
-        as_text(block.get("thinking") or block.get("reasoning")) or text_of(block.get("summary"))
-        for block in map(as_dict, as_list(content))
-        if block.get("type") in _REASONING_BLOCKS
-    ]
-    return "\n".join(filter(None, texts))
+    texts = []
+    for block in _blocks_of_type(content, *_REASONING_BLOCKS):
+        text = as_text(block.get("thinking") or block.get("reasoning"))
+        # OpenAI reveals only a summary of the reasoning.
+        texts.append(text or text_of(block.get("summary")))
+    return join_lines(texts)

@@ -6,9 +6,12 @@ Requires the `prices` extra. Without it, every cost is None.
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from statehouse.conversations.model import Message
+
+_DECIMAL_PLACES: Final = 9
+"""Enough for the price of one token, and few enough to hide the error of adding floats."""
 
 
 def estimate_cost(
@@ -39,7 +42,9 @@ def estimate_cost(
     if library is None:
         return None
     context = {"service_tier": service_tier} if service_tier else None
-    for provider_url in dict.fromkeys((url, None)):
+    # The URL may be that of a proxy, which has no prices. Then try the model's name alone.
+    provider_urls = [None] if url is None else [url, None]
+    for provider_url in provider_urls:
         try:
             price = library.calc_price(
                 library.Usage(**usage),
@@ -50,7 +55,7 @@ def estimate_cost(
             )
         except (LookupError, ValueError, ArithmeticError):
             continue
-        return round(float(price.total_price), 9)
+        return round(float(price.total_price), _DECIMAL_PLACES)
     return None
 
 
@@ -71,7 +76,7 @@ def cost_of_messages(messages: Iterable[Message], at: datetime | None = None) ->
         cost = estimate_cost(message.model, message.usage.to_dict(), at=at)
         if cost is None:
             return None
-        total = round((total or 0) + cost, 9)
+        total = round((total or 0) + cost, _DECIMAL_PLACES)
     return total
 
 
@@ -82,6 +87,7 @@ def has_list_prices() -> bool:
 
 @cache
 def _library() -> Any:
+    """Return the genai-prices module, or None if it is not installed."""
     try:
         import genai_prices  # Optional, and slow to import.
     except ModuleNotFoundError:

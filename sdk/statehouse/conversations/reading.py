@@ -58,9 +58,10 @@ async def read(
     if path is None:
         path = paths[0] if len(paths) == 1 else ""
     if path not in paths:
+        examples = ", ".join(map(repr, paths[:_PATHS_IN_ERROR_MAX]))
         raise NotFoundError(
             f"agent {agent_id!r} has no conversation {path!r}; pass one of list_paths() as"
-            f" path, such as {', '.join(map(repr, paths[:_PATHS_IN_ERROR_MAX]))}"
+            f" path, such as {examples}"
         )
     return await decoder.read(source, paths, path, limit, before)
 
@@ -86,7 +87,8 @@ async def list_paths(
         PointOutOfRangeError: The point is after the latest commit, or a time before the first.
         TrimmedError: Retention has removed the point.
     """
-    return (await detect(await _source(client, agent_id, at)))[1]
+    _decoder, paths = await detect(await _source(client, agent_id, at))
+    return paths
 
 
 @for_both_clients
@@ -108,10 +110,10 @@ async def decode_commits(
     Raises:
         UnavailableError: The cluster did not respond within the client's timeout.
     """
-    keys = {
-        commit.commit_ts: [operation.key for operation in commit.operations] for commit in commits
-    }
-    return await decode_keys(client, agent_id, keys)
+    keys_by_commit = {}
+    for commit in commits:
+        keys_by_commit[commit.commit_ts] = [operation.key for operation in commit.operations]
+    return await decode_keys(client, agent_id, keys_by_commit)
 
 
 async def decode_keys(
@@ -122,27 +124,31 @@ async def decode_keys(
     """Decode the commits that an integration made, given the keys that each wrote."""
     decoded: dict[int, DecodedCommit] = {}
     for decoder in installed():
-        keys_by_commit = {
-            commit_ts: decoder_keys
-            for commit_ts, keys in commits.items()
-            if commit_ts not in decoded
-            and (decoder_keys := [key for key in keys if decoder.owns(agent_id, key)])
-        }
-        if not keys_by_commit:
+        owned_keys: dict[int, list[str]] = {}
+        for commit_ts, keys in commits.items():
+            if commit_ts in decoded:
+                continue  # The first decoder that matches wins.
+            for key in keys:
+                if decoder.owns(agent_id, key):
+                    owned_keys.setdefault(commit_ts, []).append(key)
+        if not owned_keys:
             continue
+
+        # An application can use the same names for its keys, so check who wrote the agent. The
+        # thread may have been deleted since, even by the first of these commits.
         source = await _source(client, agent_id, None)
-        # The thread may have been deleted since, even by the first of these commits.
-        first, last = min(keys_by_commit), max(keys_by_commit)
+        first, last = min(owned_keys), max(owned_keys)
         if not await is_written_by(source, decoder, last, first, first - 1):
             continue
-        steps = await decoder.steps(source, keys_by_commit)
-        decoded |= {
-            commit_ts: DecodedCommit(
-                decoder.framework, tuple(keys), tuple(steps.get(commit_ts, ()))
-            )
-            for commit_ts, keys in keys_by_commit.items()
-            if commit_ts in steps or decoder.hides_bookkeeping
-        }
+
+        steps = await decoder.steps(source, owned_keys)
+        for commit_ts, keys in owned_keys.items():
+            if commit_ts in steps or decoder.hides_bookkeeping:
+                decoded[commit_ts] = DecodedCommit(
+                    framework=decoder.framework,
+                    keys=tuple(keys),
+                    steps=tuple(steps.get(commit_ts, ())),
+                )
     return dict(sorted(decoded.items()))
 
 
@@ -154,5 +160,6 @@ def check_positive(**numbers: int | None) -> None:
 
 
 async def _source(client: Client, agent_id: str, at: At | None) -> Source:
+    """Resolve a point to a commit, so that all reads of one call see the same state."""
     pinned: Any = client.as_of(at, agent_id)
     return Source(client, agent_id, (await resolved(pinned)).commit_ts)

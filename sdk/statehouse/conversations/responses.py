@@ -4,6 +4,7 @@ from typing import Any, Final
 
 from statehouse.conversations.content import (
     as_text,
+    join_lines,
     role_of,
     summary_of,
     text_of,
@@ -22,42 +23,77 @@ _ARGUMENT_FIELDS: Final = (
     "queries",
     "code",
 )
+"""Each kind of call has its arguments in one of these, such as `queries` for a file search."""
+
 _RESULT_FIELDS: Final = ("error", "output", "outputs", "results")
+"""Where the call of a hosted tool has its result."""
 
 
 def message_of(item: dict[str, Any]) -> Message:
     """Decode an item of the Responses API."""
     kind = as_text(item.get("type")) or "message"
-    call_id = as_text(item.get("call_id") or item.get("approval_request_id") or item.get("id"))
     if "__enc__" in item:  # An item of an `EncryptedSession`.
         return unreadable(Placeholder.of("encrypted"))
     if kind == "message" and "content" in item:
         content = item["content"]
-        return Message(role_of(item.get("role")), text_of(content), images=images_of(content))
+        role = role_of(item.get("role"))
+        return Message(role=role, text=text_of(content), images=images_of(content))
     if kind == "reasoning":
-        return Message("assistant", reasoning=_reasoning_of(item))
+        return Message(role="assistant", reasoning=_reasoning_of(item))
     if kind == "compaction":
-        return Message("system", summary_of(None))
+        return Message(role="system", text=summary_of(None))
     if kind == "mcp_approval_response":
-        return Message(
-            "tool", "approved" if item.get("approve") else "rejected", tool_call_id=call_id
-        )
+        decision = "approved" if item.get("approve") else "rejected"
+        return Message(role="tool", text=decision, tool_call_id=_call_id_of(item))
+    # Each tool has item types of its own, and OpenAI keeps adding tools, so go by the suffix. For
+    # example, a `shell_call` is answered by a `shell_call_output`.
     if kind.endswith("_output"):
-        text, is_error = text_of(item.get("output")), item.get("status") == "failed"
-        images = images_of(item.get("output"))
-        return Message("tool", text, tool_call_id=call_id, is_error=is_error, images=images)
+        return _result_of(item)
     if kind.endswith(("_call", "_request")):
-        arguments = next(
-            (item[name] for name in _ARGUMENT_FIELDS if item.get(name) is not None), None
-        )
-        call = tool_call(call_id, item.get("name") or kind.removesuffix("_call"), arguments)
-        # A hosted tool's result is part of its call.
-        result = as_text(next(filter(None, map(item.get, _RESULT_FIELDS)), None))
-        is_error = bool(item.get("error")) or item.get("status") == "failed"
-        return Message("assistant", result, tool_calls=(call,), is_error=is_error)
-    return Message("unknown", f"[{kind}]" if "type" in item else as_text(item))
+        return _call_of(item, kind)
+    if "type" in item:
+        return Message(role="unknown", text=f"[{kind}]")
+    return Message(role="unknown", text=as_text(item))
+
+
+def _call_id_of(item: dict[str, Any]) -> str:
+    return as_text(item.get("call_id") or item.get("approval_request_id") or item.get("id"))
+
+
+def _result_of(item: dict[str, Any]) -> Message:
+    return Message(
+        role="tool",
+        text=text_of(item.get("output")),
+        tool_call_id=_call_id_of(item),
+        is_error=item.get("status") == "failed",
+        images=images_of(item.get("output")),
+    )
+
+
+def _call_of(item: dict[str, Any], kind: str) -> Message:
+    """Decode a tool call. A hosted tool's result is part of its call, and becomes the text."""
+    arguments = None
+    for field in _ARGUMENT_FIELDS:
+        if item.get(field) is not None:
+            arguments = item[field]
+            break
+    result = None
+    for field in _RESULT_FIELDS:
+        if item.get(field):
+            result = item[field]
+            break
+    # A hosted tool has no name but its type: `web_search_call` calls `web_search`.
+    name = item.get("name") or kind.removesuffix("_call")
+    return Message(
+        role="assistant",
+        text=as_text(result),
+        tool_calls=(tool_call(_call_id_of(item), name, arguments),),
+        is_error=bool(item.get("error")) or item.get("status") == "failed",
+    )
 
 
 def _reasoning_of(item: dict[str, Any]) -> str:
-    text = "\n".join(filter(None, (text_of(item.get(name)) for name in ("summary", "content"))))
-    return Placeholder.of("encrypted") if not text and item.get("encrypted_content") else text
+    text = join_lines([text_of(item.get("summary")), text_of(item.get("content"))])
+    if not text and item.get("encrypted_content"):
+        return Placeholder.of("encrypted")
+    return text

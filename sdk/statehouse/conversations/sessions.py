@@ -1,24 +1,43 @@
-"""The base of the decoders for frameworks that store a conversation as a list of JSON items."""
+"""The base of the decoders for frameworks that store a conversation as a list of JSON items.
+
+Each item has a key of its own, and the keys sort in the order of the conversation. A subclass says
+where the items are and which step one item is. This module does the paging, shows erased items as
+placeholders, and finds where runs start.
+"""
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from urllib.parse import unquote
 
 from statehouse._values.layouts import check_layout
 from statehouse._values.names import NAMES, is_shortened
-from statehouse.conversations.content import MALFORMED_ERRORS, decoded, plain, unreadable
+from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, decoded, plain, unreadable
 from statehouse.conversations.decoders import Decoder
-from statehouse.conversations.model import Conversation, Message, Placeholder, ResumePoint, Step
+from statehouse.conversations.model import (
+    INPUT,
+    Conversation,
+    Interrupt,
+    Message,
+    Placeholder,
+    ResumePoint,
+    Step,
+)
 from statehouse.conversations.source import Rows, Source
 from statehouse.models.state import StateResult
 
 _OPENING_ITEMS: Final = 12
+"""How many items to read for a title. Instructions and greetings may precede the question."""
 
 
 class Entry(NamedTuple):
-    """A stored item. It is a `Placeholder` if it cannot be read."""
+    """A stored item.
+
+    Attributes:
+        row: Its key and commit.
+        item: Its JSON value, or a `Placeholder` if that cannot be read.
+    """
 
     row: StateResult
     item: Any
@@ -52,7 +71,8 @@ class SessionDecoder(Decoder):
     ) -> tuple[list[Entry], str | None]:
         """Return the entries of a page, oldest first, and the cursor of the previous page."""
         entries, has_earlier = await self.scan(source, self.items_prefix(path), limit, before)
-        return entries, entries[0].row.key if has_earlier else None
+        earlier_cursor = entries[0].row.key if has_earlier else None
+        return entries, earlier_cursor
 
     async def combine(self, source: Source, pairs: Sequence[tuple[Entry, Step]]) -> list[Step]:
         """Return the steps of consecutive entries, given the one that each has by itself."""
@@ -64,18 +84,19 @@ class SessionDecoder(Decoder):
 
     def name_results(self, steps: list[Step]) -> list[Step]:
         """Name each tool result after its call, among the steps that were read together."""
-        named: list[Step] = []
-        tools: dict[str, str] = {}
+        named_steps = []
+        tools_by_call_id: dict[str, str] = {}
         for step in steps:
-            tools |= {call.id: call.name for item in step.messages for call in item.tool_calls}
-            messages = tuple(
-                replace(message, name=tools.get(message.tool_call_id, ""))
-                if message.role == "tool" and not message.name
-                else message
-                for message in step.messages
-            )
-            named.append(replace(step, messages=messages))
-        return named
+            for message in step.messages:
+                for call in message.tool_calls:
+                    tools_by_call_id[call.id] = call.name
+            messages = []
+            for message in step.messages:
+                if message.role == "tool" and not message.name:
+                    message = replace(message, name=tools_by_call_id.get(message.tool_call_id, ""))
+                messages.append(message)
+            named_steps.append(replace(step, messages=tuple(messages)))
+        return named_steps
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]
@@ -88,19 +109,24 @@ class SessionDecoder(Decoder):
     ) -> Conversation:
         """Read one page of a conversation."""
         entries, earlier_cursor = await self.page(source, path, limit, before)
-        pairs = [
-            (entry, step) for entry in entries if (step := self._step_of(source, path, entry, path))
-        ]
+        pairs = []
+        for entry in entries:
+            step = self._step_of(source, entry, path=path, resume_path=path)
+            if step is not None:
+                pairs.append((entry, step))
         steps = self.name_results(await self.combine(source, pairs))
         steps = _mark_runs(self.in_reading_order(steps))
+        messages: list[Message] = []
+        for step in steps:
+            messages.extend(step.messages)
         conversation = Conversation(
-            self.framework,
-            source.agent_id,
-            path,
-            source.commit_ts,
+            framework=self.framework,
+            agent_id=source.agent_id,
+            path=path,
+            commit_ts=source.commit_ts,
             steps=tuple(steps),
-            messages=tuple(message for step in steps for message in step.messages),
-            interrupts=tuple(_pending_interrupts(steps)),
+            messages=tuple(messages),
+            interrupts=_pending_interrupts(steps),
             earlier=earlier_cursor,
         )
         return await self.complete(source, conversation, entries, paths)
@@ -108,86 +134,113 @@ class SessionDecoder(Decoder):
     async def opening(self, source: Source, path: str) -> Sequence[Message]:
         """Return the messages of the first items."""
         (rows,) = await source.read(source.prefix(self.items_prefix(path), limit=_OPENING_ITEMS))
-        steps = (self._step_of(source, path, Entry(row, read_value(row)), None) for row in rows)
-        return [message for step in steps if step for message in step.messages]
+        messages: list[Message] = []
+        for row in rows:
+            step = self._step_of(source, Entry(row, read_value(row)), path=path, resume_path=None)
+            if step is not None:
+                messages.extend(step.messages)
+        return messages
 
     async def steps(
         self, source: Source, commits: Mapping[int, Sequence[str]]
     ) -> dict[int, list[Step]]:
         """Return the steps that each commit recorded, given the keys that it wrote."""
-        item_writes = [
-            (key, at)
-            for at, keys in commits.items()
-            for key in keys
-            if self.path_of(key) is not None
-        ]
-        rows = await source.versions([source.key(*item) for item in item_writes])
-        pairs: dict[int, list[tuple[Entry, Step]]] = {}
-        for (key, at), row in zip(item_writes, rows, strict=True):
-            is_deleted = not isinstance(row, Placeholder) and not row.exists
-            if is_deleted:
-                (row,) = await source.get([source.key(key, at - 1)])
-            if isinstance(row, Placeholder):
-                entry = Entry(StateResult(None, 0, at, False, key), row)
-            else:
-                entry = Entry(replace(row, commit_ts=at), read_value(row))
-            resume_path = await self.resume_path(replace(source, commit_ts=at), key, commits[at])
-            step = self._step_of(source, self.path_of(key) or "", entry, resume_path)
-            if step is not None and is_deleted:
-                step = Step(key, at, removed=step.messages, path=step.path)
-            if step is not None:
-                pairs.setdefault(at, []).append((entry, step))
-        steps = [step for group in pairs.values() for step in await self.combine(source, group)]
-        by_commit: dict[int, list[Step]] = {}
+        queries = []
+        for commit_ts, keys in commits.items():
+            for key in keys:
+                if self.path_of(key) is not None:
+                    queries.append(source.key(key, at=commit_ts))
+
+        pairs_by_commit: dict[int, list[tuple[Entry, Step]]] = {}
+        for query, row in zip(queries, await source.versions(queries), strict=True):
+            commit_ts = cast("int", query.at)
+            pair = await self._decode_write(source, query.key, commit_ts, row, commits[commit_ts])
+            if pair is not None:
+                pairs_by_commit.setdefault(commit_ts, []).append(pair)
+
+        steps: list[Step] = []
+        for pairs in pairs_by_commit.values():
+            steps.extend(await self.combine(source, pairs))
+        steps_by_commit: dict[int, list[Step]] = {}
         for step in _mark_runs(self.name_results(steps)):
-            by_commit.setdefault(step.commit_ts, []).append(step)
-        return by_commit
+            steps_by_commit.setdefault(step.commit_ts, []).append(step)
+        return steps_by_commit
+
+    async def _decode_write(
+        self,
+        source: Source,
+        key: str,
+        commit_ts: int,
+        row: StateResult | Placeholder,
+        commit_keys: Sequence[str],
+    ) -> tuple[Entry, Step] | None:
+        """Decode what a commit did to an item. A deletion is a step that removes its messages."""
+        is_deletion = not isinstance(row, Placeholder) and not row.exists
+        if is_deletion:
+            (row,) = await source.get([source.key(key, at=commit_ts - 1)])
+        if isinstance(row, Placeholder):
+            missing = StateResult(value=None, version=0, commit_ts=commit_ts, exists=False, key=key)
+            entry = Entry(row=missing, item=row)
+        else:
+            entry = Entry(row=replace(row, commit_ts=commit_ts), item=read_value(row))
+
+        resume_path = await self.resume_path(replace(source, commit_ts=commit_ts), key, commit_keys)
+        step = self._step_of(source, entry, path=self.path_of(key) or "", resume_path=resume_path)
+        if step is None:
+            return None
+        if is_deletion:
+            step = Step(id=key, commit_ts=commit_ts, removed=step.messages, path=step.path)
+        return entry, step
 
     async def scan(
         self, source: Source, prefix: str, limit: int | None, before: str | None
     ) -> tuple[list[Entry], bool]:
         """Return the last entries before a key, and whether there are earlier ones."""
-        page: dict[str, Any] = {
-            "limit": limit and limit + 1,
-            "reverse": True,
-            "after": before or "",
-        }
-        (rows,) = await source.read(source.prefix(prefix, **page))
-        boundary = rows.pop() if limit is not None and len(rows) > limit else None
+        # Read backwards, and one row more than the page, to learn whether there are earlier ones.
+        row_limit = None if limit is None else limit + 1
+        query = source.prefix(prefix, limit=row_limit, reverse=True, after=before or "")
+        (rows,) = await source.read(query)
+        row_before_page = None
+        if limit is not None and len(rows) > limit:
+            row_before_page = rows.pop()
+
         entries = [Entry(row, read_value(row)) for row in rows]
-        entries += [
-            Entry(row, Placeholder.of("erased"))
-            for row in await _erased_rows(source, prefix, boundary)
-            if before is None or row.key < before
-        ]
-        return sorted(entries, key=lambda entry: entry.row.key), boundary is not None
+        for row in await _erased_rows(source, prefix, after=row_before_page):
+            if before is None or row.key < before:
+                entries.append(Entry(row, Placeholder.of("erased")))
+        entries.sort(key=lambda entry: entry.row.key)
+        return entries, row_before_page is not None
 
     def _step_of(
-        self, source: Source, path: str, entry: Entry, resume_path: str | None
+        self, source: Source, entry: Entry, *, path: str, resume_path: str | None
     ) -> Step | None:
-        row, item = entry
-        resume = (
-            None if resume_path is None else self.resume_point(source.agent_id, resume_path, entry)
-        )
+        """Return the step of one entry, or None if it is bookkeeping.
+
+        The step has a resume point only if `resume_path` names the conversation to resume.
+        """
+        resume = None
+        if resume_path is not None:
+            resume = self.resume_point(source.agent_id, resume_path, entry)
         base_step = Step(
-            row.key,
-            row.commit_ts,
-            started_at=row.committed_at,
-            ended_at=row.committed_at,
+            id=entry.row.key,
+            commit_ts=entry.row.commit_ts,
+            started_at=entry.row.committed_at,
+            ended_at=entry.row.committed_at,
             path=path,
             resume=resume,
         )
-        if isinstance(item, dict):
-            step = self.step(item, base_step)
+        if isinstance(entry.item, dict):
+            step = self.step(entry.item, base_step)
+        elif isinstance(entry.item, Placeholder):
+            step = replace(base_step, messages=(unreadable(entry.item),))
         else:
-            placeholder = item if isinstance(item, Placeholder) else Placeholder.of("malformed")
-            step = replace(base_step, messages=(unreadable(placeholder),))
+            step = replace(base_step, messages=(unreadable(Placeholder.of("malformed")),))
         if step is None:
             return None
-        origin: dict[str, Any] = {"commit_ts": row.commit_ts, "step_id": step.id}
-        return replace(
-            step, messages=tuple(replace(message, **origin) for message in step.messages)
-        )
+        messages = []
+        for message in step.messages:
+            messages.append(replace(message, commit_ts=entry.row.commit_ts, step_id=step.id))
+        return replace(step, messages=tuple(messages))
 
 
 async def last_name(source: Source) -> str:
@@ -195,13 +248,14 @@ async def last_name(source: Source) -> str:
     segment = source.agent_id.rpartition("/")[2]
     if not is_shortened(segment):
         return unquote(segment)
+    # A name that is too long for an agent id is stored in full under `NAMES`.
     (row,) = await source.read(source.key(NAMES))
-    name = row.value.get(segment) if isinstance(row.value, dict) else None
+    name = as_dict(row.value).get(segment)
     return name if isinstance(name, str) else segment
 
 
 def read_value(row: StateResult) -> Any:
-    """Return the JSON value in a row."""
+    """Return the JSON value in a row, or a `Placeholder` if it is malformed."""
     try:
         check_layout(row.key, row.attachment)
         return plain(decoded(row.value))
@@ -209,41 +263,61 @@ def read_value(row: StateResult) -> Any:
         return Placeholder.of("malformed")
 
 
-async def _erased_rows(source: Source, prefix: str, boundary: StateResult | None) -> Rows:
-    """Return the erased rows after the row `boundary`. Scans skip them, so read the events."""
-    events = await source.events(prefix, boundary.commit_ts if boundary else None)
-    events_by_key = {
-        operation.key: event
-        for event in events
-        for operation in event.operations
-        if operation.erased and (boundary is None or operation.key > boundary.key)
-    }
-    rows = await source.erased(await source.records([source.key(key) for key in events_by_key]))
-    origins = [events_by_key[row.key] for row in rows]
-    return [
-        replace(row, commit_ts=event.commit_ts, committed_at=event.committed_at)
-        for row, event in zip(rows, origins, strict=True)
-    ]
+async def _erased_rows(source: Source, prefix: str, *, after: StateResult | None) -> Rows:
+    """Return the erased rows that follow a row, each with the commit that wrote its value.
+
+    A scan skips erased rows, so they are found in the events.
+    """
+    events_by_key = {}
+    for event in await source.events(prefix, since=after.commit_ts if after else None):
+        for operation in event.operations:
+            if operation.erased and (after is None or operation.key > after.key):
+                events_by_key[operation.key] = event
+    # Leave out the items that were deleted before they were erased, or written again since.
+    current_rows = await source.records([source.key(key) for key in events_by_key])
+    rows = []
+    for row in await source.erased(current_rows):
+        event = events_by_key[row.key]
+        rows.append(replace(row, commit_ts=event.commit_ts, committed_at=event.committed_at))
+    return rows
 
 
-def _mark_runs(decoded_steps: list[Step]) -> list[Step]:
-    """Mark where runs start."""
-    steps: list[Step] = []
-    for step in decoded_steps:
-        if steps and step.run_id and steps[-1].run_id:
-            # An input always starts a run, even if the id is unchanged because the run was resumed.
-            starts_run = step.run_id != steps[-1].run_id or step.name == "input"
-        else:
-            starts_run = step.name == "input" and not (steps and steps[-1].name == "input")
-        steps.append(replace(step, starts_run=starts_run))
-    return steps
-
-
-def _pending_interrupts(steps: list[Step]) -> list[Any]:
-    """Return the interrupts that no later input responds to."""
-    pending: dict[str, Any] = {}
+def _mark_runs(steps: list[Step]) -> list[Step]:
+    """Return the steps with `starts_run` set."""
+    marked = []
+    previous = None
     for step in steps:
-        for message in step.messages if step.name == "input" else ():
-            pending.pop(message.tool_call_id, None)
-        pending |= {interrupt.id: interrupt for interrupt in step.interrupts}
-    return list(pending.values())
+        marked.append(replace(step, starts_run=_starts_run(step, previous)))
+        previous = step
+    return marked
+
+
+def _starts_run(step: Step, previous: Step | None) -> bool:
+    """Return whether a step is the first of a call to the framework.
+
+    If the framework stores run ids, a run starts where the id changes. It also starts at an input,
+    because a run that is resumed keeps its id.
+
+    Otherwise the rule is that a run starts at the first of consecutive inputs, because one call can
+    pass several messages. For example, the items system, user, assistant, user, assistant are two
+    runs, which start at the first and the fourth.
+    """
+    is_input = step.name == INPUT
+    if previous is None:
+        return is_input
+    if step.run_id and previous.run_id:
+        return is_input or step.run_id != previous.run_id
+    return is_input and previous.name != INPUT
+
+
+def _pending_interrupts(steps: list[Step]) -> tuple[Interrupt, ...]:
+    """Return the interrupts that no later input responds to."""
+    pending: dict[str, Interrupt] = {}
+    for step in steps:
+        if step.name == INPUT:
+            # A response is a tool result whose call id is that of the interrupt.
+            for message in step.messages:
+                pending.pop(message.tool_call_id, None)
+        for interrupt in step.interrupts:
+            pending[interrupt.id] = interrupt
+    return tuple(pending.values())

@@ -12,6 +12,8 @@ from statehouse.models.history import KeyVersion
 from statehouse.models.state import Get, Scan, StateResult
 
 _QUERIES_MAX: Final = 1000
+"""The most queries that one request may have."""
+
 _VERSIONS_MAX: Final = 100
 
 Rows = list[StateResult]
@@ -49,27 +51,21 @@ class Source:
     async def get(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
         """Read keys. A key that was erased or trimmed yields a placeholder."""
         results = await self._read_each(queries)
-        # An erasure also deletes the key, and only the version before that is flagged.
-        deleted_indexes = [
-            index
-            for index, row in enumerate(results)
-            if isinstance(row, StateResult)
-            and not (row.exists or _loss_placeholder(row))
-            and row.commit_ts > 1
-        ]
-        previous_queries = [
-            self.key(queries[index].key, results[index].commit_ts - 1) for index in deleted_indexes
-        ]
-        for index, row in zip(
-            deleted_indexes, await self._read_each(previous_queries), strict=True
-        ):
-            if isinstance(row, StateResult) and row.erased:
-                results[index] = row
-        return list(map(_or_placeholder, results))
+        # An erasure also deletes the key, and only the version before the deletion is flagged as
+        # erased. So for each key that looks deleted, read that version too.
+        previous_versions: dict[int, Get] = {}
+        for index, row in enumerate(results):
+            if _looks_deleted(row):
+                previous_versions[index] = self.key(queries[index].key, at=row.commit_ts - 1)
+        previous_rows = await self._read_each(list(previous_versions.values()))
+        for index, previous in zip(previous_versions, previous_rows, strict=True):
+            if isinstance(previous, StateResult) and previous.erased:
+                results[index] = previous
+        return [_or_placeholder(row) for row in results]
 
     async def versions(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
-        """Like `get`, but a deleted key stays deleted even if its value was erased later."""
-        return list(map(_or_placeholder, await self._read_each(queries)))
+        """Read keys like `get`, but a deleted key stays deleted even if it was erased later."""
+        return [_or_placeholder(row) for row in await self._read_each(queries)]
 
     async def has_or_had(self, key: str) -> bool:
         """Return whether a key has a value, or lost it to an erasure."""
@@ -77,14 +73,29 @@ class Source:
         return bool(row.exists or await self.erased([row]))
 
     async def erased(self, rows: Rows) -> Rows:
-        """Return the rows that would have a value if it had not been erased."""
-        erasures = set()
-        for commit_ts in {row.commit_ts for row in rows if row.commit_ts and not row.exists}:
-            events = await replace(self, commit_ts=commit_ts).events("", commit_ts)
-            kinds = {type(item.system_change) for event in events for item in event.operations}
-            if ErasureChange in kinds and RemovalChange not in kinds:
-                erasures.add(commit_ts)
-        return [row for row in rows if row.erased or (row.commit_ts in erasures and not row.exists)]
+        """Return the rows that would have a value if it had not been erased.
+
+        A row is either flagged as erased, or was deleted by the commit of an erasure.
+        """
+        deleting_commits = {row.commit_ts for row in rows if row.commit_ts and not row.exists}
+        erasing_commits = set()
+        for commit_ts in deleting_commits:
+            if await self._is_erasure(commit_ts):
+                erasing_commits.add(commit_ts)
+        erased_rows = []
+        for row in rows:
+            was_deleted_by_erasure = not row.exists and row.commit_ts in erasing_commits
+            if row.erased or was_deleted_by_erasure:
+                erased_rows.append(row)
+        return erased_rows
+
+    async def _is_erasure(self, commit_ts: int) -> bool:
+        """Return whether a commit erased values, and did not remove the agent as a whole."""
+        changes = set()
+        for event in await replace(self, commit_ts=commit_ts).events(prefix="", since=commit_ts):
+            for operation in event.operations:
+                changes.add(type(operation.system_change))
+        return ErasureChange in changes and RemovalChange not in changes
 
     async def records(self, queries: Sequence[Get]) -> Rows:
         """Read keys, and leave out those that were trimmed."""
@@ -100,14 +111,20 @@ class Source:
         return await self._read_each(queries)
 
     async def _read_each(self, queries: Sequence[Get | Scan]) -> list[Any]:
+        """Run any number of queries, with a placeholder as the result of each that fails.
+
+        One bad query fails its whole request, so halve a failed request until it is alone.
+        """
         if len(queries) <= _QUERIES_MAX:
             try:
                 return await self.read(*queries)
-            except (TrimmedError, InvalidRequestError, TooLargeError) as error:
+            except TrimmedError:
+                if len(queries) == 1:
+                    return [Placeholder.of("trimmed")]
+            except (InvalidRequestError, TooLargeError):
                 # The keys come from stored data, so malformed data can make a query invalid.
                 if len(queries) == 1:
-                    is_trimmed = isinstance(error, TrimmedError)
-                    return [Placeholder.of("trimmed" if is_trimmed else "malformed")]
+                    return [Placeholder.of("malformed")]
         middle = len(queries) // 2
         return await self._read_each(queries[:middle]) + await self._read_each(queries[middle:])
 
@@ -120,7 +137,8 @@ class Source:
             reverse=True,
             limit=_VERSIONS_MAX,
         )
-        return [version async for version in each(versions)][::-1]
+        newest_first = [version async for version in each(versions)]
+        return list(reversed(newest_first))
 
     async def events(self, prefix: str, since: int | None) -> list[ReplayEvent]:
         """Read the commits that wrote a range of keys, without their values."""
@@ -136,14 +154,25 @@ class Source:
         except TrimmedError:
             if since is None:
                 raise
-        return [event for event in await self.events(prefix, None) if event.commit_ts >= since]
+        # Retention has passed `since`. Without a start, a replay returns whatever remains.
+        remaining = await self.events(prefix, since=None)
+        return [event for event in remaining if event.commit_ts >= since]
+
+
+def _looks_deleted(row: StateResult | Placeholder) -> bool:
+    """Return whether a key lost its value in a commit, with no sign of erasure or retention."""
+    if isinstance(row, Placeholder) or row.exists or row.erased or row.trimmed:
+        return False
+    # A key that was never written has commit 0, and there is no version before commit 1.
+    return row.commit_ts > 1
 
 
 def _or_placeholder(row: StateResult | Placeholder) -> StateResult | Placeholder:
-    return row if isinstance(row, Placeholder) else _loss_placeholder(row) or row
-
-
-def _loss_placeholder(row: StateResult) -> Placeholder | None:
-    if row.erased or row.trimmed:
-        return Placeholder.of("erased" if row.erased else "trimmed")
-    return None
+    """Return a row, or a placeholder if its value was erased or trimmed."""
+    if isinstance(row, Placeholder):
+        return row
+    if row.erased:
+        return Placeholder.of("erased")
+    if row.trimmed:
+        return Placeholder.of("trimmed")
+    return row

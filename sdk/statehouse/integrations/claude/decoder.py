@@ -149,9 +149,8 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
     body = as_dict(entry.get("message"))
     content, usage = body.get("content"), as_dict(body.get("usage"))
     results = tool_results_of(content)
-    cache_token_counts = [
-        count_of(usage.get(f"cache_{use}_input_tokens")) for use in ("read", "creation")
-    ]
+    cache_read = count_of(usage.get("cache_read_input_tokens"))
+    cache_write = count_of(usage.get("cache_creation_input_tokens"))
     is_generated = entry.get("isMeta") or entry.get("isCompactSummary")
     message = Message(
         "system" if is_generated else role_of(entry["type"]),
@@ -164,9 +163,10 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
         images=images_of(content),
         model=as_text(body.get("model")),
         usage=usage_of(
-            count_of(usage.get("input_tokens")) + sum(cache_token_counts),
-            usage.get("output_tokens"),
-            *cache_token_counts,
+            input_tokens=count_of(usage.get("input_tokens")) + cache_read + cache_write,
+            output_tokens=usage.get("output_tokens"),
+            cache_read_tokens=cache_read,
+            cache_write_tokens=cache_write,
         ),
     )
     return results if results and not message.text else [*results, message]

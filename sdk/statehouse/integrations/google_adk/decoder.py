@@ -188,7 +188,9 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
         images=images_of(parts),
         model=as_text(event.get("model_version")),
         usage=usage_of(
-            usage.get("prompt_token_count"), output, usage.get("cached_content_token_count")
+            input_tokens=usage.get("prompt_token_count"),
+            output_tokens=output,
+            cache_read_tokens=usage.get("cached_content_token_count"),
         ),
     )
     return [*messages, message]

@@ -216,10 +216,10 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
         reasoning=reasoning_of(content) or as_text(extras.get("reasoning_content")),
         model=as_text(response.get("model_name") or response.get("model")),
         usage=usage_of(
-            usage.get("input_tokens"),
-            usage.get("output_tokens"),
-            cache.get("cache_read"),
-            cache.get("cache_creation"),
+            input_tokens=usage.get("input_tokens"),
+            output_tokens=usage.get("output_tokens"),
+            cache_read_tokens=cache.get("cache_read"),
+            cache_write_tokens=cache.get("cache_creation"),
         ),
     )
 
