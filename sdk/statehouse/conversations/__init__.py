@@ -3,6 +3,11 @@
 Each function takes a client first. With a `Statehouse` it returns its result; with an
 `AsyncStatehouse`, await it.
 
+`read` returns a conversation with its messages and steps, and `find_threads` lists threads by their
+user, metadata, status and last activity. `written_by` and `impact` connect a thread with the
+memories that it wrote and read. To support another framework, implement a `Decoder`, and call
+`tag_thread` in the transactions that write its threads.
+
 Stored data is untrusted. Nothing here imports a framework, or imports or calls anything that the
 data names. A value that cannot be decoded becomes a `Placeholder`.
 """

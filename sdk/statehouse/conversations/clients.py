@@ -1,6 +1,17 @@
 """Lets a coroutine that is written once serve both the blocking and the asyncio client.
 
-With a blocking client, nothing that it awaits suspends, so it needs no event loop.
+Write the function with `async def`, and pass each result of the client through `resolved` and each
+stream through `each`:
+
+    @for_both_clients
+    async def latest_commit(client: Client) -> int:
+        head = await resolved(client.head())
+        return head.commit_ts
+
+With an asyncio client, this is an ordinary coroutine. With a blocking client, `client.head()` has
+finished before `resolved` sees its result, so no `await` ever suspends. `for_both_clients` then
+runs the coroutine to its end in one step, without an event loop. Such a function must therefore
+await nothing else, such as `asyncio.sleep` or `asyncio.gather`.
 """
 
 from __future__ import annotations
@@ -31,6 +42,8 @@ Result_co = TypeVar("Result_co", covariant=True)
 
 
 class _ForBothClients(Protocol[Parameters, Result_co]):
+    """The type of a function that `for_both_clients` has decorated."""
+
     @overload
     def __call__(
         self, client: Statehouse, /, *args: Parameters.args, **kwargs: Parameters.kwargs
@@ -49,21 +62,30 @@ def for_both_clients(
     @wraps(function)
     def call(client: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Any:
         coroutine = function(client, *args, **kwargs)
-        if hasattr(client, "__aenter__"):
+        # Importing `AsyncStatehouse` for `isinstance` would slow down every blocking program.
+        is_asyncio_client = hasattr(client, "__aenter__")
+        if is_asyncio_client:
             return coroutine
-        with closing(coroutine):
-            try:
-                coroutine.send(None)
-            except StopIteration as stop:
-                return stop.value
-        raise RuntimeError("a decoder may await only the reads of its Source")
+        return _run_without_event_loop(coroutine)
 
     return cast("_ForBothClients[Parameters, Result]", call)
 
 
+def _run_without_event_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Return the result of a coroutine that never suspends. Raises RuntimeError if it does."""
+    with closing(coroutine):
+        try:
+            coroutine.send(None)
+        except StopIteration as finished:
+            return cast("Result", finished.value)
+    raise RuntimeError("a decoder may await only the reads of its Source")
+
+
 async def resolved(result: Awaitable[Result] | Result) -> Result:
-    """Return the result of a method of either client."""
-    return cast("Result", await result if isawaitable(result) else result)
+    """Return the result of a method of either client, awaiting it if necessary."""
+    if isawaitable(result):
+        return cast("Result", await result)
+    return result
 
 
 async def each(items: AsyncIterator[Result] | Iterator[Result]) -> AsyncGenerator[Result, None]:

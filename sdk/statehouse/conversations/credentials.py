@@ -14,6 +14,8 @@ from statehouse._values.codec import Preview
 REDACTED: Final = "<redacted>"
 
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
+"""One word of a name in any case style. Digits and punctuation only separate words."""
+
 _CREDENTIAL: Final = re.compile(
     r"""
     # Anywhere in a name, these mean a credential.
@@ -24,67 +26,103 @@ _CREDENTIAL: Final = re.compile(
     | (token|\b(key|auth|authorization|bearer|cookies?|jwt|pwd|pass|pat|dsn)
        |conn(ection)?\ str(ing)?
        |(database|db|postgres|postgresql|mysql|redis|mongo|mongodb)\ ur[il])
+      # A suffix changes nothing: `token_v2` and `auth_header` are credentials too.
       (\ (v|value|header))?$
     """,
     re.VERBOSE,
 )
+"""Matches the name of a credential, written as lowercase words with single spaces."""
+
 _LOOKUP_KEY: Final = re.compile(
     r"\b(cache|customer|foreign|idempotency|input|issue|memory|messages|output|partition|primary"
     r"|project|public|routing|sort|state|tenant|thread) key$"
 )
-"""Keys that identify something. Any other, such as `stripe_key`, is taken to unlock something."""
-_JSON_NAME: Final = re.compile(r'"((?:[^"\\]|\\.)*)"(\s*:)?')
+"""Matches the name of a key that only identifies something, in the same form."""
+
+_JSON_STRING: Final = re.compile(r'"(?P<text>(?:[^"\\]|\\.)*)"(?P<colon>\s*:)?')
+"""A string in JSON text. If a colon follows, it is the name of a field."""
+
 _DEPTH_MAX: Final = 64
+"""How deeply stored data is followed. It is untrusted, and must not overflow the stack."""
 
 
 @lru_cache(maxsize=4096)
 def is_credential(name: str) -> bool:
     """Return whether a name, in any case style, looks like that of a credential.
 
-    The index depends on this: a name that it accepts once must always be accepted.
+    Credentials are not indexed, so a later release must not reject a name that this one accepts:
+    a filter on that name would use the index, and miss the threads that are already stored.
     """
+    # "OPENAI_API_KEY", "openaiApiKey" and "openai-api-key" all become "openai api key".
     words = " ".join(_WORD.findall(name)).lower()
-    return _CREDENTIAL.search(_LOOKUP_KEY.sub(r"\1 id", words)) is not None
+    # A name that ends in "key" is a credential, unless it is a known kind of lookup key. Hiding a
+    # harmless value costs less than showing a secret. For example, "stripe key" is a credential,
+    # while "cache key" is read as "cache id", which is not.
+    words = _LOOKUP_KEY.sub(r"\1 id", words)
+    return _CREDENTIAL.search(words) is not None
 
 
-def redacted(metadata: Any, depth: int = 0) -> Any:
-    """Return JSON-compatible metadata without the values of its credentials, at any depth."""
+def redacted(metadata: Any, *, depth: int = 0) -> Any:
+    """Return JSON-compatible metadata with `REDACTED` for each credential, at any depth."""
     if depth > _DEPTH_MAX:
         return REDACTED
     if isinstance(metadata, Mapping):
-        return {
-            name: REDACTED if is_credential(str(name)) else redacted(value, depth + 1)
-            for name, value in metadata.items()
-        }
+        shown = {}
+        for name, value in metadata.items():
+            if is_credential(str(name)):
+                shown[name] = REDACTED
+            else:
+                shown[name] = redacted(value, depth=depth + 1)
+        return shown
     if isinstance(metadata, list):
-        return [redacted(item, depth + 1) for item in metadata]
+        return [redacted(item, depth=depth + 1) for item in metadata]
     return metadata
 
 
-def with_redacted_field(record: Any, field: str, depth: int = 0) -> Any:
-    """Redact the metadata in a field, at any depth of a stored value or its `Preview`."""
-    match record:
-        case dict() if depth < _DEPTH_MAX:
-            return {
-                name: redacted(inner)
-                if name == field
-                else with_redacted_field(inner, field, depth + 1)
-                for name, inner in record.items()
-            }
-        case Preview(start=str(text)) if (end := _first_credential(text, field)) is not None:
-            return replace(record, start=f'{text[:end]}"{REDACTED}"')
-        case Preview(start=bytes(data)) | bytes(data):
-            # Items that are not strict JSON are stored as bytes.
-            has_any = _first_credential(data.decode(errors="replace"), field) is not None
-            return REDACTED if has_any else record
+def with_redacted_field(record: Any, field: str, *, depth: int = 0) -> Any:
+    """Return a stored value, or its `Preview`, without the credentials in one of its fields.
+
+    The field holds metadata, and may be at any depth. Other fields are the application's data, and
+    are shown whatever their names.
+    """
+    if isinstance(record, dict) and depth < _DEPTH_MAX:
+        shown = {}
+        for name, value in record.items():
+            if name == field:
+                shown[name] = redacted(value)
+            else:
+                shown[name] = with_redacted_field(value, field, depth=depth + 1)
+        return shown
+
+    # A preview is incomplete JSON, which cannot be parsed. So it is cut off at the first credential
+    # after the field's name. For example, `{"metadata":{"api_key":"sk-1","plan":"fr` becomes
+    # `{"metadata":{"api_key":"<redacted>"`.
+    content = record.start if isinstance(record, Preview) else record
+    if isinstance(record, Preview) and isinstance(content, str):
+        offset = _offset_of_first_credential(content, field)
+        if offset is not None:
+            return replace(record, start=f'{content[:offset]}"{REDACTED}"')
+
+    # An item that is not strict JSON is stored as bytes. It is hidden as a whole.
+    if isinstance(content, bytes):
+        text = content.decode(errors="replace")
+        if _offset_of_first_credential(text, field) is not None:
+            return REDACTED
     return record
 
 
-def _first_credential(text: str, field: str) -> int | None:
-    """Return where the first credential after the field begins, in incomplete JSON."""
-    is_after_field = False
-    for match in _JSON_NAME.finditer(text):
-        if match[2] and is_after_field and is_credential(match[1]):
-            return match.end()
-        is_after_field = is_after_field or bool(match[2] and match[1] == field)
+def _offset_of_first_credential(text: str, field: str) -> int | None:
+    """Return where the value of the first credential after a field's name begins in JSON text.
+
+    The text may be incomplete. The result is None if it has no such credential.
+    """
+    has_seen_field = False
+    for string in _JSON_STRING.finditer(text):
+        is_name = string["colon"] is not None
+        if not is_name:
+            continue
+        if has_seen_field and is_credential(string["text"]):
+            return string.end()
+        if string["text"] == field:
+            has_seen_field = True
     return None

@@ -1,4 +1,8 @@
-"""The interface of decoders, and the list of those that are installed."""
+"""The interface of decoders, and the list of those that are installed.
+
+Each integration stores its framework's data in its own layout of keys. Its decoder turns that data
+into the types of `model`, so that the console, the CLI and tracing need not know any layout.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -33,8 +37,8 @@ class Decoder(ABC):
 
     Attributes:
         framework: The value of `Conversation.framework`.
-        hides_bookkeeping: Whether its commits without steps count as decoded, so that a replay
-            leaves them out. Otherwise a replay shows their keys.
+        hides_bookkeeping: Whether a replay leaves out the integration's commits that recorded no
+            step. If this is false, a replay shows the keys that they wrote.
         turns_overlap: Whether the steps of concurrent turns interleave, so that only their
             `run_id` tells them apart.
     """
@@ -49,34 +53,51 @@ class Decoder(ABC):
 
     @abstractmethod
     async def paths(self, source: Source) -> list[str]:
-        """Return the conversations in an agent; none if the integration did not write it."""
+        """Return the path of each conversation in an agent; none if it has another layout."""
 
     @abstractmethod
     async def read(
         self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
     ) -> Conversation:
-        """Read one page of a conversation."""
+        """Read one page of a conversation.
+
+        Args:
+            source: The agent and the commit to read.
+            paths: The result of `paths` for that source.
+            path: The conversation to read, which is one of `paths`.
+            limit: About how many of the latest steps to read. None reads them all.
+            before: `Conversation.earlier` of the following page, or None for the last page.
+        """
 
     @abstractmethod
     async def steps(
         self, source: Source, commits: Mapping[int, Sequence[str]]
     ) -> dict[int, list[Step]]:
-        """Return the steps of commits, given the keys that each wrote."""
+        """Return the steps that each commit recorded, given its keys. Both are by commit_ts."""
 
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return, by name, the values that the framework would load but `read` leaves out."""
         return {}
 
     async def assumes_reducer(self, source: Source, path: str) -> bool:
-        """Return whether `read` guesses how the application's code combines the latest messages."""
+        """Return whether the latest messages that `read` returns rest on an assumption.
+
+        They do if only updates are stored, which a function of the application (a reducer)
+        combines. A decoder cannot run that function, so it assumes the framework's usual one.
+        """
         return False
 
     def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
-        """Return which steps of a commit can have made a write that links to that commit."""
+        """Return the steps that can have made a write outside the thread, such as to a memory.
+
+        Args:
+            write: The metadata of the write's commit, which links to a commit of the thread.
+            steps: The steps that this commit of the thread recorded.
+        """
         return steps
 
     def steps_wrote_other_keys(self, commit: Metadata) -> bool:
-        """Return whether a commit's steps also wrote those of its keys that `owns` rejects."""
+        """Return whether the application's keys in a commit were written by the commit's steps."""
         return True
 
     def redacted(self, key: str, value: Any) -> Any:
@@ -106,37 +127,58 @@ class Decoder(ABC):
         return None
 
     async def status(self, source: Source, tagged: ThreadStatus | None) -> ThreadStatus | None:
-        """Return the status of a thread whose attributes have one, or have overflowed."""
+        """Return a thread's actual status, given the one in its attributes, which may be outdated.
+
+        It is called only for a thread whose attributes have a status or have overflowed.
+        """
         return tagged
 
 
 @cache
 def installed() -> tuple[Decoder, ...]:
-    """Return the built-in decoders, then those of other packages. The first that matches wins."""
+    """Return the built-in decoders, then those of other packages.
+
+    Callers try them in this order, so another package cannot take over a built-in framework.
+    """
     from importlib.metadata import entry_points  # Slow to import.
 
+    # Listing entry points reads files, which must not happen on an application's event loop.
     registered = wait_for_thread(lambda: entry_points(group=_ENTRY_POINT_GROUP))
-    names = [*_BUILT_IN, *sorted(entry.value for entry in registered)]
-    return tuple(resolve_name(name)() for name in names)
+    registered_names = sorted(entry_point.value for entry_point in registered)
+    decoders = []
+    for class_name in (*_BUILT_IN, *registered_names):
+        decoder_class = resolve_name(class_name)
+        decoders.append(decoder_class())
+    return tuple(decoders)
 
 
 def decoder_of(framework: str | None) -> Decoder | None:
-    """Return a framework's decoder, if one is installed."""
-    return next((decoder for decoder in installed() if decoder.framework == framework), None)
+    """Return a framework's decoder, or None if none is installed."""
+    for decoder in installed():
+        if decoder.framework == framework:
+            return decoder
+    return None
 
 
 def is_framework_key(agent_id: str, key: str, framework: str | None) -> bool:
-    """Return whether a key belongs to the integration that wrote an agent, if one did.
+    """Return whether a key holds an integration's data, as opposed to the application's own.
 
     Args:
         agent_id: The agent.
         key: The key.
         framework: The agent's framework, as in its `Conversation`, or None if it has none.
     """
+    is_shared_by_all_integrations = key.startswith((NAMES, LABELS))
+    if is_shared_by_all_integrations:
+        return True
     decoder = decoder_of(framework)
-    return key.startswith((NAMES, LABELS)) or bool(decoder and decoder.owns(agent_id, key))
+    return decoder is not None and decoder.owns(agent_id, key)
 
 
 def fits_any_layout(agent_id: str, key: str) -> bool:
-    """Return whether a key could be an integration's. An application can use the same names."""
+    """Return whether any integration uses keys with such a name.
+
+    This does not prove that one wrote the key, because an application can use the same names.
+    `detection` decides that.
+    """
     return any(is_framework_key(agent_id, key, decoder.framework) for decoder in installed())

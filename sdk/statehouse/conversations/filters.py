@@ -3,12 +3,14 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from statehouse._values.times import time_in
 from statehouse.conversations.tagging import check_status
 from statehouse.conversations.users import User, users_of
 from statehouse.errors import InvalidRequestError
+
+_REPEATABLE_FIELDS: Final = ("where", "tag")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,19 +40,21 @@ class ThreadFilter:
     until: str = ""
 
     def __post_init__(self) -> None:
-        self.arguments(datetime.max.replace(tzinfo=UTC))
+        # Converting the conditions validates them. No age reaches too far back from this time.
+        self.arguments(now=datetime.max.replace(tzinfo=UTC))
 
     def __bool__(self) -> bool:
         return bool(self.query())
 
     def __str__(self) -> str:
-        others = [
-            f"{name} {value}"
-            for name, values in self.query().items()
-            for value in values
-            if name != "where"
-        ]
-        return ", ".join([*self.where, *others])
+        conditions = []
+        for name, values in self.query().items():
+            for value in values:
+                if name == "where":
+                    conditions.append(value)  # It already has the form NAME=VALUE.
+                else:
+                    conditions.append(f"{name} {value}")
+        return ", ".join(conditions)
 
     @classmethod
     def from_query(cls, values_of: Callable[[str], Sequence[str]]) -> Self:
@@ -58,23 +62,28 @@ class ThreadFilter:
         conditions: dict[str, Any] = {}
         for field in fields(cls):
             # A form submits its empty fields too.
-            values = tuple(dict.fromkeys(filter(None, values_of(field.name))))
-            if field.default == ():
-                conditions[field.name] = values
-            elif len(values) > 1:
+            given = [value for value in values_of(field.name) if value]
+            distinct = tuple(dict.fromkeys(given))
+            if field.name in _REPEATABLE_FIELDS:
+                conditions[field.name] = distinct
+            elif len(distinct) > 1:
                 raise InvalidRequestError(f"a filter can have only one {field.name}")
-            elif values:
-                conditions[field.name] = values[0]
+            elif distinct:
+                conditions[field.name] = distinct[0]
         return cls(**conditions)
 
     def query(self) -> dict[str, list[str]]:
         """Return the query parameters that `from_query` parses."""
-        conditions = {field.name: getattr(self, field.name) for field in fields(self)}
-        return {
-            name: [value] if isinstance(value, str) else list(value)
-            for name, value in conditions.items()
-            if value
-        }
+        parameters = {}
+        for field in fields(self):
+            condition = getattr(self, field.name)
+            if not condition:
+                continue
+            if isinstance(condition, str):
+                parameters[field.name] = [condition]
+            else:
+                parameters[field.name] = list(condition)
+        return parameters
 
     def arguments(self, now: datetime) -> dict[str, Any]:
         """Return the keyword arguments of `find_threads`. Ages count back from `now`."""
@@ -84,30 +93,38 @@ class ThreadFilter:
             "tags": self.tag,
             "framework": self.framework or None,
             "status": self.status or None,
-            "since": _time(self.since, now),
-            "until": _time(self.until, now),
+            "since": _parse_time(self.since, now=now),
+            "until": _parse_time(self.until, now=now),
         }
 
     @property
     def metadata(self) -> dict[str, str]:
-        """The value of each name in `where`."""
+        """The conditions in `where`, as a value for each name."""
         metadata: dict[str, str] = {}
         for condition in self.where:
-            name, equals, value = condition.partition("=")
-            if not (name and equals):
+            name, equals_sign, value = condition.partition("=")
+            if not name or not equals_sign:
                 raise InvalidRequestError(f"{condition!r} is not NAME=VALUE; example: user_id=u217")
-            if metadata.setdefault(name, value) != value:
+            if name in metadata and metadata[name] != value:
                 raise InvalidRequestError(f"a filter can have only one value of {name!r}")
+            metadata[name] = value
         return metadata
 
     @property
     def user(self) -> User | None:
         """The user that `where` names, if any."""
-        return next(iter(users_of({name: [value] for name, value in self.metadata.items()})), None)
+        users = users_of({name: [value] for name, value in self.metadata.items()})
+        if not users:
+            return None
+        (user,) = users  # A filter has only one value of each name.
+        return user
 
 
-def _time(text: str, now: datetime) -> datetime | None:
-    time = time_in(text, now) if text else None
-    if text and time is None:
+def _parse_time(text: str, *, now: datetime) -> datetime | None:
+    """Return the time that a date, a time or an age stands for, or None if the text is empty."""
+    if not text:
+        return None
+    time = time_in(text, now)
+    if time is None:
         raise InvalidRequestError(f'{text!r} is not a time; examples: 2026-03-01, "1h ago"')
     return time

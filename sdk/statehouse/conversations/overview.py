@@ -3,13 +3,12 @@
 Each function reads only one end of the thread, so its cost does not depend on the thread's length.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.decoders import decoder_of
-from statehouse.conversations.model import Conversation, Interrupt, Thread
+from statehouse.conversations.model import Conversation, Interrupt, Step, Thread
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import UNINDEXED, Labels
 from statehouse.conversations.threads import find_threads, position_of, stored_labels
@@ -21,16 +20,18 @@ from statehouse.errors import (
 )
 
 UNREADABLE: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
-"""The errors that concern one thread, and must not hide the others."""
+"""The errors that concern only one thread. A list shows that thread without its details."""
+
 _LAST_STEPS: Final = 8
+"""How many of a stopped thread's latest steps are read to find its questions and errors."""
 
 
 @dataclass(frozen=True, slots=True)
-class Stop:
-    """Why a thread does not continue by itself.
+class StopDetails:
+    """Why a thread is waiting or has failed, and how to resume it.
 
     Attributes:
-        questions: What it waits for.
+        questions: The interrupts that wait for an answer.
         errors: The errors of its last run.
         code: Python code that resumes it. Stored data appears in it only as literals.
     """
@@ -43,71 +44,112 @@ class Stop:
 @for_both_clients
 async def title_of(client: Client, thread: Thread, at: int) -> str:
     """Return the text of a thread's first user message, or "" if it has none that can be read."""
-    return await resolved(first_message(client, thread.framework, thread.agent_id, "", at))
+    title = first_message(
+        client, framework=thread.framework, agent_id=thread.agent_id, path="", at=at
+    )
+    return await resolved(title)
 
 
 @for_both_clients
 async def first_message(client: Client, framework: str, agent_id: str, path: str, at: int) -> str:
-    """Like `title_of`, for a conversation that was not found in a list of threads."""
-    if decoder := decoder_of(framework):
-        with suppress(*UNREADABLE):
-            messages = await decoder.opening(Source(client, agent_id, at), path)
-            return next((item.text for item in messages if item.role == "user" and item.text), "")
+    """Return the title of a conversation that is given by its agent and path; see `title_of`."""
+    decoder = decoder_of(framework)
+    if decoder is None:
+        return ""
+    source = Source(client=client, agent_id=agent_id, commit_ts=at)
+    try:
+        messages = await decoder.opening(source, path)
+    except UNREADABLE:
+        return ""
+    for message in messages:
+        if message.role == "user" and message.text:
+            return message.text
     return ""
 
 
 @for_both_clients
 async def labels_of(client: Client, agent_id: str, at: int) -> Labels:
-    """Return the metadata and tags that a thread is listed with."""
-    source = Source(client, agent_id, at)
-    with suppress(*UNREADABLE, PointOutOfRangeError):  # An empty store has no point.
+    """Return the metadata and tags that a thread is listed with, or none if it cannot be read."""
+    try:
         attributes = await resolved(client.get_attributes(agent_id, at=at))
         if UNINDEXED in attributes:
-            return (await stored_labels(source, attributes)).redacted()
-        return Labels.of_attributes(attributes).redacted()
-    return Labels()
+            source = Source(client=client, agent_id=agent_id, commit_ts=at)
+            labels = await stored_labels(source, attributes)
+        else:
+            labels = Labels.of_attributes(attributes)
+    except UNREADABLE:
+        return Labels()
+    except PointOutOfRangeError:  # Nothing has been committed yet.
+        return Labels()
+    return labels.redacted()
 
 
 @for_both_clients
 async def find_stopped(client: Client, /, *, limit: int, **filters: Any) -> list[Thread]:
-    """Like `find_threads`, but find only the threads that are waiting or have failed."""
-    statuses = [filters["status"]] if filters.get("status") else ["waiting", "failed"]
-    queries: list[dict[str, Any]] = [filters | {"status": status} for status in statuses]
-    # A thread whose status changes between the two queries is found twice.
-    threads = {
-        thread.agent_id: thread
-        for query in queries
-        for thread in await resolved(find_threads(client, limit=limit, **query))
-    }
+    """Find the threads that are waiting or have failed. The filters are those of `find_threads`."""
+    statuses = ["waiting", "failed"]
+    if filters.get("status"):
+        statuses = [filters["status"]]
+    # By agent, because a thread whose status changes between the two queries is found twice.
+    threads: dict[str, Thread] = {}
+    for status in statuses:
+        query: dict[str, Any] = filters | {"status": status}
+        for thread in await resolved(find_threads(client, limit=limit, **query)):
+            threads[thread.agent_id] = thread
     return sorted(threads.values(), key=position_of, reverse=True)[:limit]
 
 
 @for_both_clients
-async def stop_of(client: Client, thread: Thread, at: int) -> Stop:
-    """Return the questions or errors of a thread that is waiting or has failed."""
-    if decoder := decoder_of(thread.framework):
-        source = Source(client, thread.agent_id, at)
-        with suppress(*UNREADABLE):
-            # Subgraphs are not read: their errors and interrupts are also their callers'.
-            end = await decoder.read(source, [""], "", _LAST_STEPS, None)
-            questions = end.interrupts or (_open_calls(end) if thread.status == "waiting" else ())
-            errors = _errors(end) if thread.status == "failed" else ()
-            return Stop(questions, errors, await decoder.resume_code(source, thread, questions))
-    return Stop()
+async def stop_of(client: Client, thread: Thread, at: int) -> StopDetails:
+    """Return why a thread is waiting or has failed. The result is empty if it cannot be read."""
+    decoder = decoder_of(thread.framework)
+    if decoder is None:
+        return StopDetails()
+    source = Source(client=client, agent_id=thread.agent_id, commit_ts=at)
+    try:
+        # Subgraphs are not read, because their errors and interrupts are also their callers'.
+        last_page = await decoder.read(source, [""], "", _LAST_STEPS, None)
+        questions = last_page.interrupts
+        if not questions and thread.status == "waiting":
+            questions = _unanswered_tool_calls(last_page)
+        code = await decoder.resume_code(source, thread, questions)
+    except UNREADABLE:
+        return StopDetails()
+    errors = _last_errors(last_page) if thread.status == "failed" else ()
+    return StopDetails(questions=questions, errors=errors, code=code)
 
 
-def _open_calls(end: Conversation) -> tuple[Interrupt, ...]:
-    answered = {message.tool_call_id for message in end.messages}
-    calls = (call for message in end.messages for call in message.tool_calls)
-    return tuple(Interrupt(call.id, call.to_dict()) for call in calls if call.id not in answered)
+def _unanswered_tool_calls(conversation: Conversation) -> tuple[Interrupt, ...]:
+    """Return the tool calls that have no result, each as a question.
+
+    Some frameworks store no interrupts, so a call without a result is all that shows what a waiting
+    thread waits for. For example, a session of the OpenAI Agents SDK that ends with a call of
+    `refund` waits for the approval of that call.
+    """
+    answered_ids = {message.tool_call_id for message in conversation.messages}
+    questions = []
+    for message in conversation.messages:
+        for call in message.tool_calls:
+            if call.id in answered_ids:
+                continue
+            questions.append(Interrupt(id=call.id, value=call.to_dict()))
+    return tuple(questions)
 
 
-def _errors(end: Conversation) -> tuple[str, ...]:
-    """Return the error of each task's last attempt, among the tasks that started last."""
-    failed = [step for step in end.steps if step.status == "failed"]
-    last_attempts = {
-        step.id.partition("@")[0]: step
-        for step in end.steps
-        if failed and step.started_at == failed[-1].started_at
-    }
-    return tuple(dict.fromkeys(step.error for step in last_attempts.values() if step.error))
+def _last_errors(conversation: Conversation) -> tuple[str, ...]:
+    """Return the distinct errors that stopped a conversation's last run."""
+    failed_steps = [step for step in conversation.steps if step.status == "failed"]
+    if not failed_steps:
+        return ()
+    # Tasks that run in parallel have the same start time, so the errors are those of the tasks that
+    # started with the last failed one. Only a task's last attempt counts, because a retry may have
+    # succeeded. For example, if `search` and `lookup` both failed and a retry of `search` then
+    # completed, only the error of `lookup` remains.
+    started_at = failed_steps[-1].started_at
+    last_attempts: dict[str, Step] = {}
+    for step in conversation.steps:
+        if step.started_at == started_at:
+            task_id, _, _ = step.id.partition("@")  # An attempt's id is TASK@COMMIT.
+            last_attempts[task_id] = step
+    errors = [step.error for step in last_attempts.values() if step.error]
+    return tuple(dict.fromkeys(errors))

@@ -1,4 +1,13 @@
-"""Finds the most recently updated objects of an agent, reading little more than it returns."""
+"""Finds the most recently updated objects of an agent, reading little more than it returns.
+
+An object, such as a store item, has its own time of last update. The node can list keys only in
+the order of their commits, and the two orders differ: an item that was last updated in January and
+imported in March has a commit in March.
+
+One fact connects them: an update is never later than its commit. So once the rows down to some
+commit time have been read, every unread object was updated at or before that time, and the objects
+that were updated after it are in their final order. `newest` reads until it has enough of those.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
@@ -10,20 +19,40 @@ from statehouse.models.state import StateResult
 Item = TypeVar("Item")
 
 _RECENT_KEYS_MAX: Final = 1024
-_GROWTH: Final = 4
+"""The most rows that one call of `recent_keys` returns."""
+_FIRST_ROWS_PER_OBJECT: Final = 2
+"""The first read takes more rows than are needed, because `select` may reject some."""
+_GROWTH_FACTOR: Final = 4
+"""How many times more rows each further read takes."""
+
+
+class SortKey(NamedTuple):
+    """Sorts the most recently updated object first, and those of the same time by their keys."""
+
+    negated_timestamp: float
+    key: str
 
 
 class Updated(NamedTuple, Generic[Item]):
-    """An object, the time of its last update, and the row that stores it."""
+    """An object with the time of its last update.
+
+    Attributes:
+        updated_at: The time of its last update, as the object itself states it.
+        row: The `StateResult` that stores it.
+        item: The object.
+    """
 
     updated_at: datetime
     row: Any
     item: Item
 
     @property
-    def rank(self) -> tuple[float, str]:
-        """Sorts the newest first. An update cannot be later than its commit, whatever it claims."""
-        return -min(self.updated_at, self.row.committed_at).timestamp(), self.row.key
+    def sort_key(self) -> SortKey:
+        """Its position in a listing."""
+        # A writer whose clock is ahead may state a time after the commit. The commit's time then
+        # counts instead, so that an update is never later than its commit.
+        updated_at = min(self.updated_at, self.row.committed_at)
+        return SortKey(negated_timestamp=-updated_at.timestamp(), key=self.row.key)
 
 
 async def newest(
@@ -34,24 +63,37 @@ async def newest(
     select: Callable[[list[StateResult]], Awaitable[Sequence[Updated[Item]]]],
     **options: Any,
 ) -> list[Updated[Item]]:
-    """Return the first `count` of the objects that `select` finds in the rows, or all of them.
+    """Return the most recently updated objects under a prefix, newest first.
 
-    The node orders keys by commit, which is later than the update if an object was imported or
-    restored. So an object is returned only if no unread row can be newer. Beyond the limit of
-    `recent_keys`, this scans the prefix. `options` are those of both calls.
+    Args:
+        client: The client.
+        agent_id: The agent.
+        prefix: The prefix of the objects' keys.
+        count: How many objects to return. None returns them all.
+        select: Returns the wanted objects among some rows. It may be called several times.
+        **options: Further arguments of both `recent_keys` and `scan_prefix`, such as `at`.
     """
-    limit = _RECENT_KEYS_MAX + 1 if count is None else 2 * max(count, 1)
-    while True:
-        is_scan = limit > _RECENT_KEYS_MAX
-        rows: list[Any] = await resolved(
-            client.scan_prefix(agent_id, prefix, **options)
-            if is_scan
-            else client.recent_keys(agent_id, prefix, limit=limit, **options)
-        )
-        found = sorted(await select(rows), key=lambda updated: updated.rank)
-        if is_scan or len(rows) < limit:
-            return found[:count]
-        last_read = Updated(rows[-1].committed_at, rows[-1], None).rank
-        if sum(updated.rank <= last_read for updated in found) >= (count or 0):
-            return found[:count]
-        limit *= _GROWTH
+
+    async def objects_in(rows: list[StateResult]) -> list[Updated[Item]]:
+        return sorted(await select(rows), key=lambda updated: updated.sort_key)
+
+    if count is not None:
+        row_limit = _FIRST_ROWS_PER_OBJECT * max(count, 1)
+        while row_limit <= _RECENT_KEYS_MAX:
+            rows = await resolved(client.recent_keys(agent_id, prefix, limit=row_limit, **options))
+            objects = await objects_in(rows)
+            has_read_all_rows = len(rows) < row_limit
+            if has_read_all_rows or _count_in_final_order(objects, oldest_row=rows[-1]) >= count:
+                return objects[:count]
+            row_limit *= _GROWTH_FACTOR
+
+    # All objects are wanted, or more rows are needed than `recent_keys` returns.
+    rows = await resolved(client.scan_prefix(agent_id, prefix, **options))
+    objects = await objects_in(rows)
+    return objects[:count]
+
+
+def _count_in_final_order(objects: Sequence[Updated[Item]], *, oldest_row: Any) -> int:
+    """Return how many of the objects sort before every object whose row has not been read."""
+    boundary = Updated(updated_at=oldest_row.committed_at, row=oldest_row, item=None).sort_key
+    return len([updated for updated in objects if updated.sort_key <= boundary])

@@ -18,55 +18,103 @@ T = TypeVar("T")
 
 
 def for_display(result: T) -> T:
-    """Return a result of the client with the records and attributes in it redacted.
+    """Return a result of the client without the credentials in its records and attributes.
 
-    They may be anywhere in dataclasses, dicts, lists and tuples. Never write the result back.
+    The records and attributes may be anywhere in dataclasses, dicts, lists and tuples. Never write
+    the result back: that would replace the stored credentials with `REDACTED`.
     """
     return cast("T", _redacted(result))
 
 
-def _redacted(item: Any) -> Any:
-    """Return the same object if there is nothing to redact in it."""
-    changes: dict[str, Any] = {}
-    match item:
-        case None | str() | int() | Conversation() | Step():  # Decoders have redacted these.
-            return item
-        case list() | tuple():
-            items = [_redacted(inner) for inner in item]
-            if all(new is old for new, old in zip(items, item, strict=True)):
-                return item
-            return getattr(item, "_make", type(item))(items)
-        case dict():
-            values = list(item.values())
-            shown = _redacted(values)
-            return item if shown is values else dict(zip(item, shown, strict=True))
-        case AttributesChange(attributes=pairs) if FRAMEWORK in dict(pairs):
-            pairs = tuple((name, REDACTED if is_credential(name) else text) for name, text in pairs)
-            return replace(item, attributes=pairs)
-        case FoundAgent(attributes=attributes) if FRAMEWORK in attributes:
-            hidden = {name: [REDACTED] for name in attributes if is_credential(name)}
-            return replace(item, attributes=attributes | hidden)
-        case Operation() | StateResult() | KeyVersion() | MergedKey():
-            changes["value"] = redacted_value(item.key, item.value)
-        case MergeConflict():
-            for side in ("base", "source", "target"):
-                changes[side] = redacted_value(item.key, getattr(item, side))
-    if not is_dataclass(item) or isinstance(item, type):
-        return item
-    for field in fields(item):
-        if field.init and field.name not in changes:
-            changes[field.name] = _redacted(getattr(item, field.name))
-    changes = {name: new for name, new in changes.items() if new is not getattr(item, name)}
-    return replace(item, **changes) if changes else item
-
-
 def redacted_value(key: str, value: Any) -> Any:
-    """Return the value of a key for display."""
+    """Return the value of a key without the credentials in any thread metadata that it holds."""
     if key.startswith(LABELS):
         return with_redacted_field(value, "metadata")
-    # Importing the decoders would slow down every `statehousectl get`.
-    if "metadata" not in f"{key} {value!r}":
+    # Every integration stores metadata under a key or field with that word in its name. Without
+    # the word, the decoders are not needed, and importing them would slow down `statehousectl get`.
+    may_have_metadata = "metadata" in key or "metadata" in repr(value)
+    if not may_have_metadata:
         return value
     for decoder in installed():
         value = decoder.redacted(key, value)
     return value
+
+
+def _redacted(item: Any) -> Any:
+    """Return a redacted copy of an object, or the object itself if it has nothing to redact.
+
+    The functions below compare by identity, so that they copy only what contains a change.
+    """
+    if item is None or isinstance(item, str | int):
+        return item
+    if isinstance(item, Conversation | Step):
+        return item  # Their decoders have already redacted them.
+    if isinstance(item, list | tuple):
+        return _redacted_sequence(item)
+    if isinstance(item, dict):
+        return _redacted_dict(item)
+    # Only a thread's attributes are copied from metadata. Other agents' are shown as they are.
+    if isinstance(item, AttributesChange) and FRAMEWORK in dict(item.attributes):
+        return _redacted_attributes_change(item)
+    if isinstance(item, FoundAgent) and FRAMEWORK in item.attributes:
+        hidden = {name: [REDACTED] for name in item.attributes if is_credential(name)}
+        return replace(item, attributes=item.attributes | hidden)
+    is_dataclass_instance = is_dataclass(item) and not isinstance(item, type)
+    if is_dataclass_instance:
+        return _redacted_dataclass(item)
+    return item
+
+
+def _redacted_sequence(sequence: list[Any] | tuple[Any, ...]) -> Any:
+    items = [_redacted(item) for item in sequence]
+    is_unchanged = all(new is old for new, old in zip(items, sequence, strict=True))
+    if is_unchanged:
+        return sequence
+    if hasattr(sequence, "_make"):  # A named tuple, whose constructor takes no list.
+        return sequence._make(items)
+    return type(sequence)(items)
+
+
+def _redacted_dict(mapping: dict[Any, Any]) -> dict[Any, Any]:
+    shown = {key: _redacted(value) for key, value in mapping.items()}
+    is_unchanged = all(shown[key] is value for key, value in mapping.items())
+    if is_unchanged:
+        return mapping
+    return shown
+
+
+def _redacted_attributes_change(change: AttributesChange) -> AttributesChange:
+    pairs = []
+    for name, value in change.attributes:
+        if is_credential(name):
+            pairs.append((name, REDACTED))
+        else:
+            pairs.append((name, value))
+    return replace(change, attributes=tuple(pairs))
+
+
+def _redacted_dataclass(instance: Any) -> Any:
+    stored_value_fields = _stored_value_fields(instance)
+    changes = {}
+    for field in fields(instance):
+        if not field.init:
+            continue  # `replace` cannot set it.
+        value = getattr(instance, field.name)
+        if field.name in stored_value_fields:
+            shown = redacted_value(instance.key, value)
+        else:
+            shown = _redacted(value)
+        if shown is not value:
+            changes[field.name] = shown
+    if not changes:
+        return instance
+    return replace(instance, **changes)
+
+
+def _stored_value_fields(instance: Any) -> tuple[str, ...]:
+    """Return the names of the fields that hold a stored value of the key `instance.key`."""
+    if isinstance(instance, Operation | StateResult | KeyVersion | MergedKey):
+        return ("value",)
+    if isinstance(instance, MergeConflict):
+        return ("base", "source", "target")
+    return ()

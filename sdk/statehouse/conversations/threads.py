@@ -1,4 +1,9 @@
-"""Finds the threads of all frameworks by their metadata, status and last activity."""
+"""Finds the threads of all frameworks by their metadata, status and last activity.
+
+A search has two stages. The node's index of attributes selects *candidates*, most recently active
+first. Each candidate is then checked against all filters, which usually needs only the attributes
+that came with it. `tagging` explains what the index has, and why it may select too many threads.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from statehouse.config import user_metadata
 from statehouse.conversations.clients import Client, for_both_clients, resolved
@@ -23,9 +28,11 @@ from statehouse.conversations.tagging import (
     STATUS,
     UNINDEXED,
     Labels,
+    Pair,
     ThreadStatus,
     as_label,
     check_status,
+    framework_in,
     merged_labels,
     sort_key_of,
     tagged_agents,
@@ -34,11 +41,15 @@ from statehouse.conversations.tagging import (
 from statehouse.errors import InvalidRequestError
 from statehouse.models.attributes import FoundAgent
 
-_STATUSES: Final[tuple[ThreadStatus, ...]] = ("failed", "waiting")
-"""In order of precedence."""
+_CURSOR_SORT_KEY_LIMIT: Final = 2**62
+"""A cursor is untrusted. Its sort key must stay well within the 64 bits of a request's field."""
 
-_Position = tuple[int, str]
-"""A sort key and an agent. Threads are listed in descending order of these."""
+
+class ListPosition(NamedTuple):
+    """Where a thread is in a listing. The highest position is listed first."""
+
+    sort_key: int
+    agent_id: str
 
 
 @for_both_clients
@@ -80,180 +91,267 @@ async def find_threads(
     """
     check_positive(limit=limit)
     check_status(status)
-    bounds = [(_sort_key(until, "until"), "")] if until is not None else []
-    bounds += [_position_in(cursor)] if cursor else []
-    search = _Search(
-        client,
-        _wanted_labels(metadata or {}, tags or ()),
-        framework,
-        status,
-        0 if since is None else _sort_key(since, "since"),
-        min(bounds, default=None),
-        limit,
+
+    # Both `until` and the cursor exclude the threads from some position on, and the lower one wins.
+    upper_bounds = []
+    if until is not None:
+        # Every agent's id sorts after "", so this excludes all threads of exactly that time.
+        sort_key = _checked_sort_key(until, argument="until")
+        upper_bounds.append(ListPosition(sort_key=sort_key, agent_id=""))
+    if cursor:
+        upper_bounds.append(_decode_cursor(cursor))
+
+    search = _ThreadSearch(
+        client=client,
+        labels=_checked_labels(metadata or {}, tags=tags or ()),
+        framework=framework,
+        status=status,
+        sort_key_min=0 if since is None else _checked_sort_key(since, argument="since"),
+        before=min(upper_bounds, default=None),
+        limit=limit,
     )
     return await search.run()
 
 
-@dataclass(slots=True)
-class _Search:
-    """One call of `find_threads`. The index selects candidates, and `_matches` decides."""
+@dataclass(slots=True, kw_only=True)
+class _ThreadSearch:
+    """One call of `find_threads`.
+
+    Attributes:
+        client: The client.
+        labels: The metadata and tags that a thread must have.
+        framework: The framework that it must have, or None for any.
+        status: The status that it must have, or None for any.
+        sort_key_min: The lowest sort key that it may have.
+        before: A position that it must be below, or None for no bound.
+        limit: The size of the page, or None for all matches.
+    """
 
     client: Client
     labels: Labels
     framework: str | None
     status: ThreadStatus | None
     sort_key_min: int
-    before: _Position | None
+    before: ListPosition | None
     limit: int | None
     _head_ts: int = 0
 
     async def run(self) -> list[Thread]:
-        scope = [] if self.framework is None else [(FRAMEWORK, self.framework)]
+        """Return the page, ready for display."""
+        scope: list[Pair] = []
+        if self.framework is not None:
+            scope.append((FRAMEWORK, self.framework))
         conditions = self.labels.indexed_pairs()[:CONDITIONS_MAX]
-        conditions += [(STATUS, self.status)] if self.status else []
-        found = await self._search_index(scope + conditions, [])
+        if self.status is not None:
+            conditions.append((STATUS, self.status))
+
+        page = await self._add_matches([], where=scope + conditions)
         if conditions:
-            found = await self._search_index([*scope, (OVERFLOW, "true")], found)
-        return list(map(_as_result, found))
+            # A thread that overflowed may match although its attributes lack those pairs.
+            page = await self._add_matches(page, where=[*scope, (OVERFLOW, "true")])
+        return [_for_display(thread) for thread in page]
 
-    async def _search_index(
-        self, where: list[tuple[str, str]], found: list[Thread]
-    ) -> list[Thread]:
-        """Add the matches among the agents with these attributes to a page."""
-        threads = {thread.agent_id: thread for thread in found}
-        end = None if self.before is None else self.before[0] + 1
-        bounds = {"sort_key_from": self.sort_key_min, "sort_key_before": end}
-        async for agent in tagged_agents(self.client, where, self.limit, **bounds):
-            if len(found) == self.limit and agent.sort_key < position_of(found[-1])[0]:
+    async def _add_matches(self, page: list[Thread], *, where: list[Pair]) -> list[Thread]:
+        """Return a page after adding the matches among the agents that have some attributes."""
+        matches = {thread.agent_id: thread for thread in page}
+        # Threads with the same sort key as `before` may still be below it, by their agent's id.
+        sort_key_before = None if self.before is None else self.before.sort_key + 1
+        candidates = tagged_agents(
+            self.client,
+            where,
+            count=self.limit,
+            sort_key_from=self.sort_key_min,
+            sort_key_before=sort_key_before,
+        )
+        async for agent in candidates:
+            # A full page is final only once a candidate is strictly older than its last thread,
+            # because the index breaks ties in another way than `ListPosition`.
+            is_page_full = len(page) == self.limit
+            if is_page_full and agent.sort_key < position_of(page[-1]).sort_key:
                 break
-            if agent.agent_id not in threads and (thread := await self._examine(agent)):
-                threads[thread.agent_id] = thread
-                if self.limit is not None and len(threads) >= self.limit:
-                    found = self._page(threads.values())
-        return self._page(threads.values())
+            if agent.agent_id in matches:
+                continue
+            thread = await self._matching_thread(agent)
+            if thread is None:
+                continue
+            matches[thread.agent_id] = thread
+            if self.limit is not None and len(matches) >= self.limit:
+                page = self._first_page(matches.values())
+        return self._first_page(matches.values())
 
-    async def _examine(self, agent: FoundAgent) -> Thread | None:
-        """Return an agent's thread if it matches. Most need no read."""
+    async def _matching_thread(self, agent: FoundAgent) -> Thread | None:
+        """Return a candidate's thread, or None if it is no thread or fails a filter."""
         attributes = agent.attributes
-        framework = next(iter(attributes.get(FRAMEWORK, ())), None)
-        decoder = decoder_of(framework)
-        if framework is None:
+        if FRAMEWORK not in attributes:
             return None
-        source, labels = await self._source(agent), Labels.of_attributes(attributes)
-        has_overflowed = OVERFLOW in attributes
-        is_partial = has_overflowed or self.labels.pairs() != self.labels.indexed_pairs()
-        if is_partial and not labels.includes(self.labels):
-            labels = await _all_labels(source, attributes, decoder)
+        framework = framework_in(attributes)
+        decoder = decoder_of(framework)
+        source = await self._source_of(agent)
+
+        labels = Labels.of_attributes(attributes)
+        if not labels.includes(self.labels) and _may_lack_labels(attributes, wanted=self.labels):
+            labels = await _read_all_labels(source, attributes, decoder)
         if not labels.includes(self.labels):
             return None
-        status = next((item for item in _STATUSES if item in attributes.get(STATUS, ())), None)
-        if decoder and (status or has_overflowed):
-            status = await decoder.status(source, status)
-        thread_id = await decoder.thread_id(source) if decoder else agent.agent_id
+
+        status = _status_in(attributes)
+        thread_id = agent.agent_id
+        if decoder is not None:
+            # A status in the attributes may be outdated, and one may have been lost to an overflow.
+            if status is not None or OVERFLOW in attributes:
+                status = await decoder.status(source, status)
+            thread_id = await decoder.thread_id(source)
+
         thread = Thread(
-            agent.agent_id,
-            thread_id,
-            framework,
-            status,
-            dict(labels.metadata),
-            labels.tags,
-            time_of(agent.sort_key),
+            agent_id=agent.agent_id,
+            thread_id=thread_id,
+            framework=framework,
+            status=status,
+            metadata=dict(labels.metadata),
+            tags=labels.tags,
+            last_activity=time_of(agent.sort_key),
         )
-        return thread if self._matches(thread) else None
+        return thread if self._passes_other_filters(thread) else None
 
-    async def _source(self, agent: FoundAgent) -> Source:
-        if agent.commit_ts > self._head_ts:
-            self._head_ts = (await resolved(self.client.head())).commit_ts
-        return Source(self.client, agent.agent_id, self._head_ts)
-
-    def _matches(self, thread: Thread) -> bool:
+    def _passes_other_filters(self, thread: Thread) -> bool:
+        """Return whether a thread passes the filters that are not about its labels."""
         position = position_of(thread)
-        return (
-            position[0] >= self.sort_key_min
-            and (self.before is None or position < self.before)
-            and self.framework in (None, thread.framework)
-            and self.status in (None, thread.status)
-            and Labels(thread.metadata, thread.tags).includes(self.labels)
-        )
+        if position.sort_key < self.sort_key_min:
+            return False
+        if self.before is not None and position >= self.before:
+            return False
+        if self.framework is not None and thread.framework != self.framework:
+            return False
+        return self.status is None or thread.status == self.status
 
-    def _page(self, threads: Iterable[Thread]) -> list[Thread]:
+    async def _source_of(self, agent: FoundAgent) -> Source:
+        """Return a source that is at least as recent as a candidate's attributes."""
+        if agent.commit_ts > self._head_ts:
+            head = await resolved(self.client.head())
+            self._head_ts = head.commit_ts
+        return Source(client=self.client, agent_id=agent.agent_id, commit_ts=self._head_ts)
+
+    def _first_page(self, threads: Iterable[Thread]) -> list[Thread]:
         return sorted(threads, key=position_of, reverse=True)[: self.limit]
+
+
+def _status_in(attributes: Mapping[str, list[str]]) -> ThreadStatus | None:
+    """Return the status in a thread's attributes. Parallel tasks can leave both; a failure wins."""
+    statuses = attributes.get(STATUS, ())
+    if "failed" in statuses:
+        return "failed"
+    if "waiting" in statuses:
+        return "waiting"
+    return None
+
+
+def _may_lack_labels(attributes: Mapping[str, list[str]], *, wanted: Labels) -> bool:
+    """Return whether a thread may have some wanted label although its attributes lack it."""
+    has_overflowed = OVERFLOW in attributes
+    wants_unindexed_label = wanted.pairs() != wanted.indexed_pairs()
+    return has_overflowed or wants_unindexed_label
 
 
 async def labels_at(
     client: Client, agent_id: str, at: int | None, wanted: Labels
 ) -> tuple[str, Labels]:
-    """Return a thread's framework, and labels that are complete for the names in `wanted`.
+    """Return a thread's framework and labels at a commit, or now if `at` is None.
 
-    Both are empty if the agent is not a thread at that commit.
+    Labels that are not indexed may be missing, unless they are in `wanted`. Both results are empty
+    if the agent is not a thread at that commit.
     """
     attributes = await resolved(client.get_attributes(agent_id, at=at))
-    framework = next(iter(attributes.get(FRAMEWORK, ())), "")
+    framework = framework_in(attributes)
     if not framework:
         return "", Labels()
-    if OVERFLOW not in attributes and wanted.pairs() == wanted.indexed_pairs():
+    if not _may_lack_labels(attributes, wanted=wanted):
         return framework, Labels.of_attributes(attributes)
-    source = Source(client, agent_id, at or (await resolved(client.head())).commit_ts)
-    return framework, await _all_labels(source, attributes, decoder_of(framework))
+    if not at:
+        head = await resolved(client.head())
+        at = head.commit_ts
+    source = Source(client=client, agent_id=agent_id, commit_ts=at)
+    return framework, await _read_all_labels(source, attributes, decoder_of(framework))
 
 
-async def _all_labels(
+async def _read_all_labels(
     source: Source, attributes: dict[str, list[str]], decoder: Decoder | None
 ) -> Labels:
     """Read a thread's labels, including those that its attributes lack."""
     if UNINDEXED in attributes:
         return await stored_labels(source, attributes)
     indexed = Labels.of_attributes(attributes)
-    labels = (await decoder.labels(source) if decoder else None) or indexed
-    # Only the attributes have a user's id that the framework does not store.
-    users = {name: indexed.metadata[name] for name in user_metadata() if name in indexed.metadata}
-    return replace(labels, metadata={**users, **labels.metadata})
+    if decoder is None:
+        return indexed
+    decoded = await decoder.labels(source)
+    if decoded is None:
+        return indexed
+    # The framework's own records may lack the user, as when the id is a UUID, which LangGraph
+    # leaves out of a checkpoint's metadata. The attributes have it.
+    metadata = {}
+    for name in user_metadata():
+        if name in indexed.metadata:
+            metadata[name] = indexed.metadata[name]
+    metadata.update(decoded.metadata)
+    return replace(decoded, metadata=metadata)
 
 
 async def stored_labels(source: Source, attributes: dict[str, list[str]]) -> Labels:
-    """Return the metadata and tags of a thread that is marked `UNINDEXED`."""
+    """Read the metadata and tags of a thread that is marked `UNINDEXED`."""
     (rows,) = await source.read(source.prefix(LABELS))
     return merged_labels(attributes, rows)
 
 
-def _wanted_labels(metadata: Mapping[str, Any], tags: Iterable[str]) -> Labels:
+def _checked_labels(metadata: Mapping[str, Any], *, tags: Iterable[str]) -> Labels:
+    """Return the labels that the caller asked for. Raises InvalidRequestError for a bad one.
+
+    `Labels.of` would leave it out, and the filter would then select more threads than intended.
+    """
     if isinstance(tags, str):
         raise InvalidRequestError(f"tags must be a list of strings, such as [{tags!r}]")
     tags = list(tags)
-    for name, value in [*metadata.items(), *(("tags", tag) for tag in tags)]:
-        if not isinstance(name, str) or as_label(value) is None:
-            raise InvalidRequestError(
-                f"cannot filter threads by {name!r}={value!r}; use a string, a number or a boolean"
-            )
-    return Labels.of([metadata], tags)
+    for name, value in metadata.items():
+        _check_condition(name, value)
+    for tag in tags:
+        _check_condition("tags", tag)
+    return Labels.of([metadata], tags=tags)
 
 
-def _sort_key(time: datetime, name: str) -> int:
+def _check_condition(name: object, value: object) -> None:
+    if not isinstance(name, str) or as_label(value) is None:
+        raise InvalidRequestError(
+            f"cannot filter threads by {name!r}={value!r}; use a string, a number or a boolean"
+        )
+
+
+def _checked_sort_key(time: datetime, *, argument: str) -> int:
     if not isinstance(time, datetime) or time.utcoffset() is None:
-        raise InvalidRequestError(f"{name} must be a timezone-aware datetime, got {time!r}")
+        raise InvalidRequestError(f"{argument} must be a timezone-aware datetime, got {time!r}")
     return sort_key_of(time)
 
 
-def position_of(thread: Thread) -> _Position:
-    """Return what orders a thread among the others. The highest is listed first."""
-    return sort_key_of(thread.last_activity), thread.agent_id
+def position_of(thread: Thread) -> ListPosition:
+    """Return where a thread is in a listing."""
+    return ListPosition(sort_key=sort_key_of(thread.last_activity), agent_id=thread.agent_id)
 
 
-def _as_result(thread: Thread) -> Thread:
-    metadata = dict(Labels(thread.metadata).redacted().metadata)
-    return replace(thread, metadata=metadata, cursor=_cursor_of(thread))
+def _for_display(thread: Thread) -> Thread:
+    """Return a match with its cursor, and without the values of credentials."""
+    labels = Labels(metadata=thread.metadata).redacted()
+    cursor = _encode_cursor(position_of(thread))
+    return replace(thread, metadata=dict(labels.metadata), cursor=cursor)
 
 
-def _cursor_of(thread: Thread) -> str:
-    return urlsafe_b64encode(json.dumps(position_of(thread)).encode()).decode()
+def _encode_cursor(position: ListPosition) -> str:
+    text = json.dumps([position.sort_key, position.agent_id])
+    return urlsafe_b64encode(text.encode()).decode()
 
 
-def _position_in(cursor: str) -> _Position:
+def _decode_cursor(cursor: str) -> ListPosition:
     try:
-        position = json.loads(urlsafe_b64decode(cursor))
+        decoded = json.loads(urlsafe_b64decode(cursor))
     except (TypeError, ValueError, RecursionError):
-        position = None
-    match position:
-        case [int(sort_key), str(agent_id)] if 0 <= sort_key < 2**62:
-            return sort_key, agent_id
+        decoded = None
+    match decoded:
+        case [int(sort_key), str(agent_id)] if 0 <= sort_key < _CURSOR_SORT_KEY_LIMIT:
+            return ListPosition(sort_key=sort_key, agent_id=agent_id)
     raise InvalidRequestError("the cursor is malformed; pass a thread's cursor, or None")

@@ -54,7 +54,7 @@ async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
     for agent_id in agents:
         prefix = key_prefix(namespace)
         found += await recency.newest(client, agent_id, prefix, count, partial(select, agent_id))
-    found.sort(key=lambda updated: updated.rank[0])
+    found.sort(key=lambda updated: updated.sort_key.negated_timestamp)
     return [updated.item for updated in found[op.offset : count]]
 
 
