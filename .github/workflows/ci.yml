@@ -74,13 +74,14 @@ jobs:
       - run: scripts/environment.py --dev
       - run: scripts/tools/check_typescript
 
-  # One job for each part of .ci/run. The chaos tests need root for network namespaces.
+  # The full set of .ci/run; the matrices above replace its parts typescript and versions.
+  # The chaos tests need root for network namespaces.
   ci:
     name: ${{ matrix.part }}
     strategy:
       fail-fast: false
       matrix:
-        part: [tests, frameworks, packaging]
+        part: [tests, frameworks console, checks wheels]
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
@@ -92,4 +93,6 @@ jobs:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
       # Ubuntu's chromium package is a snap, so use the browser that the runner already has.
-      - run: sudo env "PATH=$PATH" "CHROMIUM=$(command -v google-chrome)" .ci/run ${{ matrix.part }}
+      - run: >-
+          sudo env "PATH=$PATH" "CHROMIUM=$(command -v google-chrome)"
+          .ci/run --full ${{ matrix.part }}

@@ -71,6 +71,7 @@ def revert(page):
     expect(page.locator(".outcome-of-repair")).to_contain_text("Reverted")
 
 
+@pytest.mark.ci
 def test_a_user_id_leads_to_the_repaired_memories_and_the_csv(open_console, bot, truth):
     page, clicks, before, addresses = open_console("/"), [], memories(bot), []
     page.on("request", lambda request: addresses.append(request.url))

@@ -21,7 +21,8 @@ APPLICATION = Path(__file__).parent / "agent_server"
 ROOT = Path(__file__).parents[2]
 UV = (sys.executable, "-m", "uv", "--quiet")
 
-pytestmark = pytest.mark.timeout(400)  # The first test installs the server.
+# The first test installs the server.
+pytestmark = [pytest.mark.timeout(400), pytest.mark.full]
 
 
 @pytest.fixture(scope="module")

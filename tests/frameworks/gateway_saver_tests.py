@@ -27,6 +27,8 @@ from statehouse import (
 )
 from tests.helpers.gateway import running_gateway
 
+pytestmark = pytest.mark.full
+
 GET, LIST, PUT, PUT_WRITES = (
     f"langgraph/checkpoints/{name}" for name in ("get", "list", "put", "put_writes")
 )

@@ -10,6 +10,8 @@ from statehouse import Grant, Statehouse, conversations
 from tests.helpers.gateway import running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 
+pytestmark = pytest.mark.full
+
 BATCH = "langgraph/store/batch"
 PUT_WRITES = "langgraph/checkpoints/put_writes"
 AGENT = "store/u"

@@ -26,6 +26,8 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, ManagedKeyError
 
+pytestmark = pytest.mark.full
+
 LARGE = "large" * 220_000
 
 

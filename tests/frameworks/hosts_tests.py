@@ -25,6 +25,8 @@ from tests.helpers import markdown
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.full
+
 HOSTS = Path(__file__).parent / "hosts"
 WARM_UP_ENABLED = "connected before the fork"
 ERROR_ADVICE = "close clients before the fork"

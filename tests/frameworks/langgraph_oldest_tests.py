@@ -7,6 +7,7 @@ import sys
 from importlib.metadata import version
 from typing import Annotated
 
+import pytest
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
@@ -17,6 +18,8 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from scripts.environment import ROOT, install_tool
 from statehouse import Statehouse, conversations
+
+pytestmark = pytest.mark.full
 
 OLDEST = "1.2.0"
 THREAD = {"configurable": {"thread_id": "t", "user_id": "ada"}}

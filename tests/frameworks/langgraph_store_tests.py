@@ -16,7 +16,6 @@ from langgraph.store.sqlite import SqliteStore
 from statehouse.integrations.langgraph import StatehouseStore, store_writer
 
 from statehouse import AsyncStatehouse, Grant, PermissionDeniedError, Statehouse
-from tests.helpers.secure_cluster import SecureCluster
 
 STEPS = 200
 REPORT_TITLE = "differential test with `SqliteStore` and `PostgresStore`"
@@ -260,22 +259,25 @@ def test_renewal_does_not_overwrite_an_item_of_a_replaced_agent(url, monkeypatch
         assert store.get(("ada",), "plan", refresh_ttl=False).value == {"of": "draft"}
 
 
-def test_a_read_only_user_gets_an_item_without_renewing_it(tmp_path):
+def test_a_read_only_user_gets_an_item_without_renewing_it(secure_cluster):
     value = {"text": "x" * 1_500_000}
-    with SecureCluster(tmp_path, nodes=1) as cluster:
-        cluster.create_user("writer", Grant.on("default/store/ada", "read", "write"))
-        cluster.create_user("reader", Grant.on("default/store/ada", "read"))
-        with cluster.client("writer") as writer, StatehouseStore(writer) as store:
-            store.batch(
-                [PutOp(("ada",), "small", {}, ttl=60), PutOp(("ada",), "large", value, ttl=60)]
-            )
-        with cluster.client("reader") as reader, StatehouseStore(reader) as store:
-            assert store.get(("ada",), "small").value == {}
-            assert store.get(("ada",), "large").value == value
-            assert [reader.get_state("store/ada", key).version for key in (":small", ":large")] == [
-                1,
-                1,
-            ]
+    secure_cluster.create_user("writer", Grant.on("renewal/store/ada", "read", "write"))
+    secure_cluster.create_user("reader", Grant.on("renewal/store/ada", "read"))
+    with (
+        secure_cluster.client("writer", namespace="renewal") as writer,
+        StatehouseStore(writer) as store,
+    ):
+        store.batch([PutOp(("ada",), "small", {}, ttl=60), PutOp(("ada",), "large", value, ttl=60)])
+    with (
+        secure_cluster.client("reader", namespace="renewal") as reader,
+        StatehouseStore(reader) as store,
+    ):
+        assert store.get(("ada",), "small").value == {}
+        assert store.get(("ada",), "large").value == value
+        assert [reader.get_state("store/ada", key).version for key in (":small", ":large")] == [
+            1,
+            1,
+        ]
 
 
 def test_a_deleted_thread_leaves_the_memory_of_a_user_with_the_same_name(url):
@@ -319,13 +321,12 @@ async def test_concurrent_calls_share_reads_but_no_commit_and_no_result(url, mon
         assert len(list(store._clients.blocking.replay("store/bob"))) == 20
 
 
-async def test_a_denied_read_does_not_fail_concurrent_calls(tmp_path):
-    with SecureCluster(tmp_path, nodes=1) as cluster:
-        cluster.create_user("ada", Grant.on("default/store/ada", "read", "write"))
-        with cluster.client("ada") as client:
-            async with StatehouseStore(client) as store:
-                await store.aput(("ada",), "key", {"n": 1})
-                gets = [store.aget((user,), "key") for user in ("ada", "bob")]
-                item, error = await asyncio.gather(*gets, return_exceptions=True)
+async def test_a_denied_read_does_not_fail_concurrent_calls(secure_cluster):
+    secure_cluster.create_user("batcher", Grant.on("batches/store/ada", "read", "write"))
+    with secure_cluster.client("batcher", namespace="batches") as client:
+        async with StatehouseStore(client) as store:
+            await store.aput(("ada",), "key", {"n": 1})
+            gets = [store.aget((user,), "key") for user in ("ada", "bob")]
+            item, error = await asyncio.gather(*gets, return_exceptions=True)
     assert item.value == {"n": 1}
     assert isinstance(error, PermissionDeniedError)

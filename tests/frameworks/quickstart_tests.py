@@ -8,6 +8,8 @@ import pytest
 
 from tests.frameworks.quickstarts import QUICKSTARTS
 
+pytestmark = pytest.mark.full
+
 STEPS_MIN = 2
 
 

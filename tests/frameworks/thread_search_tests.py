@@ -33,7 +33,6 @@ from statehouse import AsyncStatehouse, Grant, Statehouse
 from tests.frameworks.quickstarts import OpenAIModel
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
-from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.served_node import serving
 from tests.helpers.shell import Shell
 
@@ -263,21 +262,21 @@ def test_erasing_deletes_leave_no_metadata_in_history(client, deletion):
     assert client.get("t", "own key") == 1
 
 
-def test_a_limited_user_writes_and_finds_only_their_own_threads(tmp_path):
-    with SecureCluster(tmp_path, nodes=1) as cluster:
-        cluster.create_user("ada", Grant.on("default/ada-*", "read", "write"))
-        with cluster.client() as admin, cluster.client("ada") as ada:
-            run(StatehouseSaver(ada), "ada-1", ask, plan="gold")
-            run(StatehouseSaver(admin), "bob-1", ask, plan="gold")
-            assert ids(ada, metadata={"plan": "gold"}, status="waiting", limit=1) == ["ada-1"]
-            assert [agent.agent_id for agent in ada.attribute_history({"plan": "gold"})] == [
-                "ada-1"
-            ]
-            assert ada.attribute_history(agent_id="bob-1") == []
-            (row,) = StatehouseSaver(ada).list(None, filter={"plan": "gold"}, limit=1)
-            assert row.config["configurable"]["thread_id"] == "ada-1"
-            graph_of(StatehouseSaver(ada), ask).invoke(Command(resume=1), config_of("ada-1"))
-            assert ids(admin, status="waiting") == ["bob-1"]
+def test_a_limited_user_writes_and_finds_only_their_own_threads(secure_cluster):
+    secure_cluster.create_user("finder", Grant.on("finding/ada-*", "read", "write"))
+    with (
+        secure_cluster.client(namespace="finding") as admin,
+        secure_cluster.client("finder", namespace="finding") as ada,
+    ):
+        run(StatehouseSaver(ada), "ada-1", ask, plan="gold")
+        run(StatehouseSaver(admin), "bob-1", ask, plan="gold")
+        assert ids(ada, metadata={"plan": "gold"}, status="waiting", limit=1) == ["ada-1"]
+        assert [agent.agent_id for agent in ada.attribute_history({"plan": "gold"})] == ["ada-1"]
+        assert ada.attribute_history(agent_id="bob-1") == []
+        (row,) = StatehouseSaver(ada).list(None, filter={"plan": "gold"}, limit=1)
+        assert row.config["configurable"]["thread_id"] == "ada-1"
+        graph_of(StatehouseSaver(ada), ask).invoke(Command(resume=1), config_of("ada-1"))
+        assert ids(admin, status="waiting") == ["bob-1"]
 
 
 async def test_retention_keeps_the_metadata_and_status(tmp_path, monkeypatch):

@@ -17,6 +17,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from statehouse._session import tracing
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def provider():

@@ -37,7 +37,7 @@ def configure_hypothesis() -> None:
     seed = core.global_force_seed = fresh_seed()
     # No deadline: how long one example takes depends on the machine more than on the code.
     settings.register_profile("suite", deadline=None, derandomize=seed is None, database=None)
-    # A tenth of the default budget. scripts/test selects it, except with --all.
+    # A tenth of the default budget. scripts/test selects it, except with --all and --rest.
     settings.register_profile("quick", settings.get_profile("suite"), max_examples=10)
     settings.load_profile("suite")
     # Hypothesis also draws constants from the source of all imported modules, so its examples would

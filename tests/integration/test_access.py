@@ -44,7 +44,7 @@ from tests.helpers.console import Browser, running_console
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 KEY = {"namespace": "default", "agent_id": "bob", "key": "secret"}
 

@@ -22,7 +22,7 @@ from tests.helpers.machines import section
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 
 def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):

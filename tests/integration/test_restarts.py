@@ -19,6 +19,7 @@ def write(client: Statehouse, value: int) -> tuple[int, int]:
 
 
 @pytest.mark.slow
+@pytest.mark.ci
 def test_versions_and_commit_ts_continue_across_restarts(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:

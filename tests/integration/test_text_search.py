@@ -9,7 +9,7 @@ from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, Attached, InvalidRequestError
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 EMAIL = "ann@example.com"
 

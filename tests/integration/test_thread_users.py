@@ -9,7 +9,7 @@ from statehouse.testing import Server
 
 from statehouse import InvalidRequestError
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 MESSAGE = {"role": "user", "content": "call 555-0199"}
 LONG = "x" * 300

@@ -271,6 +271,7 @@ def test_neither_a_key_nor_a_value_that_cannot_be_decoded_is_clean(app):
 
 
 @pytest.mark.extended
+@pytest.mark.ci
 def test_access_to_the_store_is_enough_to_repair_and_revert(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         cluster.create_user(

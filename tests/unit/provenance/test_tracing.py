@@ -46,6 +46,7 @@ def gaps(result):
 
 
 @pytest.mark.extended
+@pytest.mark.ci
 def test_the_learning_bot_is_traced_as_it_saw_things_itself(app):
     truth = demo.play(demo.Bot(app.saver, app.store), customers=5)
     result = trace(app.client, demo.WRONG_TEXT, thread=list(truth.told)[-1])
@@ -439,6 +440,7 @@ def test_readers_have_their_users_and_what_their_turn_wrote(poisoned):
 
 
 @pytest.mark.extended
+@pytest.mark.ci
 def test_trimmed_history_is_a_gap_even_after_the_rule_is_gone(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()

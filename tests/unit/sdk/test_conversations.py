@@ -25,7 +25,7 @@ from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 CHECKPOINT_PREFIX = "langgraph/checkpoint//"
 CHAT_AGENTS = ["chat-list", "chat-delta", "chat-transcript"]
