@@ -15,6 +15,7 @@ import pytest
 from agents import Agent, ModelResponse, Runner, Usage, function_tool, set_tracing_disabled
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from google.adk.events.event import Event
+from google.adk.events.event_actions import EventActions
 from google.genai import types
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
@@ -504,6 +505,20 @@ async def test_search_counts_a_thread_whose_subagent_has_not_returned(async_clie
     assert "1 could not be read in full" in page("/threads", q="zebra")
 
 
+async def test_search_finds_the_state_that_an_adk_session_was_created_with(async_client, page):
+    service = StatehouseSessionService(async_client)
+    names = {"app_name": "shop", "user_id": "ada", "session_id": "s"}
+    await service.create_session(**names, state={"pet": "okapi"})
+    await service.delete_session(**names)
+    session = await service.create_session(**names, state={"pet": "zebra", "city": "Oslo"})
+    change = EventActions(state_delta={"pet": "horse"})
+    await service.append_event(session, Event(author="bot", actions=change))
+    for word in ("zebra", "oslo", "horse"):
+        assert "Found in 1 of 1 thread." in page("/threads", q=word)
+        assert page("/search", id="google-adk/shop/ada/s", q=word).count("<mark>") == 1
+    assert "Found in 0 of 1 thread.<" in page("/threads", q="okapi")
+
+
 def test_forks_are_listed_and_erased_text_is_neither_shown_nor_found(client, page):
     say(graph_of(client), "original", "approve my secret", user_id="ada")
     client.fork("original", "copy")
@@ -512,7 +527,7 @@ def test_forks_are_listed_and_erased_text_is_neither_shown_nor_found(client, pag
     client.erase("original", prefix="langgraph/", reason="asked to")
     for shown in (page("/"), page("/inbox"), page("/threads", q="approve")):
         assert "secret" not in shown
-    assert "Found in 0 of 2 threads.</p>" in page("/threads", q="approve")
+    assert "Found in 0 of 2 threads.</p>" in page("/threads", q="secret")
     for name in ("original", "copy"):
         assert "Some messages could not be read" in page("/search", id=name, q="approve")
     client.erase("original", everything=True, reason="asked to")

@@ -9,6 +9,7 @@ from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2.cluster_pb2 import StatusResponse
 
 from statehouse import errors
+from statehouse._shared.version import __version__
 from statehouse._transport.failure import Certainty, FailedAttempt
 
 DETAILS_KEY: Final = "statehouse-error-bin"
@@ -250,7 +251,13 @@ def _failure_from_code(code: grpc.StatusCode, details: str, address: str) -> Fai
     mapping = CODES[code]
     # gRPC's message is mostly useful for debugging gRPC, so keep one line.
     text = " ".join(details.split())
-    cause = mapping.error(f"{address} answered {code.name}: {text:.200}")
+    message = f"{address} answered {code.name}: {text:.200}"
+    if code is grpc.StatusCode.UNIMPLEMENTED:
+        message = (
+            f"{address} does not know this call, so nothing was done; the cluster is older than"
+            f" this client ({__version__}) and needs upgrading ({code.name}: {text:.200})"
+        )
+    cause = mapping.error(message)
     return FailedAttempt(cause, mapping.retry, mapping.certainty, broken=code in _CONNECTION_ERRORS)
 
 

@@ -7,6 +7,7 @@ Responses API has them as items. No JSON value raises.
 from collections.abc import Iterable
 from typing import Any
 
+from statehouse.conversations.captions import Caption
 from statehouse.conversations.content import as_dict, as_list, as_text
 from statehouse.conversations.formats import messages_of
 from statehouse.conversations.model import Interrupt
@@ -62,7 +63,7 @@ def responses_in(item: dict[str, Any]) -> dict[str, str]:
 
 def _decision_text(response: dict[str, Any]) -> str:
     """Return a text such as `approved`, or `denied: too expensive`."""
-    decision = "approved" if response.get("approved") else "denied"
+    decision = Caption.APPROVED.value if response.get("approved") else Caption.DENIED.value
     reason = as_text(response.get("reason"))
     return f"{decision}: {reason}" if reason else decision
 

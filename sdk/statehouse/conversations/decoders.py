@@ -79,6 +79,10 @@ class Decoder(ABC):
         """Return, by name, the values that the framework would load but `read` leaves out."""
         return {}
 
+    async def initial_state(self, source: Source) -> Mapping[str, Any]:
+        """Return the state that a thread was created with, if no step shows it. It is searched."""
+        return {}
+
     async def assumes_reducer(self, source: Source, path: str) -> bool:
         """Return whether the latest messages that `read` returns rest on an assumption.
 

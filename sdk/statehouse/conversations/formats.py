@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from statehouse.conversations import responses
+from statehouse.conversations.captions import Caption
 from statehouse.conversations.content import (
     as_dict,
     as_list,
@@ -203,7 +204,8 @@ def _result_in(block: dict[str, Any]) -> Message | None:
         case {"state": str(state)} if state.startswith("output-") and _ui_tool_name(block):
             # The other states are `output-error` and `output-denied`.
             is_error = state != "output-available"
-            output = block.get("errorText", "denied") if is_error else as_text(block.get("output"))
+            error = block.get("errorText", Caption.DENIED.value)
+            output = error if is_error else as_text(block.get("output"))
             name = _ui_tool_name(block)
             return _result(block.get("toolCallId"), output, is_error=is_error, name=name)
     return None
@@ -217,7 +219,7 @@ def _ai_sdk_output(block: dict[str, Any]) -> tuple[Any, bool]:
         case {"type": "text" | "json" | "error-text" | "error-json" as kind, "value": value}:
             return as_text(value), kind.startswith("error")
         case {"type": "execution-denied", **details}:
-            return details.get("reason") or "denied", True
+            return details.get("reason") or Caption.DENIED.value, True
         case output:
             return as_text(output), bool(block.get("isError"))
 

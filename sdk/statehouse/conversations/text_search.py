@@ -1,24 +1,41 @@
 """Finds text in conversations, newest first. There is no index.
 
-The node's search of stored values rules out most threads, and the others are decoded.
+Decoding a thread takes many reads, so a search of all threads has two stages:
+
+1. `candidates` lists the threads. For each page of them, it asks the node which ones ever stored
+   all words of the query. That rules out most threads.
+2. `search_thread` decodes one of the others, and applies the query to each of its texts.
+
+The first stage must never rule out a thread in which the second would find something.
+`statehouse._text_matching` has the rules of both.
 """
 
 import json
 import re
-import string
-import unicodedata
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
+from statehouse._text_matching import as_read, is_always_stored, pieces_for_node, term_pattern
+from statehouse.conversations.captions import Caption
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
-from statehouse.conversations.model import Message, Placeholder, Step, Thread
+from statehouse.conversations.decoders import decoder_of
+from statehouse.conversations.model import (
+    Conversation,
+    Message,
+    Placeholder,
+    PlaceholderReason,
+    Step,
+    Thread,
+)
 from statehouse.conversations.overview import UNREADABLE
 from statehouse.conversations.reading import list_paths, read
+from statehouse.conversations.source import Source
 from statehouse.conversations.threads import find_threads, position_of
 from statehouse.errors import InvalidRequestError
+from statehouse.limits import SEARCH_TEXTS_MAX
 
 _TERMS_MAX: Final = 32
 _STEPS_PER_READ: Final = 200
@@ -26,26 +43,9 @@ _THREADS_PER_READ: Final = 100
 _EXCERPT_LENGTH: Final = 240
 _EXCERPT_LEAD: Final = 60
 """An excerpt starts this many characters before the first match."""
-_TERM: Final = re.compile(r'"([^"]*)"|([^\s"]+)')
-# Markdown's punctuation, which a reader does not see. Only the console has a parser for it.
-_MARKS: Final = re.compile(r"\*\*|~~|`|\|(?: ?:?-{2,}:? ?\|)+")
-"""Bold, strikethrough and code marks, and the rule below a table's header."""
-_LINE_MARKS: Final = re.compile(r"^[ \t]*(?:(?:#{1,6}|[-*+>]) +)+", re.MULTILINE)
-"""The start of a heading, a list item or a quote."""
-_TABLE_ROW: Final = re.compile(r"^[ \t]*\|.*\|[ \t\r]*$", re.MULTILINE)
-_EMPHASIS: Final = re.compile(r"([*_])(?<!\w.)(?!\s)([^*_\n]+)(?<!\s)\1(?!\w)")
-_LINK: Final = re.compile(r"\[([^\[\]\n]+)\]\((https?://[^()\s]+)\)")
-_WORD: Final = re.compile(r"""[^\x00-\x20\s{}\[\]()<>:,"]{1,64}""")
-"""A piece of a term without the characters that a decoder puts between stored strings."""
-_DECODER_WORDS: Final = (
-    "calls returned true false null nan inf days image node arg unknown error the model reported"
-)
-"""Decoded text can have these although the stored data does not."""
-_PACKED_NUMBER: Final = re.compile(r"[0-9]{1,2}|1[0-2][0-9]")
-"""MessagePack stores a number below 128 in one byte, which cannot be searched for."""
-_DATE_END: Final = re.compile(r"(?:-[0-9]{0,2}){1,2}$")
-"""The month and the day of a `date` are such numbers."""
-_WITHOUT_PUNCTUATION: Final = str.maketrans("", "", string.punctuation + "\u2212\u0307")
+_TERM: Final = re.compile(r'"(?P<phrase>[^"]*)"|(?P<word>[^\s"]+)')
+_PLACEHOLDER: Final = re.compile(rf"<(?:{'|'.join(get_args(PlaceholderReason))})(?:: [^<>]*)?>")
+"""Matches a `Placeholder` that has become a part of a longer text."""
 
 Excerpt = tuple[tuple[str, bool], ...]
 """Pieces of a text, each with whether it matches."""
@@ -56,63 +56,70 @@ class TextQuery:
 
     Attributes:
         words: The pieces of the terms to search for with `find_text`, ignoring punctuation.
+        stored_words: Those of them that the stored form of any matching conversation has.
 
     Raises:
         InvalidRequestError: There are no words, or too many.
     """
 
     def __init__(self, text: str) -> None:
-        terms = {(phrase or word).strip() for phrase, word in _TERM.findall(_plain(text))} - {""}
+        text = as_read(text)
+        terms = set()
+        for match in _TERM.finditer(text):
+            if term := (match["word"] or match["phrase"]).strip():
+                terms.add(term)
         if not 0 < len(terms) <= _TERMS_MAX:
             raise InvalidRequestError(f"a search needs 1 to {_TERMS_MAX} words or phrases")
-        patterns = [re.escape(term) for term in sorted(terms, key=lambda term: (-len(term), term))]
-        self._terms = [re.compile(pattern, re.IGNORECASE) for pattern in patterns]
-        self._any_term = re.compile("|".join(patterns), re.IGNORECASE)
-        self._whole = _plain(text).strip('"').casefold()
-        words = {word for term in terms for word in _WORD.findall(term) if _bare(word)}
-        self.words = sorted(words, key=lambda word: (-len(word), word))[:_TERMS_MAX]
-
-    @property
-    def stored_words(self) -> list[str]:
-        """The words that the stored form of any matching conversation has."""
-        words = (_DATE_END.sub("", word) for word in self.words)
-        return [
-            word
-            for word in words
-            if _bare(word).lower() not in _DECODER_WORDS
-            and not _PACKED_NUMBER.fullmatch(_bare(word))
-        ]
+        self._each_term = [term_pattern([term]) for term in sorted(terms)]
+        self._any_term = term_pattern(terms)
+        self._whole = text.strip('"').casefold()
+        # Leaving out a word is safe: the node then rules out fewer threads.
+        self.words = pieces_for_node(terms)[:SEARCH_TEXTS_MAX]
+        captions = [caption.value for caption in Caption]
+        self.stored_words = [word for word in self.words if is_always_stored(word, captions)]
 
     def equals(self, text: str) -> bool:
         """Return whether the query is this whole text."""
-        return _plain(text).casefold() == self._whole
+        return as_read(text).casefold() == self._whole
 
     def excerpt(self, text: str) -> Excerpt:
         """Return the text around the first match, or nothing unless every term occurs."""
-        text = _plain(text)
-        matches = [match for term in self._terms if (match := term.search(text))]
-        if len(matches) < len(self._terms):
+        # Nobody wrote the words in `<unsupported: 12 bytes>`, so a search for "bytes" skips them.
+        text = as_read(_PLACEHOLDER.sub(" … ", text))
+        if not all(term.search(text) for term in self._each_term):
             return ()
-        first = min(matches, key=lambda match: match.start())
+        first = next(self._any_term.finditer(text))
         start = max(first.start() - _EXCERPT_LEAD, 0)
         end = max(start + _EXCERPT_LENGTH, first.end())
-        pieces, position = [("…" if start else "", False)], start
+        return self._highlighted(text, start, end)
+
+    def _highlighted(self, text: str, start: int, end: int) -> Excerpt:
+        pieces = []
+        if start > 0:
+            pieces.append(("…", False))
+        position = start
         for match in self._any_term.finditer(text, start, end):
-            pieces += [(text[position : match.start()], False), (match[0], True)]
+            if position < match.start():
+                pieces.append((text[position : match.start()], False))
+            pieces.append((match[0], True))
             position = match.end()
-        pieces.append((text[position:end] + ("…" if end < len(text) else ""), False))
-        return tuple(piece for piece in pieces if piece[0])
+        rest = text[position:end]
+        if end < len(text):
+            rest += "…"
+        if rest:
+            pieces.append((rest, False))
+        return tuple(pieces)
 
 
 @dataclass(frozen=True, slots=True)
 class MatchedText:
-    """A text that matches.
+    """A text that matches a query.
 
     Attributes:
         source: What has the text: a message's role, `state`, `error`, `question`, `answer` or
             `thread`.
         excerpt: The text around the match.
-        step: The step that shows it. None for a thread's id, metadata and tags.
+        step: The step that shows it. None for a thread's id, metadata, tags and initial state.
     """
 
     source: str
@@ -127,10 +134,10 @@ class MatchedText:
 
 @dataclass(slots=True)
 class Matches:
-    """The hits in one conversation.
+    """The result of searching one conversation.
 
     Attributes:
-        hits: The hits, newest first.
+        hits: The texts that match, newest first.
         has_more: Whether the limit left some out.
         is_partial: Whether something could not be read, for example because it is encrypted.
     """
@@ -153,106 +160,72 @@ class ScanProgress(NamedTuple):
     versions: int
 
 
-@for_both_clients
-async def search_conversation(
-    client: Client, agent_id: str, path: str | None, query: TextQuery, limit: int
-) -> Matches:
-    """Search the messages, tool calls, state, errors, questions and answers of a conversation."""
-    matches, seen, paths = Matches(), set(), {""}
-    at, before = None, None
-    while True:
-        page = await resolved(
-            read(client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before)
-        )
-        if any(inner.earlier for step in _newest_first(page.steps) for inner in step.subgraphs):
-            # The limit applies to subgraphs too, and no later page has their earlier steps.
-            page = await resolved(
-                read(client, agent_id, page.commit_ts, path=path, limit=None, before=before)
-            )
-        for step in _newest_first(page.steps):
-            paths.update(inner.path for inner in step.subgraphs)
-            values = [*step.updates.values(), *step.answers, *(i.value for i in step.interrupts)]
-            matches.is_partial |= _has_placeholder(values)
-            for identity, source, text in _texts_of(step):
-                if isinstance(text, Placeholder):
-                    matches.is_partial = True
-                # A step repeats the messages, errors and questions of its subgraphs.
-                elif (excerpt := query.excerpt(text)) and (identity, text) not in seen:
-                    if len(matches.hits) == limit:
-                        matches.has_more = True
-                        return matches
-                    seen.add((identity, text))
-                    matches.hits.append(MatchedText(source, excerpt, step))
-        if not page.earlier:
-            break
-        at, before = page.commit_ts, page.earlier
-    if not (matches.hits or page.path):
-        # No step leads to a subagent that has not returned yet, for example.
-        stored = await resolved(list_paths(client, agent_id, page.commit_ts))
-        matches.is_partial |= not paths.issuperset(stored)
-    return matches
-
-
-@for_both_clients
-async def search_thread(
-    client: Client, candidate: Candidate, query: TextQuery, limit: int
-) -> Matches:
-    """Search a thread from `candidates`, including its id, metadata and tags."""
-    thread, matches = candidate.thread, Matches()
-    try:
-        if candidate.may_match:
-            matches = await resolved(search_conversation(client, thread.agent_id, "", query, limit))
-    except UNREADABLE:
-        matches.is_partial = True
-    values = (value for values in thread.metadata.values() for value in values)
-    # Only whole values count, because any short number occurs in some UUID.
-    label = next(filter(query.equals, [thread.thread_id, *values, *thread.tags]), None)
-    if label and not matches.hits:
-        matches.hits.append(MatchedText("thread", ((label, True),)))
-    return matches
+# -- Stage 1: which threads may match
 
 
 async def candidates(
     client: Client, query: TextQuery, cursor: str | None = None, **filters: Any
 ) -> AsyncGenerator[Candidate | ScanProgress, None]:
     """Yield a candidate for each of `threads_to_search`, and progress while the node searches."""
-    words, may_match = query.stored_words, dict[str, bool]()
     async with aclosing(threads_to_search(client, cursor, **filters)) as threads:
         while page := await _next_page(threads):
-            if words:
-                agent_ids = {thread.agent_id for thread in page}
-                async with aclosing(_scan(client, words, agent_ids, may_match)) as scan:
-                    async for progress in scan:
-                        yield progress
+            scan = _NodeScan(query.stored_words, {thread.agent_id for thread in page})
+            async with aclosing(scan.run(client)) as progress_reports:
+                async for progress in progress_reports:
+                    yield progress
             for thread in page:
-                yield Candidate(thread, may_match.get(thread.agent_id, True))
+                yield Candidate(thread, may_match=scan.may_match(thread.agent_id))
 
 
 async def _next_page(threads: AsyncIterator[Thread]) -> list[Thread]:
-    page: list[Thread] = []
-    while len(page) < _THREADS_PER_READ and (thread := await anext(threads, None)):
+    page = []
+    async for thread in threads:
         page.append(thread)
+        if len(page) == _THREADS_PER_READ:
+            break
     return page
 
 
-async def _scan(
-    client: Client, words: list[str], agent_ids: set[str], may_match: dict[str, bool]
-) -> AsyncGenerator[ScanProgress, None]:
-    """Record which agents ever stored all the words, or could not be searched by the node."""
-    found, unsearched, versions = defaultdict[str, set[int]](set), set[str](), 0
-    search = client.find_text(
-        words, agent_ids=agent_ids, history=True, commits=False, ignore_punctuation=True
-    )
-    async with aclosing(each(search)) as pages:
-        async for page in pages:
-            for match in page.matches:
-                found[match.agent_id].update(match.texts)
-            unsearched.update(row.agent_id for row in page.unsearchable if row.reason == "opaque")
-            unsearched.update(agent_ids if page.is_limited else ())
-            versions += page.searched
-            yield ScanProgress(versions)
-    for agent_id in agent_ids:
-        may_match[agent_id] = agent_id in unsearched or len(found[agent_id]) == len(words)
+class _NodeScan:
+    """Asks the node which of some agents ever stored all of some words."""
+
+    def __init__(self, words: list[str], agent_ids: set[str]) -> None:
+        self._words = words
+        self._agent_ids = agent_ids
+        self._words_found: dict[str, set[str]] = defaultdict(set)
+        self._unsearched_agents: set[str] = set()
+
+    async def run(self, client: Client) -> AsyncGenerator[ScanProgress, None]:
+        if not self._words:
+            return
+        # A conversation's earlier steps are read from earlier versions, so history is included.
+        search = client.find_text(
+            self._words,
+            agent_ids=self._agent_ids,
+            history=True,
+            commits=False,
+            ignore_punctuation=True,
+        )
+        versions = 0
+        async with aclosing(each(search)) as pages:
+            async for page in pages:
+                for match in page.matches:
+                    words = [self._words[index] for index in match.texts]
+                    self._words_found[match.agent_id].update(words)
+                for version in page.unsearchable:
+                    # Embedded data, such as an image, has no text for the decoder either.
+                    if version.reason == "opaque":
+                        self._unsearched_agents.add(version.agent_id)
+                if page.is_limited:
+                    # The node does not say which agents it skipped.
+                    self._unsearched_agents.update(self._agent_ids)
+                versions += page.searched
+                yield ScanProgress(versions)
+
+    def may_match(self, agent_id: str) -> bool:
+        """After `run`: return whether an agent has all the words, or could not be searched."""
+        has_all_words = self._words_found[agent_id].issuperset(self._words)
+        return has_all_words or agent_id in self._unsearched_agents
 
 
 async def threads_to_search(
@@ -260,17 +233,19 @@ async def threads_to_search(
 ) -> AsyncGenerator[Thread, None]:
     """Yield the threads that match the filters of `find_threads`, each once, newest first.
 
-    A thread that becomes active moves ahead of the scan, so those come last.
+    A thread that becomes active during the scan moves to the front of the list, which the scan has
+    passed. So a second pass yields the threads that are newer than the newest at the start.
     """
-    newest = await resolved(find_threads(client, limit=1, **filters))
-    if not newest:
+    first_page = await resolved(find_threads(client, limit=1, **filters))
+    if not first_page:
         return
+    newest_at_start = position_of(first_page[0])
     seen = set()
     async for thread in _all_threads(client, cursor, filters):
         seen.add(thread.agent_id)
         yield thread
     async for thread in _all_threads(client, None, filters):
-        if position_of(thread) <= position_of(newest[0]):
+        if position_of(thread) <= newest_at_start:
             return
         if thread.agent_id not in seen:
             yield thread
@@ -290,62 +265,187 @@ async def _all_threads(
         cursor = page[-1].cursor
 
 
-def _newest_first(steps: Iterable[Step]) -> Iterator[Step]:
-    for step in reversed(list(steps)):
+# -- Stage 2: the texts of one thread
+
+
+@for_both_clients
+async def search_thread(
+    client: Client, candidate: Candidate, query: TextQuery, limit: int
+) -> Matches:
+    """Search a thread from `candidates`, including its id, metadata and tags."""
+    thread = candidate.thread
+    matches = Matches()
+    if candidate.may_match:
+        try:
+            matches = await resolved(search_conversation(client, thread.agent_id, "", query, limit))
+        except UNREADABLE:
+            matches.is_partial = True
+    if not matches.hits and (label := _matching_label(thread, query)):
+        matches.hits.append(MatchedText("thread", excerpt=((label, True),)))
+    return matches
+
+
+def _matching_label(thread: Thread, query: TextQuery) -> str | None:
+    """Return the thread's id, metadata value or tag that is the whole query, if there is one.
+
+    A part of a label does not count, because any short number, such as 42, occurs in some UUID.
+    """
+    labels = [thread.thread_id]
+    for values in thread.metadata.values():
+        labels += values
+    labels += thread.tags
+    for label in labels:
+        if query.equals(label):
+            return label
+    return None
+
+
+@for_both_clients
+async def search_conversation(
+    client: Client, agent_id: str, path: str | None, query: TextQuery, limit: int
+) -> Matches:
+    """Search the messages, tool calls, state, errors, questions and answers of a conversation."""
+    collector = _Collector(query, limit)
+    matches = collector.matches
+    searched_paths = {""}
+    page = await _read_page(client, agent_id, path, at=None, before=None)
+    while True:
+        for step in _newest_first(page.steps):
+            searched_paths.update(subgraph.path for subgraph in step.subgraphs)
+            for passage in _passages_of(step):
+                collector.search(passage, step)
+                if matches.has_more:
+                    return matches
+        if not page.earlier:
+            break
+        page = await _read_page(client, agent_id, path, at=page.commit_ts, before=page.earlier)
+    if decoder := decoder_of(page.framework):
+        initial_state = await decoder.initial_state(Source(client, agent_id, page.commit_ts))
+        for name, value in initial_state.items():
+            collector.search(_Passage.of_value(name, "state", value), step=None)
+    is_main_conversation = not page.path
+    if is_main_conversation and not matches.hits:
+        # No step leads to a subagent that has not returned yet, so its messages were not searched.
+        stored_paths = await resolved(list_paths(client, agent_id, page.commit_ts))
+        if not searched_paths.issuperset(stored_paths):
+            matches.is_partial = True
+    return matches
+
+
+async def _read_page(
+    client: Client, agent_id: str, path: str | None, *, at: int | None, before: str | None
+) -> Conversation:
+    """Read the steps before a cursor, each with all the steps of its subgraphs."""
+    page: Conversation = await resolved(
+        read(client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before)
+    )
+    # The limit also cuts subgraphs, and no other page has their earlier steps.
+    if _has_cut_subgraph(page):
+        page = await resolved(
+            read(client, agent_id, page.commit_ts, path=path, limit=None, before=before)
+        )
+    return page
+
+
+def _has_cut_subgraph(page: Conversation) -> bool:
+    for step in _newest_first(page.steps):
+        if any(subgraph.earlier for subgraph in step.subgraphs):
+            return True
+    return False
+
+
+def _newest_first(steps: Sequence[Step]) -> Iterator[Step]:
+    """Yield steps in reverse, each after those of its subgraphs."""
+    for step in reversed(steps):
         for subgraph in reversed(step.subgraphs):
             yield from _newest_first(subgraph.steps)
         yield step
 
 
-def _texts_of(step: Step) -> Iterator[tuple[str, str, str]]:
-    """Yield the identity, the source and the content of each text in a step, last first."""
+class _Passage(NamedTuple):
+    """One text of a conversation. All terms of a query must occur in the same passage."""
+
+    identity: str
+    """Tells it apart from others with the same text, such as the id of a message."""
+    source: str
+    """As in `MatchedText`."""
+    text: str
+    is_partial: bool = False
+    """Whether it, or a part of it, could not be read."""
+
+    @classmethod
+    def of_value(cls, identity: str, source: str, value: Any) -> "_Passage":
+        return cls(identity, source, _text_of_value(value), is_partial=_has_placeholder(value))
+
+
+class _Collector:
+    """Gathers the passages that match a query, up to a limit."""
+
+    def __init__(self, query: TextQuery, limit: int) -> None:
+        self.matches = Matches()
+        self._query = query
+        self._limit = limit
+        self._listed: set[tuple[str, str]] = set()
+
+    def search(self, passage: _Passage, step: Step | None) -> None:
+        if passage.is_partial:
+            self.matches.is_partial = True
+        # A step repeats the messages, errors and questions of its subgraphs.
+        if (passage.identity, passage.text) in self._listed:
+            return
+        excerpt = self._query.excerpt(passage.text)
+        if not excerpt:
+            return
+        if len(self.matches.hits) == self._limit:
+            self.matches.has_more = True
+            return
+        self._listed.add((passage.identity, passage.text))
+        self.matches.hits.append(MatchedText(passage.source, excerpt, step))
+
+
+def _passages_of(step: Step) -> Iterator[_Passage]:
+    """Yield the texts of a step, in reverse of the order in which they came about."""
     if step.error:
-        yield "error", "error", step.error
+        yield _Passage.of_value("error", "error", step.error)
     for interrupt in step.interrupts:
-        yield interrupt.id or step.id, "question", _text_of(interrupt.value)
+        yield _Passage.of_value(interrupt.id or step.id, "question", interrupt.value)
     for name, value in step.updates.items():
-        yield name, "state", _text_of(value)
+        yield _Passage.of_value(name, "state", value)
     for message in reversed(step.messages):
-        yield message.id or step.id, message.role, _content_of(message)
+        is_unreadable = isinstance(message.text, Placeholder)
+        text = _text_of_message(message)
+        yield _Passage(message.id or step.id, message.role, text, is_partial=is_unreadable)
     for answer in reversed(step.answers):
-        yield step.id, "answer", _text_of(answer)
+        yield _Passage.of_value(step.id, "answer", answer)
 
 
-def _has_placeholder(value: Any) -> bool:
-    if isinstance(value, dict | list):
-        return any(map(_has_placeholder, value.values() if isinstance(value, dict) else value))
-    return isinstance(value, Placeholder)
+def _text_of_message(message: Message) -> str:
+    """Return all that a message says. It adds only punctuation, which the node is not asked for."""
+    lines = []
+    if message.role == "tool" and message.name:
+        lines.append(f"{message.name}:")
+    lines += [message.reasoning, message.text, message.artifact]
+    for call in message.tool_calls:
+        lines.append(f"{call.name}({_text_of_value(call.arguments)})")
+    return "\n".join(lines)
 
 
-def _content_of(message: Message) -> str:
-    if isinstance(message.text, Placeholder):
-        return message.text
-    tool = f"{message.name} returned" if message.role == "tool" and message.name else ""
-    calls = [f"calls {call.name} {_text_of(call.arguments)}" for call in message.tool_calls]
-    return "\n".join([tool, message.reasoning, message.text, *calls])
-
-
-def _text_of(value: Any) -> str:
-    """Like JSON, but strings are not escaped, so that a phrase can span a line break."""
+def _text_of_value(value: Any) -> str:
+    """Return a value much like JSON, but with plain strings, so that a phrase can span lines."""
     match value:
         case str():
             return value
         case dict():
-            fields = (f"{name}: {_text_of(item)}" for name, item in value.items())
-            return f"{{{', '.join(fields)}}}"
+            fields = [f"{name}: {_text_of_value(item)}" for name, item in value.items()]
+            return "{" + ", ".join(fields) + "}"
         case list():
-            return f"[{', '.join(map(_text_of, value))}]"
+            return "[" + ", ".join(map(_text_of_value, value)) + "]"
     return json.dumps(value)
 
 
-def _bare(word: str) -> str:
-    """Return what `find_text` compares of a word, apart from its case."""
-    word = unicodedata.normalize("NFKD", word).translate(_WITHOUT_PUNCTUATION)
-    kept = (char for char in word if not unicodedata.category(char).startswith(("P", "Cf")))
-    return "".join("".join(kept).split())
-
-
-def _plain(text: str) -> str:
-    text = _MARKS.sub("", unicodedata.normalize("NFC", text))
-    text = _TABLE_ROW.sub(lambda row: row[0].replace("|", " "), _LINE_MARKS.sub("", text))
-    return " ".join(_LINK.sub(r"\1 (\2)", _EMPHASIS.sub(r"\2", text)).split())
+def _has_placeholder(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_placeholder, value.values()))
+    if isinstance(value, list):
+        return any(map(_has_placeholder, value))
+    return isinstance(value, Placeholder)

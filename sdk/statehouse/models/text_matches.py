@@ -47,7 +47,8 @@ class Unsearchable(Model):
         version: The version.
         commit_ts: The commit that wrote it.
         reason: `opaque` if it looks encrypted or compressed. `embedded` if it is or contains
-            other binary data, such as an image or a model's signature; its text was searched.
+            other binary data, such as an image or a model's encrypted reasoning; its text was
+            searched.
         is_current: Whether it is part of the latest state, rather than only of the history.
         is_inherited: Whether the agent is a fork that reads this from an ancestor.
     """

@@ -1256,6 +1256,8 @@ export interface components {
          *         step_id: The step that did so.
          *         images: The URL of each `[image]` in the text; a `data:` URL if the image is embedded.
          *             They are untrusted, and loading a remote one tells its host that the message was read.
+         *         artifact: What a tool returned besides `text`, which the model does not see. It is JSON
+         *             unless the tool returned a string.
          */
         Message: {
             /** @enum {unknown} */
@@ -1284,6 +1286,8 @@ export interface components {
             step_id?: string;
             /** @default [] */
             images?: string[];
+            /** @default  */
+            artifact?: string;
         };
         /**
          * ToolCall

@@ -2,6 +2,7 @@
 
 import base64
 import gzip
+import html
 import json
 import pickle
 import random
@@ -10,7 +11,8 @@ from urllib.parse import quote
 
 import pytest
 from msgspec import msgpack
-from statehouse_server.core.text_matching import EMBEDDED, OPAQUE, TEXTS, TextMatcher, classify
+from statehouse_server.core import text_hiding, text_matching
+from statehouse_server.core.text_steps import EMBEDDED, OPAQUE, TEXTS, WINDOW_BYTES, finish
 
 TEXT = 'Zoë "Z" Straße\nC:\\new/東京 🙂 ann@example.com'
 ENCODERS = {
@@ -21,6 +23,8 @@ ENCODERS = {
     "msgpack": lambda text: msgpack.encode([msgpack.Ext(5, msgpack.encode({"content": text}))]),
     "pickle": pickle.dumps,
     "percent": lambda text: quote(text).encode(),
+    "html": lambda text: html.escape(text).encode("ascii", "xmlcharrefreplace"),
+    "html in json": lambda text: json.dumps(html.escape(text)).replace("&", "\\u0026").encode(),
     "base64": lambda text: json.dumps([base64.b64encode(text.encode()).decode()]).encode(),
     "url-safe base64": lambda text: base64.urlsafe_b64encode(json.dumps(text).encode()),
     "mime base64": lambda text: json.dumps(base64.encodebytes(text.encode()).decode()).encode(),
@@ -29,34 +33,42 @@ ENCODERS = {
 }
 
 
+def found(texts, data, **options):
+    return finish(text_matching.TextMatcher(texts, **options).in_bytes(data))
+
+
+def classify(data):
+    return finish(text_hiding.classify(data))
+
+
 @pytest.mark.parametrize("encode", ENCODERS.values(), ids=ENCODERS)
 def test_text_is_found_in_any_case_and_encoding(encode):
-    matcher = TextMatcher(["bob@example.com", TEXT.upper(), "zoe\u0308"])
+    texts = ["bob@example.com", TEXT.upper(), "zoe\u0308"]
     for padding in range(20):
-        assert matcher.in_bytes(encode(f"{'é' * padding} Hi {TEXT}. Bye for now")) == 0b110
+        assert found(texts, encode(f"{'é' * padding} Hi {TEXT}. Bye for now")) == 0b110
 
 
 def test_punctuation_counts_unless_it_is_ignored():
     data = b"Call **(555) 010**-0199"
-    assert not TextMatcher(["555-010-0199"]).in_bytes(data)
-    assert TextMatcher(["555-010-0199"], ignore_punctuation=True).in_bytes(data)
+    assert not found(["555-010-0199"], data)
+    assert found(["555-010-0199"], data, ignore_punctuation=True)
 
 
 @pytest.mark.parametrize("mark", "\u2011\u2013\u2212\u2019\u00ad\u200b\u202c\u30fb")
 def test_typographic_punctuation_is_ignored_too(mark):
     for stored, wanted in ((f"555{mark}0199", "555-0199"), ("555-0199", f"555{mark}0199")):
         for data in (stored.encode(), json.dumps(stored).encode()):
-            assert not TextMatcher([wanted]).in_bytes(data)
-            assert TextMatcher([wanted], ignore_punctuation=True).in_bytes(data)
+            assert not found([wanted], data)
+            assert found([wanted], data, ignore_punctuation=True)
 
 
 @pytest.mark.parametrize("number", [200, 40_000, 5_550_199, 15_550_100_199, -70_000, 49.99])
 def test_number_is_found_in_msgpack(number):
-    assert TextMatcher([str(number)]).in_bytes(msgpack.encode({"a": [number]}))
+    assert found([str(number)], msgpack.encode({"a": [number]}))
 
 
 def test_turkish_letters_match_as_in_regular_expressions():
-    assert TextMatcher(["istanbul", "ILIK"]).in_text("İSTANBUL \u0131l\u0131k") == 0b11
+    assert found(["istanbul", "ILIK"], "İSTANBUL \u0131l\u0131k".encode()) == 0b11
 
 
 def test_ciphertext_and_compressed_data_are_opaque():
@@ -76,9 +88,42 @@ def test_text_and_numbers_are_not_opaque():
 
 
 def test_binary_data_inside_a_value_is_reported():
-    noise, matcher = random.Random(1).randbytes(300), TextMatcher(["ann@example.com"])
+    noise, texts = random.Random(1).randbytes(300), ["ann@example.com"]
     image = base64.b64encode(b"\x89PNG" + noise).decode()
     token = base64.urlsafe_b64encode(b"\x80\x00\x00\x00\x00" + noise[:68]).decode()
-    assert matcher.in_bytes(json.dumps([image, TEXT]).encode()) == EMBEDDED | 1
-    assert matcher.in_bytes(json.dumps({"payload": token}).encode()) & ~TEXTS == OPAQUE
+    assert found(texts, json.dumps([image, TEXT]).encode()) == EMBEDDED | 1
+    assert found(texts, json.dumps({"payload": token}).encode()) & ~TEXTS == OPAQUE
     assert classify(b"\x89PNG" + noise) == EMBEDDED
+
+
+@pytest.mark.parametrize("offset", range(-60, 10, 7))
+def test_reasoning_is_embedded_wherever_a_window_cuts_it(offset):
+    token = base64.urlsafe_b64encode(b"\x80\0\0\0\0" + random.Random(1).randbytes(900)).decode()
+    padding = "." * (WINDOW_BYTES + offset)
+    for encode in (msgpack.encode, lambda value: json.dumps(value).encode()):
+        reasoning = encode([padding, {"encrypted_content": token, "type": "reasoning"}])
+        assert found(["ann@example.com"], reasoning) == EMBEDDED
+        for own_ciphertext in ({"encrypted_content": token}, {"reasoning": "", "payload": token}):
+            assert found(["ann@example.com"], encode([padding, own_ciphertext])) & OPAQUE
+
+
+def test_a_text_is_found_wherever_a_window_cuts_it():
+    stored = json.dumps("Mühlenweg 12").encode()
+    for offset in range(len(stored)):
+        assert found(["muhlenweg 12"], b"." * (WINDOW_BYTES - offset) + stored) == 1
+
+
+@pytest.mark.parametrize(
+    ("plain", "accented"),
+    [("Jose Garcia", "José García"), ("Soren Walesa", "Søren Wałęsa"), ("محمد", "مُحَمَّد")],
+)
+def test_accents_are_ignored_on_both_sides(plain, accented):
+    assert found([plain], accented.encode()) == found([accented], plain.encode()) == 1
+
+
+def test_marks_that_make_another_letter_count():
+    assert not found(["コトウ"], "ゴトウ".encode())
+
+
+def test_an_html_entity_with_thousands_of_digits_is_left_alone():
+    assert found(["ann"], b"&#" + b"9" * 5000 + b"; &#97;nn") == 1

@@ -108,6 +108,15 @@ def test_bare_code_raises_its_sdk_error_and_never_a_grpc_error(
     assert caught.value.__suppress_context__
 
 
+def test_a_call_that_the_node_lacks_says_that_the_cluster_needs_upgrading(
+    retrying_client, single_node
+):
+    single_node.nodes[0]._scripts.clear()
+    single_node.nodes[0].script("Get", Break(grpc.StatusCode.UNIMPLEMENTED))
+    with pytest.raises(errors.ProtocolError, match=r"nothing was done.*needs upgrading"):
+        retrying_client.get_state("a", "k")
+
+
 def test_foreign_details_are_ignored():
     class Foreign(grpc.RpcError, grpc.Call):
         def code(self):

@@ -1,11 +1,12 @@
 """The decoder for sessions of Google's Agent Development Kit."""
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import unquote
 
+from statehouse.conversations.clients import each
 from statehouse.conversations.content import (
     as_dict,
     as_list,
@@ -21,13 +22,14 @@ from statehouse.conversations.model import (
     Conversation,
     Interrupt,
     Message,
+    Placeholder,
     ResumePoint,
     Step,
     Thread,
 )
 from statehouse.conversations.sessions import Entry, SessionDecoder, last_name, read_value
 from statehouse.conversations.source import Source
-from statehouse.errors import PermissionDeniedError
+from statehouse.errors import PermissionDeniedError, TrimmedError
 from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_of
 
 _AGENT_PREFIX: Final = "google-adk/"
@@ -141,12 +143,34 @@ class GoogleAdkDecoder(SessionDecoder):
         state: dict[str, Any] = {}
         for scope, agent_id in scopes.items():
             with suppress(PermissionDeniedError):
-                scope_source = replace(source, agent_id=agent_id)
-                (rows,) = await scope_source.scan([scope_source.prefix(ADK_STATE)])
-                for row in as_list(rows):
-                    entry = adk_state_of(row.key, read_value(row))
-                    state |= {scope + name: value for name, value in entry.items()}
+                for name, value in (await _state(replace(source, agent_id=agent_id))).items():
+                    state[scope + name] = value
         return replace(conversation, state=state)
+
+    async def initial_state(self, source: Source) -> Mapping[str, Any]:
+        """Return the session's own part of the state that was passed to `create_session`."""
+        # The key `session` is null from the creation until the first event.
+        versions = source.client.history(
+            source.agent_id, "session", end_ts=source.commit_ts, reverse=True
+        )
+        with suppress(TrimmedError):
+            async with aclosing(each(versions)) as newest_first:
+                async for version in newest_first:
+                    if version.trimmed or version.erased:
+                        break
+                    if version.exists and version.value is None:
+                        return await _state(replace(source, commit_ts=version.commit_ts))
+        # The creation is no longer known, but the values that never changed are.
+        return await _state(source) | {"": Placeholder.of("trimmed")}
+
+
+async def _state(source: Source) -> dict[str, Any]:
+    """Return the state in one agent, which is that of a session, a user or an app."""
+    state: dict[str, Any] = {}
+    (rows,) = await source.scan([source.prefix(ADK_STATE)])
+    for row in as_list(rows):
+        state |= adk_state_of(row.key, read_value(row))
+    return state
 
 
 def _is_session(agent_id: str) -> bool:

@@ -12,6 +12,7 @@ from uuid import UUID
 
 import msgspec
 
+from statehouse.conversations.captions import Caption
 from statehouse.conversations.content import (
     MALFORMED_ERRORS,
     as_dict,
@@ -128,7 +129,7 @@ def _object(class_name: str, arguments: Any) -> Any:
         case "SecretStr" | "SecretBytes", _:
             return Placeholder.of("unsupported", "secret")
         case "Send", [node, argument, *_]:
-            return {"node": node, "arg": argument}
+            return {Caption.SEND_NODE.value: node, Caption.SEND_ARGUMENT.value: argument}
         case "Overwrite", {"value": value}:
             return {OVERWRITE: value}
     return arguments
@@ -208,6 +209,7 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
         role=role_of(kind.removesuffix("MessageChunk").lower()),
         text=text_of(content) or as_text(extras.get("refusal")),
         images=images_of(content),
+        artifact=as_text(fields.get("artifact")),
         id=as_text(fields.get("id")),
         name=as_text(fields.get("name")),
         tool_calls=tuple(_tool_call(call) for call in map(as_dict, calls)),
@@ -235,7 +237,7 @@ def error_text(error: Any) -> str:
     match error:
         case {"name": str(name), "message": str(message)}:
             return f"{name}: {message}"
-    return as_text(error) or "unknown error"
+    return as_text(error) or Caption.UNKNOWN_ERROR.value
 
 
 def written_items(value: Any) -> list[Any]:

@@ -1,0 +1,164 @@
+"""Undoes the encodings that applications and serializers put inside stored values.
+
+Nothing here parses a whole value, so any piece of one can be given. Whatever looks like an encoding
+is decoded, and the caller searches the result in addition to the original.
+"""
+
+import binascii
+import html
+import json
+import re
+import string
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from struct import Struct as Packed
+from typing import Final
+from urllib.parse import unquote
+
+from msgspec import msgpack
+
+# -- Escapes
+
+_NEEDS_UNESCAPING: Final = re.compile(r"\\[bfnrtu]")
+_JSON_ESCAPES: Final = re.compile(r'(?:\\(?:u[0-9a-fA-F]{4}|["\\/bfnrt])){1,16}')
+_HTML_ENTITY: Final = re.compile(r"&(?:#[0-9]{1,7}|#[xX][0-9a-fA-F]{1,6}|[A-Za-z0-9]{2,31});")
+_PERCENT_ENCODED: Final = re.compile(r"%[0-9a-fA-F]{2}")
+_NESTING_MAX: Final = 4
+
+
+def spellings(text: str) -> Iterator[str]:
+    r"""Yields a string, and then the result of each round of decoding its escapes.
+
+    Every round counts, because what looks like an escape may be none: in JSON, `C:\\new` becomes
+    `C:\new`, and one more round would make that a line break.
+    """
+    for unescaped in _rounds(text, _decode_json_escapes):
+        yield from _rounds(unescaped, _decode_web_escapes)
+
+
+def _rounds(text: str, decode: Callable[[str], str]) -> Iterator[str]:
+    yield text
+    for _ in range(_NESTING_MAX):
+        decoded = decode(text)
+        if decoded == text:
+            return
+        text = decoded
+        yield text
+
+
+def _decode_json_escapes(text: str) -> str:
+    if not _NEEDS_UNESCAPING.search(text):
+        return text
+    text = _JSON_ESCAPES.sub(lambda escapes: _json_string(escapes[0]), text)
+    # A surrogate pair may have been decoded in two halves.
+    return text.encode("utf-16", "surrogatepass").decode("utf-16", "ignore")
+
+
+@lru_cache(maxsize=1024)
+def _json_string(escapes: str) -> str:
+    decoded: str = json.loads(f'"{escapes}"')
+    return decoded
+
+
+def _decode_web_escapes(text: str) -> str:
+    """Decodes HTML entities or, if there are none, percent-encoding."""
+    # Not `html.unescape(text)`, which raises an error for a number with thousands of digits.
+    decoded = _HTML_ENTITY.sub(lambda entity: html.unescape(entity[0]), text)
+    if decoded == text and _PERCENT_ENCODED.search(text):
+        return unquote(text, errors="ignore")
+    return decoded
+
+
+# -- Numbers
+
+MSGPACK_NUMBERS: Final = {
+    first: Packed(f">{code}") for first, code in enumerate("fdBHIQbhiq", start=0xCA)
+}
+"""MessagePack's numbers of two bytes or more, by their first byte."""
+_NUMBER_PATTERNS: Final = {
+    first: re.compile(b"%c(?=(.{%d}))" % (first, number.size), re.DOTALL)
+    for first, number in MSGPACK_NUMBERS.items()
+}
+_INLINE_NUMBER: Final = re.compile(rb'\["msgpack","((?:c[a-f]|d[0-3])(?:[0-9a-f]{2}){1,8})"')
+"""A LangGraph channel whose value is a number has it in its descriptor, as MessagePack in hex."""
+_UNUSUAL_JSON_NUMBER: Final = re.compile(
+    rb"[:,\[ ](-?(?:[0-9]{1,20}+(?:\.[0-9]{1,20}+)?[eE][-+]?[0-9]{1,3}|0\.0000[0-9]{1,20}))"
+)
+"""Python shows the JSON numbers `1e3` and `0.00001` differently, as `1000.0` and `1e-05`."""
+
+
+def numbers_in(data: bytes, *, is_binary: bool) -> Iterator[str]:
+    """Yields the numbers that are not stored as the digits that a reader is shown."""
+    if is_binary:
+        yield from _msgpack_numbers(data)
+    for packed in set(_INLINE_NUMBER.findall(data)):
+        yield from _msgpack_numbers(binascii.a2b_hex(packed))
+    for digits in set(_UNUSUAL_JSON_NUMBER.findall(data)):
+        yield str(float(digits))
+
+
+def _msgpack_numbers(data: bytes) -> Iterator[str]:
+    for first, pattern in _NUMBER_PATTERNS.items():
+        for packed in set(pattern.findall(data)):
+            (number,) = MSGPACK_NUMBERS[first].unpack(packed)
+            yield str(number)
+
+
+# -- Dates and durations
+
+_MSGPACK_INTEGER: Final = rb"(?:[\x00-\x7f\xe0-\xff]|[\xcc\xd0].|[\xcd\xd1]..|[\xce\xd2]....)"
+_MSGPACK_DATE: Final = re.compile(rb"\xa4date(\x93%b{3})" % _MSGPACK_INTEGER, re.DOTALL)
+_MSGPACK_DURATION: Final = re.compile(rb"\xa9timedelta(\x93%b{3})" % _MSGPACK_INTEGER, re.DOTALL)
+_JSON_ARGUMENTS: Final = rb'\],[^\[\]]{0,32}"args": ?(\[-?[0-9]{1,9}(?:, ?[0-9]{1,6}){2}\])'
+_JSON_DATE: Final = re.compile(rb'"date"' + _JSON_ARGUMENTS)
+_JSON_DURATION: Final = re.compile(rb'"timedelta"' + _JSON_ARGUMENTS)
+
+
+def dates_in(data: bytes) -> Iterator[str]:
+    """Yields each `date` and `timedelta` that LangGraph serialized, as Python prints it.
+
+    LangGraph stores them as the name of the class and three numbers, such as `"date"` and
+    `[1984, 7, 23]`. A `datetime` needs no decoding, because it is stored as ISO 8601 text.
+    """
+    for year, month, day in _arguments(data, _MSGPACK_DATE, _JSON_DATE):
+        yield f"{year:04}-{month:02}-{day:02}"
+    for days, seconds, microseconds in _arguments(data, _MSGPACK_DURATION, _JSON_DURATION):
+        text = f"{seconds // 3600}:{seconds // 60 % 60:02}:{seconds % 60:02}"
+        if microseconds:
+            text += f".{microseconds:06}"
+        if days:
+            text = f"{days} {'day' if abs(days) == 1 else 'days'}, {text}"
+        yield text
+
+
+def _arguments(
+    data: bytes, in_msgpack: re.Pattern[bytes], in_json: re.Pattern[bytes]
+) -> Iterator[list[int]]:
+    for array in in_msgpack.findall(data):
+        yield msgpack.decode(array)
+    for array in in_json.findall(data):
+        yield [int(number) for number in array.strip(b"[]").split(b",")]
+
+
+# -- Base64
+
+_BASE64_ALPHABET: Final = (string.ascii_letters + string.digits + "+/-_").encode()
+_BASE64_MASK: Final = bytes(ord("a" if byte in _BASE64_ALPHABET else " ") for byte in range(256))
+_BASE64_RUN: Final = re.compile(b"a" * 11 + b"+")
+"""Eight bytes or more, in data that was translated with `_BASE64_MASK`."""
+_FROM_URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
+
+
+def base64_runs(data: bytes) -> tuple[bytes, ...]:
+    """Returns the runs of base64 characters that have both cases, unlike ids and most words."""
+    # An escaped line break may interrupt a run.
+    data = data.replace(b"\\n", b"\n")
+    mask = data.translate(_BASE64_MASK)
+    runs = [data[match.start() : match.end()] for match in _BASE64_RUN.finditer(mask)]
+    return tuple([run for run in runs if not run[1:].islower() and run.upper() != run])
+
+
+def from_base64(run: bytes) -> bytes:
+    """Decodes either alphabet, with or without padding."""
+    whole = run[:-1] if len(run) % 4 == 1 else run
+    return binascii.a2b_base64(whole.translate(_FROM_URL_SAFE) + b"=" * (-len(whole) % 4))

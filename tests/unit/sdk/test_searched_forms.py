@@ -1,0 +1,182 @@
+"""Plants a text in each form that docs/sdk/search.md says is found, or is not."""
+
+import base64
+import gzip
+import html
+import json
+import quopri
+import random
+import uuid
+from dataclasses import dataclass
+from datetime import date, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+from cryptography.fernet import Fernet
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.graph import START, MessagesState, StateGraph
+from pydantic import BaseModel
+from statehouse.conversations.text_search import TextQuery, search_conversation
+from statehouse.integrations.langgraph import StatehouseSaver
+
+NAME = "Zoë Müller"
+BORN = date(1984, 7, 23)
+FERNET = Fernet(base64.urlsafe_b64encode(bytes(32)))
+LETTER = " ".join([NAME, *(f"order {random.Random(seed).random()}" for seed in range(20))]).encode()
+
+
+class Customer(BaseModel):
+    born: date
+
+
+@dataclass
+class Order:
+    placed: date
+
+
+class State(MessagesState):
+    value: Any
+
+
+class Cipher:
+    def encrypt(self, plaintext):
+        return "xor", self.decrypt("xor", plaintext)
+
+    def decrypt(self, _name, data):
+        key = random.Random(1).randbytes(len(data))
+        return (int.from_bytes(data) ^ int.from_bytes(key)).to_bytes(len(data))
+
+
+def noise(size_bytes):
+    return random.Random(size_bytes).randbytes(size_bytes)
+
+
+def store(client, update, serde=None):
+    """Runs two turns, so that the value is also in a later checkpoint."""
+    builder = StateGraph(State).add_node("work", lambda _: update).add_edge(START, "work")
+    serde = serde or JsonPlusSerializer(pickle_fallback=True, allowed_msgpack_modules=True)
+    graph = builder.compile(StatehouseSaver(client, serde=serde))
+    for question in ("Hello", "Thanks"):
+        graph.invoke({"messages": [question]}, {"configurable": {"thread_id": "t"}})
+
+
+def outcome(client, text):
+    pages = list(client.find_text(text, history=True, ignore_punctuation=True))
+    rows = [row for page in pages for row in page.unsearchable]
+    assert {row.agent_id for row in rows} <= {"t"}
+    if any(page.matches for page in pages):
+        return "found"
+    reasons = {row.reason for row in rows}
+    return "opaque" if "opaque" in reasons else "embedded" if reasons else "missed"
+
+
+FOUND = {
+    "case and spaces": (NAME, "ZOË\n  MÜLLER"),
+    "with accents": ("Zoe Muller", NAME),
+    "without accents": (NAME, "Zoe Muller"),
+    "decomposed": (NAME, "Zoe\u0308 Mu\u0308ller"),
+    "json": (NAME, json.dumps(json.dumps([NAME]))),
+    "named entity": (NAME, "<p>Zo&euml; M&uuml;ller</p>"),
+    "numeric entity": ("Ada O'Example", html.escape("Ada O'Example")),
+    "percent": (NAME, quote(NAME)),
+    "base64": (NAME, base64.b64encode(LETTER).decode()),
+    "number": ("5550100199", {"phone": 5550100199}),
+    "uuid": (str(uuid.UUID(int=2**127 + 12345)), uuid.UUID(int=2**127 + 12345)),
+    "date": ("1984-07-23", BORN),
+    "date in a model": ("1984-07-23", Customer(born=BORN)),
+    "date in a dataclass": ("1984-07-23", [Order(BORN)]),
+    "datetime": ("1984-07-23", datetime.fromisoformat("1984-07-23T10:00:00+00:00")),
+    "timedelta": ("3 days, 4:05:06", timedelta(days=3, hours=4, minutes=5, seconds=6)),
+    "text in a pickle": (NAME, SimpleNamespace(name=NAME)),
+    "text beside a photo": (NAME, {"photo": b"\x89PNG" + noise(50_000), "by": NAME}),
+}
+
+
+@pytest.mark.parametrize(("text", "value"), FOUND.values(), ids=FOUND)
+def test_a_supported_form_is_found(statehouse, text, value):
+    store(statehouse, {"value": value})
+    assert outcome(statehouse, text) == "found"
+
+
+def reasoning():
+    block = {"type": "reasoning", "encrypted_content": FERNET.encrypt(LETTER).decode()}
+    return AIMessage([block, {"type": "text", "text": "Hello"}])
+
+
+NOT_FOUND = {
+    "Encrypted or compressed values": [
+        (NAME, lambda: {"payload": FERNET.encrypt(LETTER).decode()}, "opaque"),
+        (NAME, lambda: gzip.compress(LETTER), "opaque"),
+        (NAME, lambda: {"file": gzip.compress(LETTER + noise(1_000_000))}, "opaque"),
+    ],
+    "Numbers and dates in a pickle": [
+        ("5550100199", lambda: SimpleNamespace(phone=5550100199), "opaque"),
+        ("1984-07-23", lambda: SimpleNamespace(born=BORN), "opaque"),
+    ],
+    "Files, and a model's encrypted reasoning": [
+        (NAME, reasoning, "embedded"),
+        (NAME, lambda: {"photo": b"\xff\xd8\xff\xe0" + noise(200)}, "embedded"),
+        (NAME, lambda: {"photo": b"\x89PNG" + noise(2_000_000)}, "embedded"),
+        (NAME, lambda: b"%PDF-1.7\n" + noise(1_000_000), "embedded"),
+        (NAME, lambda: base64.b64encode(b"\x89PNG" + noise(50_000)).decode(), "embedded"),
+    ],
+    "Other ciphertext inside valid JSON or MessagePack": [
+        (NAME, lambda: Cipher().encrypt(LETTER)[1].hex(), "missed"),
+    ],
+    "Another spelling": [
+        (NAME, lambda: "Zoe Mueller", "missed"),
+        ("1984-07-23", lambda: "23/07/1984", "missed"),
+    ],
+    "Text that HTML tags interrupt": [(NAME, lambda: "<b>Zoë</b> Müller", "missed")],
+    "Non-ASCII letters in other encodings than UTF-8": [
+        (NAME, lambda: NAME.encode("utf-16"), "missed"),
+        (NAME, lambda: NAME.encode("cp1252"), "missed"),
+        (NAME, lambda: quopri.encodestring(NAME.encode()).decode(), "missed"),
+        (NAME, lambda: repr(NAME.encode()), "missed"),
+    ],
+    "Whole numbers from -32 to 127, booleans and `None` in MessagePack": [
+        ("age 42", lambda: {"age": 42}, "missed"),
+        ("adult true", lambda: {"adult": True}, "missed"),
+    ],
+}
+
+
+@pytest.mark.parametrize(
+    ("text", "make_value", "expected"), [case for cases in NOT_FOUND.values() for case in cases]
+)
+def test_a_listed_form_is_not_found(statehouse, text, make_value, expected):
+    store(statehouse, {"value": make_value()})
+    assert outcome(statehouse, text) == expected
+
+
+def test_the_docs_list_exactly_these_forms():
+    page = (Path(__file__).parents[3] / "docs/sdk/search.md").read_text("utf-8")
+    section = page.partition("### What is not found")[2].partition("\n#")[0]
+    _heading, *rows = [line for line in section.splitlines() if line.startswith("| ")]
+    assert [row.split(" | ")[0].removeprefix("| ") for row in rows] == list(NOT_FOUND)
+
+
+def test_a_photo_or_reasoning_in_an_encrypted_thread_is_opaque(statehouse):
+    update = {"value": b"\x89PNG" + noise(1_000_000), "messages": [reasoning()]}
+    store(statehouse, update, EncryptedSerializer(Cipher()))
+    pages = statehouse.find_text(NAME, history=True)
+    assert {row.reason for page in pages for row in page.unsearchable} == {"opaque"}
+
+
+@pytest.mark.parametrize(
+    ("query", "update"),
+    [
+        ("zebra", {"messages": [ToolMessage("ok", tool_call_id="c", artifact={"doc": "zebra"})]}),
+        ('"400 days" 4:05:06', {"value": timedelta(days=400, seconds=14706)}),
+        ("0:00:00.250000", {"value": timedelta(milliseconds=250)}),
+    ],
+)
+def test_thread_search_finds_an_artifact_and_a_timedelta(statehouse, query, update):
+    store(statehouse, update)
+    assert search_conversation(statehouse, "t", None, TextQuery(query), 1).hits
+    assert {outcome(statehouse, word) for word in TextQuery(query).stored_words} == {"found"}
