@@ -44,7 +44,7 @@ class ScriptedSession(Session):
         self._check_streams()
         return result
 
-    def repeat(self, wait_s, call, *arguments):
+    def clean_up(self, call, *arguments):
         """Make the call once, immediately, instead of in the background."""
         self.run(call(self, *arguments))
 

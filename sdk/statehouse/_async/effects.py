@@ -270,10 +270,14 @@ class EffectStore:
         try:
             result = await self._call(action, context)
         except failures as error:
-            await self._finish(replace(intent, state=FAILED, error=str(error)))
+            await self._session.shield(
+                self._finish(replace(intent, state=FAILED, error=str(error)))
+            )
             raise
         callbacks.checked_result(result, "action", _UNFINISHED_ACTION)
-        return await self._finish(_completed_record(intent, result)), result
+        # The action has run, so a cancellation must not lose its outcome.
+        record = await self._session.shield(self._finish(_completed_record(intent, result)))
+        return record, result
 
     async def _call(self, function: Action, context: EffectContext) -> Any:
         return await self._session.outcome_of(context.call(function))

@@ -76,7 +76,7 @@ class AsyncLease(HeldLease):
             return
         self._stop_renewing()
         self._stop_renewing = None
-        await self._session.run(leases.release, self)
+        await self._session.shield(self._session.run(leases.release, self))
 
     async def __aenter__(self) -> Self:
         await self.acquire()

@@ -55,7 +55,7 @@ async def acquire(
         except BaseException:
             # The commit may still succeed, leaving a lease that is never released.
             if tx._is_in_doubt():
-                session.repeat(0.0, _release_abandoned, copy(lease), tx)
+                session.clean_up(_release_abandoned, copy(lease), tx)
             raise
         else:
             lease._set_held(commit_ts, sent_s)

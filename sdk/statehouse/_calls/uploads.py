@@ -1,5 +1,6 @@
 """Sends the values that do not fit into a commit ahead of it, in parts."""
 
+import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -98,6 +99,10 @@ async def upload(session: Session, values: list[LargeValue]) -> bytes:
             del parts[: 1 + response.further_stored]
     except errors.StatehouseError as error:
         await abort(session, upload_id, error)
+        raise
+    except asyncio.CancelledError:
+        # Nobody else knows the id, and an open upload takes up space until it counts as idle.
+        session.clean_up(abort, upload_id, None)
         raise
     return upload_id
 

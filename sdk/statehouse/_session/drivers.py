@@ -7,10 +7,11 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
 from importlib import import_module
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 from statehouse._session.session import Session
 from statehouse._session.watchdog import Renew, Watchdog
+from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.extras import requires_extra
 from statehouse._shared.threads import wait_for_thread
 from statehouse._transport import forked_process
@@ -23,6 +24,9 @@ from statehouse._transport.shared_loop import SharedTransport
 from statehouse.config import ClientConfig
 from statehouse.errors import InvalidRequestError, StatehouseError
 from statehouse.models.leases import HeldLease
+
+CLEANUP_WAIT_S_MAX: Final = 5.0
+"""How long `close` waits for clean-up. Only an unavailable cluster takes that long."""
 
 Batches = AsyncGenerator[Iterable[Any], None]
 
@@ -63,6 +67,11 @@ class BlockingSession(Session):
         return result
 
     outcome_of = result_of
+
+    @staticmethod
+    def shield(result: Result) -> Result:
+        """Return the result of a call unchanged: nothing cancels a blocking call."""
+        return result
 
     @staticmethod
     def pause(wait_s: float) -> None:
@@ -116,6 +125,14 @@ class BlockingSession(Session):
         threading.Thread(target=work, name="statehouse-renewal", daemon=True).start()
         return stopped.set
 
+    def clean_up(
+        self,
+        call: Callable[[Session, *Arguments], Coroutine[Any, Any, None]],
+        *arguments: *Arguments,
+    ) -> None:
+        """Call `call(session, *arguments)` once, in a thread."""
+        self.repeat(0.0, call, *arguments)
+
     def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
         """Do nothing: this client's leases are always renewed by threads."""
         return nullcontext()
@@ -156,6 +173,9 @@ class AsyncSession(Session):
         self._shared: SharedTransport | None = None
         """The transport on the background loop, created once a second loop makes a call."""
         self._periodic_tasks: set[asyncio.Task[None]] = set()
+        self._cleanups = Cleanups()
+        self._closing = Cleanups()
+        """Separate from `_cleanups`, which closing waits for."""
         self._config = config
         self._watchdog: Watchdog | None = None
         self._is_closed = False
@@ -165,6 +185,7 @@ class AsyncSession(Session):
         super().after_fork()
         # Their event loop and thread belong to the parent.
         self._periodic_tasks, self._watchdog = set(), None
+        self._cleanups, self._closing = Cleanups(), Cleanups()
 
     @staticmethod
     def result_of(awaitable: Awaitable[Result]) -> Awaitable[Result]:
@@ -218,6 +239,18 @@ class AsyncSession(Session):
         task.add_done_callback(self._periodic_tasks.discard)
         return task.cancel
 
+    def clean_up(
+        self,
+        call: Callable[[Session, *Arguments], Coroutine[Any, Any, None]],
+        *arguments: *Arguments,
+    ) -> None:
+        """Call `call(session, *arguments)` once, in a task that `close` waits for."""
+        self._cleanups.start(call(self, *arguments))
+
+    async def shield(self, work: Coroutine[Any, Any, Result]) -> Result:
+        """Return the result of `work`, which goes on even if the caller is cancelled."""
+        return await self._cleanups.shield(work)
+
     def keep_alive(self, renew: Renew, *leases: HeldLease) -> AbstractContextManager[None]:
         """Renew the leases during a `with` block, even if it blocks the event loop."""
         self._watchdog = self._watchdog or Watchdog(self._blocking_session)
@@ -229,7 +262,11 @@ class AsyncSession(Session):
         return session
 
     async def close(self) -> None:
-        """Close the channels. Calls in flight fail."""
+        """Finish pending clean-up, then close the channels. Other calls in flight fail."""
+        await self._closing.shield(self._close())
+
+    async def _close(self) -> None:
+        await self._cleanups.wait(CLEANUP_WAIT_S_MAX)
         self.search_cache.clear()
         for task in list(self._periodic_tasks):
             if task.get_loop() is asyncio.get_running_loop():

@@ -128,8 +128,8 @@ class StreamPosition(Protocol):
 class Session:
     """One client's view of the cluster, and its op ids (idempotency keys). Thread-safe."""
 
-    repeat: Callable[..., object]
-    """Schedules a periodic background call. Subclasses use a thread or an asyncio task."""
+    clean_up: Callable[..., None]
+    """Makes a call in the background for an interrupted caller, in a thread or an asyncio task."""
     is_blocking = False
     """Whether its calls run without an event loop, and so must never suspend."""
 

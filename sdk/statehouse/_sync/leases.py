@@ -77,7 +77,7 @@ class Lease(HeldLease):
             return
         self._stop_renewing()
         self._stop_renewing = None
-        self._session.run(leases.release, self)
+        self._session.shield(self._session.run(leases.release, self))
 
     def __enter__(self) -> Self:
         self.acquire()

@@ -6,12 +6,13 @@ import asyncio
 import copy
 import dataclasses
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import grpc
 from statehouse_proto.services import Method
 
+from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.threads import in_thread
 from statehouse._transport import forked_process, status_codes
 from statehouse._transport.aio_exchange import AsyncExchange
@@ -22,6 +23,9 @@ from statehouse.config import Credentials
 
 _END_OF_STREAM: Final = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
 """Returned by a stream after its last message."""
+
+_closing: Final = Cleanups()
+"""Closes replaced channels, even if the call that happened to replace them is cancelled."""
 
 
 class AsyncNodeChannel(NodeChannel):
@@ -63,6 +67,11 @@ class AsyncNodeChannel(NodeChannel):
         if self._exchange is not None:
             await self._exchange.close()
         await self.grpc_channel.close()
+
+
+async def _close_all(channels: Iterable[AsyncNodeChannel]) -> None:
+    for channel in channels:
+        await channel.close()
 
 
 class AsyncTransport(ChannelPool[AsyncNodeChannel]):
@@ -116,8 +125,8 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
             channel.check = None
             check.set_result(failure)
 
-    async def end(self, channel: AsyncNodeChannel) -> None:
-        await channel.close()
+    async def end(self, *channels: AsyncNodeChannel) -> None:
+        await _closing.shield(_close_all(channels))
 
     async def read(self, call: Any) -> Any:
         try:
@@ -136,8 +145,7 @@ class AsyncTransport(ChannelPool[AsyncNodeChannel]):
         """Close every channel. Calls in flight fail, and later calls are rejected."""
         if forked_process.is_grpc_unusable():
             return
-        for channel in self.take_all():
-            await channel.close()
+        await _close_all(self.take_all())
         forked_process.closed(self)
 
     def cancelled(self) -> BaseException:

@@ -64,8 +64,9 @@ class Transport(ChannelPool[_NodeChannel]):
         timeout_s = self.connect_timeout_s(address)
         return _NodeChannel(address, open_channel(grpc, address, credentials, timeout_s))
 
-    async def end(self, channel: _NodeChannel) -> None:
-        channel.close()
+    async def end(self, *channels: _NodeChannel) -> None:
+        for channel in channels:
+            channel.close()
 
     async def read(self, call: Any) -> Any:
         return next(call, None)

@@ -1,0 +1,216 @@
+"""The asyncio client's clean-up under anyio, which cancels a task again at every `await`."""
+
+import asyncio
+from functools import wraps
+
+import anyio
+import pytest
+from statehouse._session import drivers
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.limits import PART_BYTES_MAX
+
+from statehouse import AsyncStatehouse, NotFoundError, StatehouseError
+
+TTL_S = 300
+"""Longer than any test, so that only a release ends a lease."""
+
+
+def on_event_loop(test):
+    """Run an async test, which fails if a task's error is never retrieved."""
+
+    @wraps(test)
+    def run(*arguments, **fixtures):
+        problems = []
+
+        async def main():
+            asyncio.get_running_loop().set_exception_handler(lambda _, it: problems.append(it))
+            async with asyncio.timeout(60):
+                await test(*arguments, **fixtures)
+
+        asyncio.run(main())
+        assert problems == []
+
+    return run
+
+
+async def cancel(scope):
+    scope.cancel()
+    await asyncio.sleep(TTL_S)
+
+
+async def until(condition):
+    while not condition():
+        await asyncio.sleep(0.002)
+
+
+async def other_tasks_end():
+    await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
+
+
+def after_call(client, method, action):
+    """Await `action(request)` after each call of this method, before its caller goes on."""
+    unary = client._session.unary
+
+    async def observed(name, request, **options):
+        response = await unary(name, request, **options)
+        if name == method:
+            await action(request)
+        return response
+
+    client._session.unary = observed
+
+
+async def assert_released(cluster, agent_id):
+    async with AsyncStatehouse(cluster.endpoints) as other, other.claim(agent_id, timeout=20):
+        assert len(await other.leases.list(agent_id)) == 1
+
+
+@on_event_loop
+async def test_a_claim_is_released(cluster, agent_id):
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        with anyio.CancelScope() as scope:
+            async with client.claim(agent_id, ttl=TTL_S):
+                await cancel(scope)
+        assert scope.cancelled_caught
+        await assert_released(cluster, agent_id)
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+@on_event_loop
+async def test_a_client_releases_its_leases_and_then_closes(
+    cluster, agent_id, tmp_path, is_embedded
+):
+    url = str(tmp_path / "data") if is_embedded else cluster.endpoints
+    with anyio.CancelScope() as scope:
+        async with (
+            AsyncStatehouse(url) as client,
+            client.lease(agent_id, "outer", ttl=TTL_S),
+            client.lease(agent_id, "inner", ttl=TTL_S),
+        ):
+            await cancel(scope)
+    await other_tasks_end()
+    with pytest.raises(StatehouseError, match="closed"):
+        await client.head()
+    async with AsyncStatehouse(url) as other:
+        assert await other.leases.list(agent_id) == []
+
+
+@on_event_loop
+async def test_an_interrupted_acquisition_is_undone_before_the_client_closes(cluster, agent_id):
+    async def cancel_once(_):
+        if not scope.cancel_called:
+            await cancel(scope)
+
+    with anyio.CancelScope() as scope:
+        async with AsyncStatehouse(cluster.endpoints) as client:
+            after_call(client, "Commit", cancel_once)
+            await client.claim(agent_id, ttl=TTL_S).acquire()
+    assert scope.cancelled_caught
+    await assert_released(cluster, agent_id)
+    await other_tasks_end()
+
+
+@on_event_loop
+async def test_the_release_of_a_revoked_claim_fails_quietly(cluster, agent_id):
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        with anyio.CancelScope() as scope:
+            async with client.claim(agent_id, ttl=TTL_S):
+                await client.leases.revoke(agent_id)
+                await cancel(scope)
+    assert scope.cancelled_caught
+    await other_tasks_end()
+
+
+@pytest.mark.extended
+@pytest.mark.ci
+@on_event_loop
+async def test_an_outage_delays_neither_the_cancellation_nor_closing(
+    fresh_cluster, agent_id, monkeypatch
+):
+    monkeypatch.setattr(drivers, "CLEANUP_WAIT_S_MAX", 0.1)
+    node = await asyncio.to_thread(fresh_cluster, nodes=1)
+    async with AsyncStatehouse(node.endpoints, timeout=TTL_S) as client:
+        with anyio.CancelScope() as scope:
+            async with client.claim(agent_id, ttl=TTL_S):
+                await asyncio.to_thread(node.stop)
+                await cancel(scope)
+    assert scope.cancelled_caught
+    await other_tasks_end()
+
+
+@on_event_loop
+async def test_a_cancelled_effect_releases_its_lease(cluster, agent_id):
+    async def action():
+        await cancel(scope)
+
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        with anyio.CancelScope() as scope:
+            await client.effect(agent_id, "run", "charge", action, ttl=TTL_S)
+    async with AsyncStatehouse(cluster.endpoints) as other:
+        assert await other.leases.list(agent_id) == []
+        assert len(await other.effects.list_unknown(agent_id)) == 1
+
+
+@on_event_loop
+async def test_the_outcome_of_an_effect_that_has_run_is_recorded(cluster, agent_id):
+    async def action():
+        scope.cancel()
+        # Like a payment in a thread, which anyio does not interrupt.
+        with anyio.CancelScope(shield=True):
+            await asyncio.sleep(0)
+        return "receipt"
+
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        with anyio.CancelScope() as scope:
+            await client.effect(agent_id, "run", "charge", action)
+        assert scope.cancelled_caught
+    async with AsyncStatehouse(cluster.endpoints) as other:
+        assert await other.effect(agent_id, "run", "charge", pytest.fail) == "receipt"
+
+
+@on_event_loop
+async def test_a_cancelled_upload_is_discarded(cluster, agent_id):
+    parts = []
+
+    async def cancel_after_one(request):
+        parts.append(request)
+        await cancel(scope)
+
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        after_call(client, "UploadPart", cancel_after_one)
+        with anyio.CancelScope() as scope:
+            await client.put(agent_id, "key", bytes(2 * PART_BYTES_MAX))
+    async with AsyncStatehouse(cluster.endpoints) as other:
+        with pytest.raises(NotFoundError):
+            await other._session.unary("UploadPart", parts[0])
+
+
+@on_event_loop
+async def test_replaced_channels_are_closed(cluster):
+    async with AsyncStatehouse(cluster.endpoints) as client:
+        await client.put("replaced", "key", 1)
+        transport = client._session._channels
+        channels = list(transport._channels.values())
+        transport._channels.clear()
+        with anyio.CancelScope() as scope:
+            scope.cancel()
+            await transport.end(*channels)
+        await other_tasks_end()
+        assert {channel.grpc_channel.get_state().name for channel in channels} == {"SHUTDOWN"}
+
+
+@on_event_loop
+async def test_an_integration_closes_both_of_its_clients(cluster):
+    saver = StatehouseSaver(cluster.endpoints)
+    config = {"configurable": {"thread_id": "closing"}}
+    await asyncio.to_thread(saver.get_tuple, config)
+    await saver.aget_tuple(config)
+    blocking, aio = saver._clients.blocking, saver._clients.aio
+    with anyio.CancelScope() as scope:
+        async with saver:
+            await cancel(scope)
+    await other_tasks_end()
+    with pytest.raises(StatehouseError, match="closed"):
+        await aio.head()
+    with pytest.raises(StatehouseError, match="closed"):
+        await asyncio.to_thread(blocking.head)
