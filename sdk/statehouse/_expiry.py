@@ -259,7 +259,9 @@ class _Examiner:
         if thread.framework != "langgraph" or thread.status:
             return False
         try:
-            conversation = await resolved(read(self._client, thread.agent_id, limit=1))
+            conversation = await resolved(
+                read(self._client, thread.agent_id, limit=1, with_abandoned=False)
+            )
         except UNREADABLE:
             return False
         return any(step.status == "pending" for step in conversation.steps)

@@ -246,11 +246,25 @@ class NamespaceView:
         return []
 
     async def conversation(
-        self, agent_id: str, at: int | str | None, path: str, limit: int | None, before: str = ""
+        self,
+        agent_id: str,
+        at: int | str | None,
+        path: str,
+        limit: int | None,
+        before: str = "",
+        *,
+        with_abandoned: bool = False,
     ) -> Conversation:
         """Return one page of a conversation."""
-        options: dict[str, Any] = {"path": path or None, "limit": limit, "before": before or None}
-        return await conversations.read(self.client, agent_id, at or self.head, **options)
+        return await conversations.read(
+            self.client,
+            agent_id,
+            at or self.head,
+            path=path or None,
+            limit=limit,
+            before=before or None,
+            with_abandoned=with_abandoned,
+        )
 
     async def decode_commits(
         self, agent_id: str, events: list[ReplayEvent]

@@ -15,6 +15,7 @@ data names. A value that cannot be decoded becomes a `Placeholder`.
 from statehouse.conversations.attribution import impact, written_by
 from statehouse.conversations.decoders import Decoder, is_framework_key
 from statehouse.conversations.model import (
+    AbandonedBranch,
     AgentCommit,
     Conversation,
     ConversationDiff,
@@ -37,6 +38,7 @@ from statehouse.conversations.threads import find_threads
 from statehouse.conversations.users import User
 
 __all__ = [
+    "AbandonedBranch",
     "AgentCommit",
     "Conversation",
     "ConversationDiff",

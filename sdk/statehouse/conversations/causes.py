@@ -376,7 +376,12 @@ async def _turn_inputs(client: Client, commit: AgentCommit) -> TurnInputs:
     with suppress(*_READ_ERRORS):
         for limit in _TURN_LOOKBACK_STEPS:
             request = read_conversation(
-                scoped, commit.agent_id, at=applied_at(step), path=step.path or None, limit=limit
+                scoped,
+                commit.agent_id,
+                at=applied_at(step),
+                path=step.path or None,
+                limit=limit,
+                with_abandoned=False,
             )
             page = await resolved(request)
             inputs = _inputs_of_last_turn(_messages_leading_to(step, page))

@@ -75,6 +75,12 @@ class Decoder(ABC):
     ) -> dict[int, list[Step]]:
         """Return the steps that each commit recorded, given its keys. Both are by commit_ts."""
 
+    async def read_with_abandoned(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Like `read`, and fill in `abandoned`. Each abandoned step must be on exactly one page."""
+        return await self.read(source, paths, path, limit, before)
+
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return, by name, the values that the framework would load but `read` leaves out."""
         return {}

@@ -25,6 +25,7 @@ async def read(
     path: str | None = None,
     limit: int | None = None,
     before: str | None = None,
+    with_abandoned: bool = True,
 ) -> Conversation:
     """Read a thread or session that a framework integration stored.
 
@@ -36,8 +37,9 @@ async def read(
         agent_id: The agent, such as a LangGraph thread's id.
         at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
         path: One of `list_paths`. Defaults to the agent's main or only conversation.
-        limit: Read only about this many of the latest steps.
+        limit: Read only about this many of the latest steps of the current branch.
         before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
+        with_abandoned: Whether to read the page's abandoned branches too, whatever their length.
 
     Returns:
         The messages, steps, runs and other state.
@@ -63,6 +65,8 @@ async def read(
             f"agent {agent_id!r} has no conversation {path!r}; pass one of list_paths() as"
             f" path, such as {examples}"
         )
+    if with_abandoned:
+        return await decoder.read_with_abandoned(source, paths, path, limit, before)
     return await decoder.read(source, paths, path, limit, before)
 
 

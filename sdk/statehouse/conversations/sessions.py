@@ -17,6 +17,7 @@ from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, decoded,
 from statehouse.conversations.decoders import Decoder
 from statehouse.conversations.model import (
     INPUT,
+    AbandonedBranch,
     Conversation,
     Interrupt,
     Message,
@@ -25,6 +26,7 @@ from statehouse.conversations.model import (
     Step,
 )
 from statehouse.conversations.source import Rows, Source
+from statehouse.models.events import ReplayEvent
 from statehouse.models.state import StateResult
 
 _OPENING_ITEMS: Final = 12
@@ -41,6 +43,29 @@ class Entry(NamedTuple):
 
     row: StateResult
     item: Any
+
+
+class EntryPage(NamedTuple):
+    """The entries of one page of the current branch.
+
+    Attributes:
+        entries: The entries, oldest first.
+        earlier: The cursor of the previous page, if there is one.
+        before: The cursor with which this page was read, unless it is the latest.
+        limit: The limit with which it was read.
+    """
+
+    entries: list[Entry]
+    earlier: str | None
+    before: str | None
+    limit: int | None
+
+
+class EntryBranch(NamedTuple):
+    """Abandoned entries, and the key of the entry that they follow; "" if the page lacks that."""
+
+    after: str
+    entries: list[Entry]
 
 
 class SessionDecoder(Decoder):
@@ -73,6 +98,31 @@ class SessionDecoder(Decoder):
         entries, has_earlier = await self.scan(source, self.items_prefix(path), limit, before)
         earlier_cursor = entries[0].row.key if has_earlier else None
         return entries, earlier_cursor
+
+    async def abandoned_entries(
+        self, source: Source, path: str, page: EntryPage
+    ) -> list[EntryBranch]:
+        """Return the abandoned branches of a page, if the framework has any."""
+        return []
+
+    async def entries_left_out(
+        self, source: Source, path: str, page: EntryPage
+    ) -> list[EntryBranch]:
+        """Implement `abandoned_entries` for a `page` that leaves them out of what it scanned."""
+        # A page without a previous one may have been extended beyond its limit.
+        limit = None if page.earlier is None else page.limit
+        stored, _ = await self.scan(source, self.items_prefix(path), limit, page.before)
+        current_keys = {entry.row.key for entry in page.entries}
+        branches: list[EntryBranch] = []
+        after = ""
+        for entry in stored:
+            if entry.row.key in current_keys:
+                after = entry.row.key
+            elif branches and branches[-1].after == after:
+                branches[-1].entries.append(entry)
+            else:
+                branches.append(EntryBranch(after, [entry]))
+        return branches
 
     async def combine(self, source: Source, pairs: Sequence[tuple[Entry, Step]]) -> list[Step]:
         """Return the steps of consecutive entries, given the one that each has by itself."""
@@ -108,18 +158,38 @@ class SessionDecoder(Decoder):
         self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
     ) -> Conversation:
         """Read one page of a conversation."""
-        entries, earlier_cursor = await self.page(source, path, limit, before)
-        pairs = []
-        for entry in entries:
-            step = self._step_of(source, entry, path=path, resume_path=path)
-            if step is not None:
-                pairs.append((entry, step))
-        steps = self.name_results(await self.combine(source, pairs))
-        steps = _mark_runs(self.in_reading_order(steps))
+        entries, earlier = await self.page(source, path, limit, before)
+        page = EntryPage(entries, earlier=earlier, before=before, limit=limit)
+        conversation = await self.conversation_of(source, path, page)
+        return await self.complete(source, conversation, entries, paths)
+
+    async def read_with_abandoned(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Read one page of a conversation, with the branches that it has left."""
+        entries, earlier = await self.page(source, path, limit, before)
+        page = EntryPage(entries, earlier=earlier, before=before, limit=limit)
+        branches = await self.abandoned_entries(source, path, page)
+        conversation = await self.conversation_of(source, path, page, branches)
+        return await self.complete(source, conversation, entries, paths)
+
+    async def conversation_of(
+        self, source: Source, path: str, page: EntryPage, branches: Sequence[EntryBranch] = ()
+    ) -> Conversation:
+        """Decode a page, without what `complete` adds."""
+        steps = await self._steps_of(source, path, page.entries)
         messages: list[Message] = []
         for step in steps:
             messages.extend(step.messages)
-        conversation = Conversation(
+        step_ids = _last_step_ids(page.entries, steps)
+        abandoned = []
+        for branch in branches:
+            branch_steps = await self._steps_of(source, path, branch.entries)
+            after = step_ids.get(branch.after, "")
+            step_ids |= _last_step_ids(branch.entries, branch_steps, previous_id=after)
+            if branch_steps:
+                abandoned.append(AbandonedBranch.of(after, branch_steps))
+        return Conversation(
             framework=self.framework,
             agent_id=source.agent_id,
             path=path,
@@ -127,9 +197,18 @@ class SessionDecoder(Decoder):
             steps=tuple(steps),
             messages=tuple(messages),
             interrupts=_pending_interrupts(steps),
-            earlier=earlier_cursor,
+            earlier=page.earlier,
+            abandoned=tuple(abandoned),
         )
-        return await self.complete(source, conversation, entries, paths)
+
+    async def _steps_of(self, source: Source, path: str, entries: Sequence[Entry]) -> list[Step]:
+        pairs = []
+        for entry in entries:
+            step = self._step_of(source, entry, path=path, resume_path=path)
+            if step is not None:
+                pairs.append((entry, step))
+        steps = self.name_results(await self.combine(source, pairs))
+        return _mark_runs(self.in_reading_order(steps))
 
     async def opening(self, source: Source, path: str) -> Sequence[Message]:
         """Return the messages of the first items."""
@@ -205,7 +284,7 @@ class SessionDecoder(Decoder):
             row_before_page = rows.pop()
 
         entries = [Entry(row, read_value(row)) for row in rows]
-        for row in await _erased_rows(source, prefix, after=row_before_page):
+        for row in await _erased_rows(source, prefix, after=row_before_page, before=before):
             if before is None or row.key < before:
                 entries.append(Entry(row, Placeholder.of("erased")))
         entries.sort(key=lambda entry: entry.row.key)
@@ -263,13 +342,44 @@ def read_value(row: StateResult) -> Any:
         return Placeholder.of("malformed")
 
 
-async def _erased_rows(source: Source, prefix: str, *, after: StateResult | None) -> Rows:
+async def events_of_page(
+    source: Source, prefix: str, *, since: int | None, before: str | None
+) -> list[ReplayEvent]:
+    """Return the commits that wrote items, from `since` up to the one that wrote the key `before`.
+
+    Items are written in the order of their keys. So these commits wrote all items of the page, and
+    their number does not depend on how long the conversation went on afterwards.
+    """
+    if before is not None:
+        for row in await source.records([source.key(before)]):
+            if row.exists and row.commit_ts >= (since or 0):
+                source = replace(source, commit_ts=row.commit_ts)
+    return await source.events(prefix, since)
+
+
+def _last_step_ids(
+    entries: Sequence[Entry], steps: Sequence[Step], previous_id: str = ""
+) -> dict[str, str]:
+    """Return the id of each entry's step by key, or of the step before it if it has none."""
+    step_ids = {step.id for step in steps}
+    last_ids = {}
+    for entry in entries:
+        if entry.row.key in step_ids:
+            previous_id = entry.row.key
+        last_ids[entry.row.key] = previous_id
+    return last_ids
+
+
+async def _erased_rows(
+    source: Source, prefix: str, *, after: StateResult | None, before: str | None
+) -> Rows:
     """Return the erased rows that follow a row, each with the commit that wrote its value.
 
     A scan skips erased rows, so they are found in the events.
     """
     events_by_key = {}
-    for event in await source.events(prefix, since=after.commit_ts if after else None):
+    since = after.commit_ts if after else None
+    for event in await events_of_page(source, prefix, since=since, before=before):
         for operation in event.operations:
             if operation.erased and (after is None or operation.key > after.key):
                 events_by_key[operation.key] = event

@@ -101,9 +101,9 @@ class Source:
         """Read keys, and leave out those that were trimmed."""
         return [row for row in await self._read_each(queries) if isinstance(row, StateResult)]
 
-    async def keys(self, prefix: str) -> list[str]:
-        """List the keys with a prefix."""
-        (rows,) = await self._read([self.prefix(prefix)], preview_bytes=0)
+    async def keys(self, prefix: str, **page: Any) -> list[str]:
+        """List the keys with a prefix. `page` has the `limit`, `after` and `reverse` of a scan."""
+        (rows,) = await self._read([self.prefix(prefix, **page)], preview_bytes=0)
         return [row.key for row in rows]
 
     async def scan(self, queries: Sequence[Scan]) -> list[Rows | Placeholder]:

@@ -310,7 +310,7 @@ async def search_conversation(
     searched_paths = {""}
     page = await _read_page(client, agent_id, path, at=None, before=None)
     while True:
-        for step in _newest_first(page.steps):
+        for step in _newest_first(page.all_steps):
             searched_paths.update(subgraph.path for subgraph in step.subgraphs)
             for passage in _passages_of(step):
                 collector.search(passage, step)
@@ -348,7 +348,7 @@ async def _read_page(
 
 
 def _has_cut_subgraph(page: Conversation) -> bool:
-    for step in _newest_first(page.steps):
+    for step in _newest_first(page.all_steps):
         if any(subgraph.earlier for subgraph in step.subgraphs):
             return True
     return False

@@ -226,7 +226,9 @@ class _CurrentStateSearch:
                 if path in conversations:
                     continue
                 try:
-                    conversation = await resolved(read(client, agent_id, path=path))
+                    conversation = await resolved(
+                        read(client, agent_id, path=path, with_abandoned=False)
+                    )
                     conversations[path] = await _with_all_state(client, conversation)
                 except NotFoundError:
                     continue

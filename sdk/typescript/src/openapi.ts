@@ -1346,6 +1346,7 @@ export interface components {
          *         run_id: The framework's id for that call, if it stores one.
          *         resume: Where to fork in order to continue after it.
          *         answers: What a human answered to the interrupts of its previous attempt.
+         *         is_abandoned: Whether it is on a branch that the conversation has left. Only `read` sets it.
          */
         Step: {
             id: string;
@@ -1383,6 +1384,8 @@ export interface components {
             resume?: components["schemas"]["ResumePoint"] | null;
             /** @default [] */
             answers?: unknown[];
+            /** @default false */
+            is_abandoned?: boolean;
         };
         /**
          * Interrupt
@@ -1412,6 +1415,7 @@ export interface components {
          *             that of the last checkpoint, without the `updates` of steps that finished since.
          *         interrupts: The interrupts that wait for a response.
          *         earlier: The value for `before` that reads the previous page, or None on the first page.
+         *         abandoned: The branches that it has left. They are in neither `steps` nor `messages`.
          */
         Conversation: {
             framework: string;
@@ -1428,6 +1432,24 @@ export interface components {
             interrupts?: components["schemas"]["Interrupt"][];
             /** @default null */
             earlier?: string | null;
+            /** @default [] */
+            abandoned?: components["schemas"]["AbandonedBranch"][];
+        };
+        /**
+         * AbandonedBranch
+         * @description Steps that ran, but that the conversation did not continue from.
+         *
+         *     An edited question, a regenerated answer and the earlier of two concurrent runs each leave one.
+         *     The framework no longer loads its messages, but the user has seen them.
+         *
+         *     Attributes:
+         *         after: The id of the step that it follows, which may be on another abandoned branch. Empty
+         *             if it branches off before the page's first step.
+         *         steps: Its steps, oldest first.
+         */
+        AbandonedBranch: {
+            after: string;
+            steps: components["schemas"]["Step"][];
         };
         /**
          * ResumePoint
@@ -1627,6 +1649,8 @@ export interface components {
             limit?: number | null;
             /** @default null */
             before?: string | null;
+            /** @default true */
+            with_abandoned?: boolean;
         };
         /**
          * ListAgentsRequest

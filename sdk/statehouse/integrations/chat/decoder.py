@@ -1,6 +1,7 @@
 """The decoder for chats."""
 
 import json
+from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -20,11 +21,19 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
-from statehouse.conversations.sessions import Entry, SessionDecoder, read_value
+from statehouse.conversations.sessions import (
+    Entry,
+    EntryBranch,
+    EntryPage,
+    SessionDecoder,
+    events_of_page,
+    read_value,
+)
 from statehouse.conversations.source import Source
 from statehouse.errors import TrimmedError
+from statehouse.integrations.chat.deleted import DeletedItem, deleted_items
 from statehouse.integrations.chat.layout import FRAMEWORK, HAS_WRITES, ITEMS, Details, batch_of
-from statehouse.models.events import Metadata
+from statehouse.models.events import Metadata, ReplayEvent
 
 _LOOKBACK_ITEMS: Final = (2, 16, 256)
 """How far to look for the call of a tool result, in each attempt."""
@@ -126,6 +135,16 @@ class ChatDecoder(SessionDecoder):
             return entries, earlier
         return await super().page(source, path, len(entries) + len(rows), before)
 
+    async def abandoned_entries(
+        self, source: Source, path: str, page: EntryPage
+    ) -> list[EntryBranch]:
+        """Return the messages that were deleted from the end, as by `pop` or a regeneration."""
+        events = await _events_of(source, page)
+        deleted = await deleted_items(
+            source, events, page.entries, after=page.earlier, before=page.before
+        )
+        return _branches_of(deleted, page.entries)
+
     async def combine(self, source: Source, pairs: Sequence[_Decoded]) -> list[Step]:
         steps: list[Step] = []
         run_ids = await _run_ids(source, [step.commit_ts for _, step in pairs])
@@ -154,6 +173,33 @@ class ChatDecoder(SessionDecoder):
     def name_results(self, steps: list[Step]) -> list[Step]:
         """`combine` has named all those whose call is certain."""
         return steps
+
+
+async def _events_of(source: Source, page: EntryPage) -> list[ReplayEvent]:
+    since = page.entries[0].row.commit_ts if page.earlier else None
+    return await events_of_page(source, ITEMS, since=since, before=page.before)
+
+
+def _branches_of(deleted: Sequence[DeletedItem], entries: Sequence[Entry]) -> list[EntryBranch]:
+    """Group abandoned messages by the message before them that still exists.
+
+    A message that was written after the previous one was deleted begins a branch of its own, as
+    the second of three attempts at an answer does.
+    """
+    keys = [entry.row.key for entry in entries]
+    branches: list[EntryBranch] = []
+    previous = None
+    for item in deleted:
+        if not item.is_abandoned:
+            continue
+        position = bisect_left(keys, item.entry.row.key)
+        after = keys[position - 1] if position else ""
+        follows_previous = previous is not None and item.entry.row.commit_ts < previous.deleted_at
+        if not (follows_previous and branches[-1].after == after):
+            branches.append(EntryBranch(after, []))
+        branches[-1].entries.append(item.entry)
+        previous = item
+    return branches
 
 
 async def _run_ids(source: Source, commits: Sequence[int]) -> dict[int, str]:

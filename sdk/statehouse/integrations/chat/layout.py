@@ -19,6 +19,9 @@ ITEMS: Final = "item/"
 HAS_WRITES: Final = "chat.writes"
 """The name in `extra` that marks the commit of a step that wrote more than its messages."""
 
+COMPACTED: Final = "session compacted"
+"""The reason of a commit that replaces the last messages with a shorter form of them."""
+
 _DETAILS: Final = "chat"
 
 

@@ -26,12 +26,20 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
-from statehouse.conversations.sessions import Entry, SessionDecoder, last_name
+from statehouse.conversations.sessions import (
+    Entry,
+    EntryBranch,
+    EntryPage,
+    SessionDecoder,
+    last_name,
+)
 from statehouse.conversations.source import Source
 from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
 
 _AGENT_PREFIX: Final = "claude/"
 _SUBPATH_PREFIX: Final = "subpath/"
+_LOOKBACK_ENTRIES: Final = 16
+"""How far to look for a prompt's parent. Bookkeeping entries can lie between the two."""
 
 
 class ClaudeDecoder(SessionDecoder):
@@ -116,8 +124,12 @@ class ClaudeDecoder(SessionDecoder):
             content = as_dict(item.get("message")).get("content")
             is_prompt = item.get("type") == "user" and not tool_results_of(content)
             parent = as_text(item.get("parentUuid")) if is_prompt else ""
-            if parent and parent not in positions and earlier_cursor and has_reply:
-                return await self.page(source, path, None, before)
+            if parent and parent not in positions and earlier_cursor:
+                skips_reply = has_reply or not await self._ends_at(
+                    source, path, earlier_cursor, parent
+                )
+                if skips_reply:
+                    return await self.page(source, path, None, before)
             parent_positions.append(positions.get(parent, position - 1) if parent else position - 1)
             positions[as_text(item.get("uuid"))] = position
             has_reply = has_reply or item.get("type") == "assistant"
@@ -126,6 +138,22 @@ class ClaudeDecoder(SessionDecoder):
             branch.append(entries[position])
             position = parent_positions[position]
         return branch[::-1], earlier_cursor
+
+    async def _ends_at(self, source: Source, path: str, before: str, uuid: str) -> bool:
+        """Return whether no reply lies between an entry and the end of the page before a key."""
+        entries, _ = await self.scan(source, self.items_prefix(path), _LOOKBACK_ENTRIES, before)
+        for entry in reversed(entries):
+            item = as_dict(entry.item)
+            if item.get("uuid") == uuid:
+                return True
+            if item.get("type") == "assistant":
+                return False
+        return False
+
+    async def abandoned_entries(
+        self, source: Source, path: str, page: EntryPage
+    ) -> list[EntryBranch]:
+        return await self.entries_left_out(source, path, page)
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]

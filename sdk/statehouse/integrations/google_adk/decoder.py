@@ -27,7 +27,14 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
-from statehouse.conversations.sessions import Entry, SessionDecoder, last_name, read_value
+from statehouse.conversations.sessions import (
+    Entry,
+    EntryBranch,
+    EntryPage,
+    SessionDecoder,
+    last_name,
+    read_value,
+)
 from statehouse.conversations.source import Source
 from statehouse.errors import PermissionDeniedError, TrimmedError
 from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_of
@@ -127,12 +134,18 @@ class GoogleAdkDecoder(SessionDecoder):
         for entry in entries:
             target = as_dict(as_dict(entry.item).get("actions")).get("rewind_before_invocation_id")
             runs = [as_dict(item).get("invocation_id") for _, item in branch] if target else []
+            # The page's first run may have begun on the previous page.
+            if target and earlier_cursor and (target not in runs or target == runs[0]):
+                return await self.page(source, path, None, before)
             if target in runs:
                 del branch[runs.index(target) :]
-            elif target and earlier_cursor:
-                return await self.page(source, path, None, before)
             branch.append(entry)
         return branch, earlier_cursor
+
+    async def abandoned_entries(
+        self, source: Source, path: str, page: EntryPage
+    ) -> list[EntryBranch]:
+        return await self.entries_left_out(source, path, page)
 
     async def complete(
         self, source: Source, conversation: Conversation, entries: list[Entry], paths: list[str]

@@ -158,7 +158,9 @@ class _Corrector:
 
     async def _stored_fields(self, thread_id: str, path: str) -> list[str]:
         agent_id = thread_agent(thread_id)
-        stored = await resolved(conversations.read(self._client, agent_id, path=path))
+        stored = await resolved(
+            conversations.read(self._client, agent_id, path=path, with_abandoned=False)
+        )
         values = {**stored.state, "messages": stored.messages}
         return [name for name, value in values.items() if self._wording.is_in(value)]
 

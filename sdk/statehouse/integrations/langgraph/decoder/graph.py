@@ -210,6 +210,27 @@ class GraphReader:
         self._cache_checkpoints(rows)
         return await self.checkpoints([(self._id_of(row.key), 0) for row in rows])
 
+    async def checkpoint_ids(
+        self, *, after: str, before: str | None, expected_count: int
+    ) -> list[str]:
+        """Return the ids of all branches between two ids, newest first. `before` may be None."""
+        ids: list[str] = []
+        cursor = "" if before is None else self.keys.checkpoint(before)
+        # One more than expected, so that the first request usually reaches `after`.
+        limit = expected_count + 1
+        while True:
+            keys = await self.source.keys(
+                self.keys.checkpoints, limit=limit, reverse=True, after=cursor
+            )
+            for key in keys:
+                if self._id_of(key) <= after:
+                    return ids
+                ids.append(self._id_of(key))
+            if len(keys) < limit:
+                return ids
+            cursor = keys[-1]
+            limit = max(limit, _ANCESTOR_BATCH_SIZE)
+
     async def checkpoints(self, references: Sequence[tuple[str, int]]) -> list[Checkpoint]:
         """Return checkpoints, given the id of each and a commit at which it existed."""
         missing = [
