@@ -4,10 +4,12 @@ import json
 import operator
 import sqlite3
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, TypedDict
+from unittest.mock import Mock
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -16,11 +18,13 @@ from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.postgres import PostgresSaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, Send, interrupt
+from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.importers import cli
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph.exporter import procedure, savers
@@ -31,6 +35,7 @@ from tests.compat import frozen
 from tests.frameworks import conversation_data as data
 from tests.frameworks.conversation_data import config
 from tests.frameworks.langgraph_tests import SaltedCipher, with_deltas
+from tests.frameworks.search_tests import VectorConnection
 from tests.helpers.gateway import running_gateway
 
 SERDE = EncryptedSerializer(SaltedCipher())
@@ -61,8 +66,27 @@ class Target:
             saver.setup()
             yield saver
 
-    def store(self):
-        return (SqliteStore if self.is_sqlite else PostgresStore).from_conn_string(self.location)
+    @contextmanager
+    def store(self, index=None):
+        with ExitStack() as stack:
+            if self.is_sqlite:
+                connection = VectorConnection(self.location, isolation_level=None)
+                store = SqliteStore(stack.enter_context(closing(connection)), index=index)
+            else:
+                opened = PostgresStore.from_conn_string(self.location, index=index)
+                store = stack.enter_context(opened)
+            store.setup()
+            yield store
+
+    def contents(self):
+        """Every row of every table."""
+        tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"
+        if self.is_sqlite:
+            tables = "SELECT name FROM sqlite_master WHERE type = 'table'"
+        return {
+            table: sorted(map(repr, self.rows(f"SELECT * FROM {table}")))
+            for (table,) in self.rows(tables)
+        }
 
     def stored_values(self):
         values = "checkpoint FROM checkpoints" if self.is_sqlite else "blob FROM checkpoint_blobs"
@@ -217,8 +241,8 @@ def test_threads_of_0_4_0_are_converted(old_data, target, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", "langgraph")
     serde = "tests.frameworks.exporting_tests:OLD_SERDE"
     code, output = target.export("--url", old_data, "--serde", serde)
-    assert (code, output.count("not copied"), output.count("TranscriptChannel")) == (1, 1, 1)
-    assert "the embeddings of 2 store items were not copied" in output
+    assert (code, output.count("not copied"), output.count("TranscriptChannel")) == (1, 0, 1)
+    assert "2 store items were copied without embeddings" in output
     with target.saver(OLD_SERDE) as official:
         for channel in data.CHANNELS:
             graph = data.refund_graph(official, channel)
@@ -246,21 +270,156 @@ def test_narrow_versions_are_widened(saver, target, monkeypatch):
 def test_the_database_that_was_imported_is_brought_up_to_date(saver, target):
     with target.saver() as official:
         theirs, ours = shop(official), shop(saver)
-        for thread in ("continued", "idle", "both", "deleted"):
+        for thread in ("continued", "idle"):
             theirs.invoke({"messages": ["Refund?"]}, config(thread))
         assert target.import_()[0] == 0
-        saver.delete_thread("deleted")
         finish(ours, "continued")
-        finish(ours, "both")
-        theirs.invoke({"messages": ["Hello?"]}, config("both"))
-        before = history(theirs, "both")
-        code, output = target.export()
-        assert (code, output.splitlines()[0]) == (1, "1 threads exported, 1 already present")
-        assert "thread both: not copied: the database has continued it" in output
-        assert "also has 1 threads that Statehouse does not have" in output
-        assert history(theirs, "both") == before
+        assert target.export() == (0, "1 threads exported, 1 already present\n")
         assert history(theirs, "continued") == history(ours, "continued")
         assert theirs.invoke({"messages": ["Again"]}, config("continued"))["__interrupt__"]
+
+
+def test_other_threads_in_the_database_are_replaced_only_on_request(statehouse, saver, target):
+    with target.saver() as official:
+        theirs, ours = data.chat_graph(official), data.chat_graph(saver)
+        for thread in ("idle", "both", "deleted", "pruned", "input erased", "state erased"):
+            data.chat(official, thread, 2)
+        assert target.import_()[0] == 0
+        data.chat(official, "never imported", 1)
+        data.chat(saver, "new", 1)
+        saver.delete_thread("deleted")
+        saver.prune(["pruned"])
+        statehouse.erase("input erased", prefix=f"{CHANNELS}/__start__/", timeout=0)
+        statehouse.erase("state erased", prefix=CHANNELS, timeout=0)
+        ours.invoke({"messages": ["Here"]}, config("both"))
+        theirs.invoke({"messages": ["There"]}, config("both"))
+
+        before = target.contents()
+        code, output = target.export()
+        assert (code, target.contents()) == (1, before)
+        assert "lacks or has erased: both, input erased, pruned\n" in output
+        assert "2 threads were deleted or erased in Statehouse: deleted, state erased\n" in output
+
+        code, output = target.export("--replace")
+        assert output.startswith("4 threads exported, 1 already present, 2 deleted\n")
+        assert (code, "thread state erased: not copied" in output) == (1, True)
+        assert "has 1 threads and 0 store items that Statehouse has no record of" in output
+        for thread in ("idle", "both", "pruned", "new"):
+            assert history(theirs, thread) == history(ours, thread)
+        steps = [step for *_, step in history(theirs, "input erased")]
+        assert -1 not in steps
+        assert len(texts(theirs.get_state(config("never imported")).values)) == 2
+    rows = str(target.contents())
+    assert ("'deleted'" in rows, "'state erased'" in rows) == (False, False)
+    assert target.export()[1].startswith("0 threads exported, 5 already present\n")
+
+
+@pytest.mark.parametrize("namespace", [("memories", "ada"), ("ada",)], ids="/".join)
+def test_a_forgotten_customer_is_deleted_from_the_database(statehouse, url, target, namespace):
+    with target.saver() as official, target.store() as store:
+        for user, memories in (("ada", namespace), ("ben", ("memories", "ben"))):
+            run = config(f"of {user}") | {"metadata": {"user_id": user}}
+            data.chat_graph(official).invoke({"messages": [f"card of {user}"]}, run)
+            store.put(memories, "card", {"text": f"card of {user}"})
+        assert target.import_()[0] == 0
+        options = "--memories", "/".join(namespace), "--reason", "request 1", "--yes"
+        location = "--url", url, "--namespace", statehouse.namespace
+        assert statehousectl([*location, "forget", "user_id=ada", *options]) == 0
+        code, output = target.export()
+        assert (code, f"Statehouse: {'/'.join(namespace)}/card\n" in output) == (1, True)
+        assert target.export("--replace") == (
+            0,
+            "0 threads exported, 1 already present, 1 deleted\n"
+            "0 store items exported, 1 already present, 1 deleted\n",
+        )
+        assert {item.metadata["user_id"] for item in official.list(None)} == {"ben"}
+        assert [item.value["text"] for item in store.search(())] == ["card of ben"]
+    assert "of ada" not in str(target.contents())
+
+
+def test_the_removal_of_an_agent_counts_for_keys_without_a_tombstone(statehouse, tmp_path):
+    """Retention frees those of a removed agent, after which they read as never written."""
+    target = Target(tmp_path / "export.db", True)
+    with target.saver() as official, target.store() as store:
+        data.chat(official, "t", 1)
+        store.put(("ada",), "card", {"number": 1})
+        for agent_id in ("t", "store/ada"):
+            statehouse.put(agent_id, "another key", 1)
+            statehouse.remove_agent(agent_id)
+        assert target.export("--replace")[1].count("1 deleted") == 2
+        assert (list(official.list(None)), store.search(())) == ([], [])
+
+
+def test_an_interrupted_replacement_keeps_the_old_thread_and_resumes(saver, target, monkeypatch):
+    with target.saver() as official:
+        for each_saver, question in ((official, "There"), (saver, "Here")):
+            data.chat_graph(each_saver).invoke({"messages": [question]}, config("t"))
+        before = target.contents()
+        with monkeypatch.context() as patch:
+            patch.setattr(savers.TargetSaver, "write", Mock(side_effect=UnavailableError("down")))
+            assert target.export("--replace")[0] == 1
+        assert target.contents() == before
+        assert target.export("--replace") == (0, "1 threads exported, 0 already present\n")
+        assert texts(data.chat_graph(official).get_state(config("t")).values)[0] == "Here"
+
+
+class Table:
+    """Like a DataFrame, this can only be pickled. It counts how often one is unpickled."""
+
+    loads = 0
+
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __getstate__(self):
+        return {"rows": self.rows, "noise": uuid4().hex}  # As with a set, each pickle differs.
+
+    def __setstate__(self, state):
+        Table.loads += 1
+        self.__dict__ = state
+
+
+class Analysis(MessagesState):
+    table: Table
+    order: data.Order
+
+
+PICKLING = JsonPlusSerializer(pickle_fallback=True)
+ENCRYPTED_PICKLING = EncryptedSerializer(SaltedCipher(), PICKLING)
+
+
+@pytest.mark.parametrize("name", ["PICKLING", "ENCRYPTED_PICKLING"])
+def test_a_pickled_sqlite_thread_goes_back_through_the_serializer(statehouse, tmp_path, name):
+    serde = globals()[name]
+    order = data.Order(data.Decimal(1), data.date(2026, 1, 2))
+
+    def analyze(state):
+        rows = state["table"].rows if "table" in state else []
+        return {"table": Table([*rows, state["messages"][-1].text]), "order": order}
+
+    def ask(saver, question):
+        graph = StateGraph(Analysis).add_node(analyze).add_edge(START, "analyze")
+        return graph.compile(checkpointer=saver).invoke({"messages": [question]}, config("t"))
+
+    source, target = Target(tmp_path / "old.db", True), Target(tmp_path / "new.db", True)
+    with source.saver(serde) as official:
+        ask(official, "first")
+    assert source.import_()[0] == 0
+    with StatehouseSaver(serde=serde) as saver:
+        ask(saver, "second")
+    loads = Table.loads
+    code, output = target.export()
+    assert (code, "pass your serializer as --serde" in output, Table.loads) == (1, True, loads)
+    options = "--serde", f"{__name__}:{name}"
+    for database in (source, target):
+        assert database.export(*options) == (0, "1 threads exported, 0 already present\n")
+        assert database.export(*options) == (0, "0 threads exported, 1 already present\n")
+    assert (b"second" in target.stored_values()) == (serde is PICKLING)
+    for database in (source, target):
+        with database.saver(serde) as official:
+            assert official.get_tuple(config("t")).checkpoint["channel_values"]["order"] == order
+            state = ask(official, "third")
+        assert state["table"].rows == texts(state) == ["first", "second", "third"]
 
 
 def test_an_answer_in_the_database_is_not_overwritten(saver, target):
@@ -359,7 +518,7 @@ def test_an_export_resumes_and_notices_a_running_application(saver, target, monk
     assert target.export() == (0, "1 threads exported, 2 already present\n")
 
 
-def test_store_items_keep_their_times_and_never_replace_later_ones(statehouse, target):
+def test_store_items_keep_their_times_and_replace_others_only_on_request(statehouse, target):
     ada, long_key = ("memories", "ada/ü"), "k" * 2000
     with StatehouseStore() as ours, target.store() as theirs:
         ours.put(ada, "likes", {"text": "tea", "tags": [1, True, None], "weight": 1e20})
@@ -380,25 +539,28 @@ def test_store_items_keep_their_times_and_never_replace_later_ones(statehouse, t
         ours.put(ada, "mood", {"is": 2})
         ours.delete(ada, long_key)
         theirs.put(ada, "likes", {"text": "coffee"})
+        theirs.put(ada, "never imported", {"is": 3})
+        ours.put(ada, "new", {"is": 4})
+        before = target.contents()
         code, output = target.export()
-        assert (code, "likes: not copied: the database has a later value" in output) == (1, True)
-        assert "at least 1 store items that Statehouse does not have" in output
-        assert [theirs.get(ada, key).value for key in ("likes", "mood")] == [
-            {"text": "coffee"},
-            {"is": 2},
-        ]
+        assert (code, target.contents()) == (1, before)
+        assert "another value there: memories/ada%2Fü/likes, memories/ada%2Fü/mood\n" in output
+        code, output = target.export("--replace")
+        assert output.startswith("3 store items exported, 0 already present, 1 deleted\n")
+        assert (code, "1 store items that Statehouse has no record of" in output) == (0, True)
+        expected = {item.key: item.value for item in ours.search(ada)} | {
+            "never imported": {"is": 3}
+        }
+        assert {item.key: item.value for item in theirs.search(ada)} == expected
 
 
-def test_an_sqlite_item_of_the_same_second_is_not_replaced(statehouse, tmp_path):
-    target = Target(tmp_path / "export.db", True)
+def test_an_item_that_is_already_present_gets_its_current_ttl(statehouse, target):
+    """Otherwise the database would sweep an item that was kept alive in Statehouse."""
     with StatehouseStore() as ours, target.store() as theirs:
-        ours.put(("memories",), "likes", {"text": "tea"})
-        theirs.setup()
-        theirs.put(("memories",), "likes", {"text": "coffee"})
-        second = ours.get(("memories",), "likes").updated_at.strftime("%Y-%m-%d %H:%M:%S")
-        theirs.conn.execute("UPDATE store SET updated_at = ?", [second])
-        assert target.export()[0] == 1
-        assert theirs.get(("memories",), "likes").value == {"text": "coffee"}
+        theirs.put(("memories",), "likes", {"text": "tea"}, ttl=-60 * 48)
+        ours.put(("memories",), "likes", {"text": "tea"}, ttl=60)
+        assert target.export() == (0, "0 store items exported, 1 already present\n")
+        assert theirs.sweep_ttl() == 0
 
 
 def test_what_postgres_cannot_hold_does_not_block_the_rest(saver, postgres_database):

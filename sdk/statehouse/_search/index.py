@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from statehouse._search.text import text_of
 from statehouse._search.words import WordIndex
 from statehouse._values import callbacks, codec
-from statehouse._values.embedding import Embedding
+from statehouse._values.embedding import UNKNOWN_MODEL, Embedding
 from statehouse.models.search import SearchMode
 from statehouse.models.state import StateResult
 
@@ -119,7 +119,7 @@ class Index:
         elif embedding is None:
             if text_of(record.value).strip():
                 self._skipped[key] = None
-        elif (embedding.model, embedding.dims) == (schema.model, schema.dims):
+        elif embedding.model in (schema.model, UNKNOWN_MODEL) and embedding.dims == schema.dims:
             self._vectors.add(key, embedding.data)
         else:
             self._skipped[key] = embedding.model, embedding.dims

@@ -8,8 +8,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from statehouse._values.embedding import COMPONENT_MAX
+
 _COMPONENT_DTYPE: Final = np.dtype("<i2")
-_COMPONENT_MAX: Final = 2**15 - 1
 _BLOCK_ROWS: Final = 256
 """Rows that are converted to floats at a time, so that they stay in the CPU cache."""
 
@@ -22,7 +23,7 @@ def quantize(vectors: Any, count: int, dims: int) -> list[bytes]:
     if not np.isfinite(matrix).all():
         raise ValueError("a component is not a finite number")
     largest = np.abs(matrix).max(axis=1, keepdims=True)
-    scaled = np.rint(matrix / np.where(largest, largest, 1) * _COMPONENT_MAX)
+    scaled = np.rint(matrix / np.where(largest, largest, 1) * COMPONENT_MAX)
     return [row.tobytes() for row in scaled.astype(_COMPONENT_DTYPE)]
 
 

@@ -12,6 +12,11 @@ from typing import Any, Final
 import msgspec
 
 COMPONENT_BYTES: Final = 2
+COMPONENT_MAX: Final = 2**15 - 1
+"""Each vector is scaled so that its largest component has this magnitude."""
+
+UNKNOWN_MODEL: Final = ""
+"""The model of imported vectors. As in their source, a search takes them for its own model's."""
 
 _EMBEDDING: Final = "embedding"
 _decode_fields = msgspec.msgpack.Decoder(dict[str, Any]).decode
@@ -22,7 +27,7 @@ class Embedding:
     """The vectors that one model computed for one value.
 
     Attributes:
-        model: The name of the model.
+        model: The name of the model, or empty if the vectors were imported without it.
         dims: The number of dimensions of each vector.
         data: One vector per text, as little-endian 16-bit integers. Magnitudes are not kept.
     """

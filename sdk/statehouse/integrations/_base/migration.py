@@ -24,11 +24,12 @@ _PHONE_NUMBER: Final = re.compile(
 
 @dataclass(slots=True)
 class Counts:
-    """How many items were copied, already present or expired, and why others were skipped."""
+    """How many items were copied, already present, expired or deleted, and why others were not."""
 
     new: int = 0
     present: int = 0
     expired: int = 0
+    deleted: int = 0
     skipped: list[str] = field(default_factory=list)
 
     @contextmanager

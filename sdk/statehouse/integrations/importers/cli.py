@@ -64,24 +64,31 @@ def main(source: str, url: str | None) -> None:
 @click.option(
     "--serde",
     metavar="MODULE:NAME",
-    help="Your application's EncryptedSerializer, for encrypted threads that must be converted.",
+    help="Your application's serializer, for encrypted or pickled threads that must be converted.",
 )
-def export(target: str, url: str | None, serde: str | None) -> None:
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Overwrite the threads and items for which TARGET has other data, and delete those that"
+    " were deleted or erased in Statehouse. What was written only in TARGET's copy is lost.",
+)
+def export(target: str, url: str | None, serde: str | None, replace: bool) -> None:
     """Copy LangGraph threads and store items out of Statehouse.
 
     TARGET is a SQLite file or a postgresql:// URL, in which LangGraph's own savers and stores then
-    continue them. Each copy is read back through those and compared with its source. Run the
-    command again to resume an interrupted export, or to copy what is new. It deletes nothing on
-    either side. The exit code is 1 if anything was skipped.
+    continue them. It should be empty: if it has other data for these threads or items, nothing is
+    written without --replace. Each copy is read back through LangGraph and compared with its
+    source. Run the command again to resume an interrupted export. Statehouse is only read. The exit
+    code is 1 if anything was skipped.
     """
     with _reported_errors("export"):
         with requires_extra("export"):
             from statehouse.integrations.langgraph.exporter import procedure
 
-        cipher = _cipher_of(serde) if serde else None
+        serializer = _load_serializer(serde) if serde else None
         with closing(Clients(url)) as clients, open_writable(_location(target)) as database:
             migration = Migration(database, _with_progress, partial(_show, "exported"), _note, url)
-            clients.run(procedure.export, migration, cipher)
+            clients.run(procedure.export, migration, serializer, replace)
     if not migration.results and not migration.skipped:
         raise click.ClickException(
             f"the namespace {clients.namespace!r} has no LangGraph threads or store items;"
@@ -90,13 +97,15 @@ def export(target: str, url: str | None, serde: str | None) -> None:
     _exit(migration)
 
 
-def _cipher_of(serde: str) -> Any:
+def _load_serializer(name: str) -> Any:
     sys.path.append(str(Path.cwd()))
     try:
-        return resolve_name(serde).cipher
+        serializer = resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
-        message = f"{serde} is not an EncryptedSerializer: {error}"
-        raise click.BadParameter(message, param_hint="--serde") from None
+        raise click.BadParameter(f"cannot import {name}: {error}", param_hint="--serde") from None
+    if not hasattr(serializer, "loads_typed"):
+        raise click.BadParameter(f"{name} is not a LangGraph serializer", param_hint="--serde")
+    return serializer
 
 
 @contextmanager
@@ -163,7 +172,8 @@ def _note(message: str) -> None:
 
 def _show(verb: str, noun: str, counts: Counts) -> None:
     expired = f", {counts.expired} expired" if counts.expired else ""
-    click.echo(f"{counts.new} {noun} {verb}, {counts.present} already present{expired}")
+    deleted = f", {counts.deleted} deleted" if counts.deleted else ""
+    click.echo(f"{counts.new} {noun} {verb}, {counts.present} already present{expired}{deleted}")
     for message in counts.skipped:
         _note(message)
 

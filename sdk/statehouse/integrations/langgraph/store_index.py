@@ -7,9 +7,12 @@ from typing import Any, Final
 from langgraph.store.base import ensure_embeddings, get_text_at_path
 
 from statehouse import Embedder, Embedding, InvalidRequestError, StateResult
+from statehouse.integrations.langgraph.sql_vectors import of_embedding
 from statehouse.integrations.langgraph.store_items import StoredItem, searchable_text
 
 _MODES: Final = ("semantic", "hybrid")
+_SAME_MODEL_COSINE: Final = 0.99
+"""Hosted models do not return exactly the same vector for a text each time."""
 
 
 @dataclass(frozen=True)
@@ -18,10 +21,15 @@ class _Fields:
 
     paths: tuple[str, ...]
 
-    def texts(self, value: Mapping[str, Any], details: Mapping[str, Any]) -> list[str]:
-        """Return what to embed for an item."""
-        paths = details.get("index", self.paths) or ()
-        return [text for path in paths for text in get_text_at_path(value, path)]
+    def texts(self, value: Mapping[str, Any], details: Mapping[str, Any]) -> dict[str, str]:
+        """Return what to embed for an item, by the field name that LangGraph's SQL stores use."""
+        named = {}
+        for path in details.get("index", self.paths) or ():
+            texts = get_text_at_path(value, path)
+            for position, text in enumerate(texts):
+                if text.strip():
+                    named[f"{path}.{position}" if len(texts) > 1 else path] = text
+        return named
 
     def __call__(self, row: StateResult) -> str | None:
         """Return an item's keywords, or None to leave out an item that has nothing to embed."""
@@ -29,7 +37,7 @@ class _Fields:
         if text is None or row.embedding is not None:
             return text
         item = StoredItem("", row)
-        return text if any(map(str.strip, self.texts(item.value, item.details))) else None
+        return text if self.texts(item.value, item.details) else None
 
 
 @dataclass(frozen=True)
@@ -40,8 +48,7 @@ class _Edits:
 
     def __call__(self, row: StateResult) -> list[str]:
         item = StoredItem("", row)
-        is_edit = not row.attachment or item.details.get("edited")
-        return self.fields.texts(item.value, item.details) if is_edit else []
+        return [*self.fields.texts(item.value, item.details).values()] if item.is_edited else []
 
 
 class StoreIndex:
@@ -80,11 +87,28 @@ class StoreIndex:
     ) -> list[Embedding | None]:
         """Compute the vectors of items, given as value and details, in one call of the model."""
         texts = [
-            [] if value is None else self._fields.texts(value, details) for value, details in items
+            [] if value is None else [*self._fields.texts(value, details).values()]
+            for value, details in items
         ]
         if is_blocking:
             return self.embedder.embed_texts(texts)
         return await self.embedder.aembed_texts(texts)
+
+    def fields_of(self, value: Mapping[str, Any], details: Mapping[str, Any]) -> list[str]:
+        """Return the field of each vector that `embed` computes for an item."""
+        return list(self._fields.texts(value, details))
+
+    async def has_computed(self, item: StoredItem, is_blocking: bool) -> bool:
+        """Return whether this model computed an item's vectors, by embedding the item again."""
+        (computed,) = await self.embed([(item.value, item.details)], is_blocking)
+        if computed is None or computed.dims != item.row.embedding.dims:
+            return False
+        stored = dict(of_embedding(item.row.embedding, item.vector_fields))
+        cosines = []
+        for field, vector in of_embedding(computed, self.fields_of(item.value, item.details)):
+            if field in stored:
+                cosines.append(sum(x * y for x, y in zip(vector, stored[field], strict=True)))
+        return min(cosines, default=0) >= _SAME_MODEL_COSINE
 
 
 def _model_name(config: Mapping[str, Any]) -> str:

@@ -14,9 +14,11 @@ from langgraph.store.base import Item
 from statehouse import Attached, Embedding, StateResult
 from statehouse._search.text import text_of
 from statehouse._values import converter
+from statehouse._values.embedding import COMPONENT_BYTES
 from statehouse._values.layouts import check_layout
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations.langgraph.store_layout import (
+    VECTOR_FIELDS,
     Namespace,
     attachment_of,
     details_in,
@@ -65,6 +67,18 @@ class StoredItem:
         return item_names(self.agent_id, self.row.key, self.details)
 
     @property
+    def is_edited(self) -> bool:
+        """Whether it was written without the store, as by an edit in the console."""
+        return not self.row.attachment or bool(self.details.get("edited"))
+
+    @cached_property
+    def vector_fields(self) -> list[str]:
+        """The field of each of its vectors. Empty if it has none, or if 0.4.0 embedded it."""
+        fields: list[str] = self.details.get(VECTOR_FIELDS, [])
+        embedding = self.row.embedding
+        return fields if embedding and len(fields) == vector_count(embedding) else []
+
+    @property
     def created_at(self) -> datetime:
         """When it was first put."""
         return self._time("created_at")
@@ -74,11 +88,11 @@ class StoredItem:
         """When it was last put. A backfill does not count."""
         return self._time("updated_at")
 
-    def attachment_with(self, embedding: Embedding) -> bytes:
+    def attachment_with(self, embedding: Embedding, fields: list[str]) -> bytes:
         """Return its attachment with new vectors, for a version that must keep its times."""
         times = {"created_at": self.created_at, "updated_at": self.updated_at}
         details = self.details | {name: time.isoformat() for name, time in times.items()}
-        return attachment_of(details, embedding)
+        return attachment_of(details | {VECTOR_FIELDS: fields}, embedding)
 
     def as_item(self, kind: type[AnyItem], **fields: Any) -> AnyItem:
         """Convert to LangGraph's `Item` or `SearchItem`."""
@@ -90,6 +104,11 @@ class StoredItem:
     def _time(self, field: str) -> datetime:
         text = self.details.get(field)
         return datetime.fromisoformat(text) if text else self.row.committed_at
+
+
+def vector_count(embedding: Embedding) -> int:
+    """Return how many vectors an embedding has."""
+    return len(embedding.data) // (embedding.dims * COMPONENT_BYTES)
 
 
 def searchable_text(row: StateResult) -> str | None:

@@ -5,8 +5,9 @@ value is the item's value. So any write of that key leaves a valid item.
 
 The attachment has the vectors, and under "langgraph" a JSON object of details, all optional:
 "created_at", "updated_at", "has_ttl", "index" (the argument of `put`), "users" (the ids that the
-writing run named), "imported" and "edited" (by a tool that has no embedding model). If the agent
-id or the key had to be shortened, there are also "namespace" and "key".
+writing run named), "vector_fields" (what LangGraph's SQL stores call each of the vectors),
+"imported" and "edited" (by a tool that has no embedding model). If the agent id or the key had to
+be shortened, there are also "namespace" and "key".
 
 People name that item `a/b/c/key`. Percent-encoding keeps such names unambiguous.
 """
@@ -31,6 +32,7 @@ WRITER_NAME_CHARS_MAX: Final = 256
 DETAILS: Final = "langgraph"
 """The field of an item's attachment that has its details."""
 USERS: Final = "users"
+VECTOR_FIELDS: Final = "vector_fields"
 
 
 def agent_of(namespace: Namespace) -> str:

@@ -13,9 +13,10 @@ from hashlib import sha256
 from itertools import count
 from typing import Any, Final
 
+import msgspec
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.postgres import PostgresSaver
-from langgraph.checkpoint.serde.base import CipherProtocol
+from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.sqlite import SqliteSaver
 
 from statehouse.integrations._base.database import Database
@@ -24,6 +25,8 @@ from statehouse.integrations.langgraph.exporter.source import SavedCheckpoint, S
 from statehouse.integrations.langgraph.importer.tables import SaverTables, split_checkpoint
 from statehouse.integrations.langgraph.layout import WHOLE_CHECKPOINT, Serialized, StoredWrite
 
+_SOURCE_DIGEST: Final = "statehouse_digest"
+"""In the metadata of a checkpoint that the application's serializer has converted."""
 _DELTA_SNAPSHOT_TYPE: Final = 7
 _EXTENSION_TYPE_OFFSETS: Final = {0xC7: 2, 0xC8: 3, 0xC9: 5} | dict.fromkeys(range(0xD4, 0xD9), 1)
 """Where a msgpack extension has its type, by first byte."""
@@ -39,10 +42,10 @@ class _RawSerializer:
         return Serialized(data[0], bytes(data[1] or b""))
 
 
-def open_saver(database: Database, cipher: CipherProtocol | None) -> "TargetSaver":
+def open_saver(database: Database, serde: SerializerProtocol | None) -> "TargetSaver":
     """Return the saver of a database, and create its tables if necessary."""
     if isinstance(database.connection, sqlite3.Connection):
-        return _SqliteTarget(database, cipher)
+        return _SqliteTarget(database, serde)
     return _PostgresTarget(database)
 
 
@@ -79,6 +82,12 @@ class TargetSaver(ABC):
         for write in self._thread.writes(prepared.ns, prepared.id):
             self._write_pending(prepared, write)
 
+    def delete(self, thread_id: str) -> None:
+        """Delete all rows of a thread. Call this before `begin`."""
+        for table in ("checkpoints", "checkpoint_blobs", self._writes_table):
+            if table in self.database.tables:
+                self.database.query(f"DELETE FROM {table} WHERE thread_id = ?", thread_id)
+
     def read(self, ns: str, checkpoint_id: str | None = None) -> SavedCheckpoint | None:
         """Read a checkpoint, by default the latest, as the application's saver will."""
         names = {"thread_id": self._thread.thread_id, "checkpoint_ns": ns}
@@ -112,11 +121,12 @@ class _SqliteTarget(TargetSaver):
 
     _writes_table, _value_column = "writes", "value"
 
-    def __init__(self, database: Database, cipher: CipherProtocol | None) -> None:
+    def __init__(self, database: Database, serde: SerializerProtocol | None) -> None:
         saver = SqliteSaver(database.connection, serde=_RawSerializer())
         saver.setup()
         super().__init__(database, saver)
-        self._cipher = cipher
+        self._serde = serde
+        self._cipher = values.cipher_of(serde)
 
     def begin(self, thread: SourceThread) -> None:
         if thread.is_javascript:
@@ -131,19 +141,41 @@ class _SqliteTarget(TargetSaver):
             name: values.decrypted(value, self._cipher) for name, value in checkpoint.values.items()
         }
         kind = _kind_of(plain)
-        parts = {
-            name: Serialized(kind, bytes(values.as_part(value, kind)))
-            for name, value in plain.items()
-        }
+        try:
+            parts = {
+                name: Serialized(kind, bytes(values.as_part(value, kind)))
+                for name, value in plain.items()
+            }
+        except ValueError as error:
+            return self._serialized_again(checkpoint, reason=str(error))
         return replace(checkpoint, values=parts)
+
+    def _serialized_again(self, checkpoint: SavedCheckpoint, reason: str) -> SavedCheckpoint:
+        """Have the application's serializer join values that we cannot, such as pickles.
+
+        Its bytes may differ each time, so the metadata says which values a copy was made from.
+        """
+        source = msgspec.msgpack.encode([checkpoint.fields, sorted(checkpoint.values.items())])
+        metadata = checkpoint.metadata | {_SOURCE_DIGEST: sha256(source).hexdigest()}
+        copy = self.read(checkpoint.ns, checkpoint.id)
+        if copy is not None and copy.metadata == metadata:
+            return replace(checkpoint, fields=copy.fields, values=copy.values, metadata=metadata)
+        if self._serde is None:
+            raise ValueError(f"{reason}; pass your serializer as --serde, which converts it")
+        try:
+            channels = {
+                name: self._serde.loads_typed(value) for name, value in checkpoint.values.items()
+            }
+            whole = self._serde.dumps_typed(checkpoint.fields | {"channel_values": channels})
+        except Exception as error:  # The serializer and the classes are the application's.
+            raise ValueError(f"--serde cannot convert it: {error!r}") from error
+        fields, parts = self._content(Serialized(*whole))
+        return replace(checkpoint, fields=fields, values=parts, metadata=metadata)
 
     def _write_checkpoint(self, original: SavedCheckpoint, prepared: SavedCheckpoint) -> None:
         whole = original.values.get(WHOLE_CHECKPOINT)
         if whole is None:
-            kind = _kind_of(prepared.values)
-            parts = {name: values.as_part(value, kind) for name, value in prepared.values.items()}
-            content = prepared.fields | {"channel_values": parts}
-            whole = Serialized(kind, values.CODECS[kind].encode(content))
+            whole = prepared.values.get(WHOLE_CHECKPOINT) or _joined_checkpoint(prepared)
             if self._cipher and any(map(values.is_encrypted, original.values.values())):
                 whole = values.encrypted(whole, self._cipher)
         row = {"parent_checkpoint_id": prepared.parent_id, "type": whole.kind}
@@ -240,6 +272,14 @@ class _PostgresTarget(TargetSaver):
     def _blobs(self, checkpoint: SavedCheckpoint) -> dict[str, Serialized]:
         inline = {} if self._thread.is_javascript else values.primitives(checkpoint.values)
         return {name: value for name, value in checkpoint.values.items() if name not in inline}
+
+
+def _joined_checkpoint(checkpoint: SavedCheckpoint) -> Serialized:
+    """Return a checkpoint as the one value that SqliteSaver stores."""
+    kind = _kind_of(checkpoint.values)
+    parts = {name: values.as_part(value, kind) for name, value in checkpoint.values.items()}
+    content = checkpoint.fields | {"channel_values": parts}
+    return Serialized(kind, values.CODECS[kind].encode(content))
 
 
 def _kind_of(parts: dict[str, Serialized]) -> str:

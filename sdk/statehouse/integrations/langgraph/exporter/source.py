@@ -137,13 +137,6 @@ class SourceThread:
             for write in stored_writes(unpack_records(rows))
         )
 
-    async def has_ever_had(self, ns: str, checkpoint_id: str) -> bool:
-        """Return whether the thread has this checkpoint, or had it before it was deleted."""
-        if (ns, checkpoint_id) in self.records:
-            return True
-        key = self._graph(ns).checkpoint(checkpoint_id)
-        return (await self._client.get_state(self._agent_id, key)).version > 0
-
     async def checkpoints(self) -> AsyncIterator[SavedCheckpoint]:
         """Yield each graph's checkpoints, newest first, without those that are lost.
 

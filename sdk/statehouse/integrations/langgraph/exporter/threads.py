@@ -1,43 +1,53 @@
 """Copies a thread in one transaction, which commits only if LangGraph's saver reads it back."""
 
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from hashlib import sha256
 from typing import Final
 
 from statehouse.integrations.langgraph.exporter.savers import TargetSaver
-from statehouse.integrations.langgraph.exporter.source import (
-    INCOMPLETE,
-    SavedCheckpoint,
-    SourceThread,
-)
-from statehouse.integrations.langgraph.layout import GraphKeys, Serialized
+from statehouse.integrations.langgraph.exporter.source import SavedCheckpoint, SourceThread
+from statehouse.integrations.langgraph.layout import ERROR, INTERRUPT, Serialized
 
-_REPLACE: Final = "to replace it, delete the thread there and export again"
+_CHANGED: Final = "the database was written during the export; stop its writer, and export again"
 
 
-async def copy_thread(thread: SourceThread, target: TargetSaver) -> bool:
+async def has_other_data(thread: SourceThread, target: TargetSaver) -> bool:
+    """Return whether the database has anything for a thread that its copy would not have.
+
+    Raises:
+        ValueError: The thread does not fit.
+        LostValueError: Its latest state is erased or trimmed.
+    """
+    with target.database.rejections():
+        target.begin(thread)
+        unmatched = set(target.tables.checkpoint_ids(thread.thread_id))
+        async for _, prepared, found in _with_copies(thread, target):
+            if found is not None:
+                if not _is_earlier_form(found, prepared):
+                    return True
+                unmatched.remove((found.ns, found.id))
+    return bool(unmatched)
+
+
+async def copy_thread(thread: SourceThread, target: TargetSaver, replace_copy: bool) -> bool:
     """Copy what the database lacks of a thread, and return whether there was anything.
+
+    With `replace_copy`, the same transaction first deletes all that the database has of it.
 
     Raises:
         ValueError: The thread does not fit, was changed in the database, or reads back differently.
         LostValueError: Its latest state is erased or trimmed.
     """
     with target.database.transaction():
+        if replace_copy:
+            target.delete(thread.thread_id)
         target.begin(thread)
-        stored = set(target.tables.checkpoint_ids(thread.thread_id))
-        is_ahead = await _is_ahead(thread, target, stored)
         has_written, expected = False, []
-        async for checkpoint in thread.checkpoints():
-            is_stored = (checkpoint.ns, checkpoint.id) in stored
-            found = target.read(checkpoint.ns, checkpoint.id) if is_stored else None
-            prepared = target.prepare(
-                thread.encrypted_as(found, checkpoint) if found else checkpoint
-            )
-            if found and checkpoint.metadata.get(INCOMPLETE) and found.writes == prepared.writes:
-                prepared = found  # It was copied before its values were trimmed.
+        async for checkpoint, prepared, found in _with_copies(thread, target):
             if found != prepared:
-                if found and not is_ahead:
-                    raise ValueError(f"the database has other content for it; {_REPLACE}")
+                if found is not None and not _is_earlier_form(found, prepared):
+                    raise ValueError(_CHANGED)
                 target.write(checkpoint, prepared)
                 has_written = True
             expected.append(_digested(prepared))
@@ -45,32 +55,33 @@ async def copy_thread(thread: SourceThread, target: TargetSaver) -> bool:
     return has_written
 
 
-async def _is_ahead(
-    thread: SourceThread, target: TargetSaver, stored: set[tuple[str, str]]
-) -> bool:
-    """Return whether the thread has a latest checkpoint, or a write, that the database lacks.
+async def _with_copies(
+    thread: SourceThread, target: TargetSaver
+) -> AsyncIterator[tuple[SavedCheckpoint, SavedCheckpoint, SavedCheckpoint | None]]:
+    """Yield each checkpoint, the form that the database should have, and what it has."""
+    stored = set(target.tables.checkpoint_ids(thread.thread_id))
+    async for checkpoint in thread.checkpoints():
+        found, comparable = None, checkpoint
+        if (checkpoint.ns, checkpoint.id) in stored:
+            found = target.read(checkpoint.ns, checkpoint.id)
+        if found is not None:
+            comparable = thread.encrypted_as(found, checkpoint)
+        yield checkpoint, target.prepare(comparable), found
 
-    Only then is it known which side has the later form of a checkpoint that both have: resuming a
-    run replaces interrupts and errors.
 
-    Raises:
-        ValueError: The database has something that the thread never had.
+def _is_earlier_form(found: SavedCheckpoint, prepared: SavedCheckpoint) -> bool:
+    """Return whether a copy lacks at most what a task has written since.
+
+    A task that runs again replaces its interrupt or its error, so those may differ.
     """
-    is_ahead = not stored.issuperset(thread.latest.items())
-    for ns, checkpoint_id in dict(sorted(stored)).items():
-        is_known = await thread.has_ever_had(ns, checkpoint_id)
-        if (ns, checkpoint_id) in thread.records:
-            theirs = target.tables.writes(GraphKeys(thread.thread_id, ns), checkpoint_id)
-            their_positions = {(write.task, write.idx) for write in theirs}
-            positions = {(write.task, write.idx) for write in thread.writes(ns, checkpoint_id)}
-            is_known = their_positions <= positions
-            is_ahead |= their_positions < positions
-        if not is_known:
-            raise ValueError(
-                "the database has continued it, or has another thread with its id, and was left"
-                f" unchanged; {_REPLACE}"
-            )
-    return is_ahead
+    if replace(found, writes=[]) != replace(prepared, writes=[]):
+        return False
+    our_channels = {(task, channel) for task, channel, _ in prepared.writes}
+    for task, channel, value in found.writes:
+        was_replaced = channel in (INTERRUPT, ERROR) and (task, channel) in our_channels
+        if not (was_replaced or (task, channel, value) in prepared.writes):
+            return False
+    return True
 
 
 def _verify(thread: SourceThread, target: TargetSaver, expected: list[SavedCheckpoint]) -> None:
@@ -81,7 +92,7 @@ def _verify(thread: SourceThread, target: TargetSaver, expected: list[SavedCheck
     for ns, checkpoint_id in thread.latest.items():
         found = target.read(ns)
         if found is None or found.id != checkpoint_id:
-            raise ValueError(f"the database has a later checkpoint, since deleted; {_REPLACE}")
+            raise ValueError(_CHANGED)
 
 
 def _digested(checkpoint: SavedCheckpoint) -> SavedCheckpoint:

@@ -7,7 +7,7 @@ import json
 from typing import Any, Final
 
 import msgspec
-from langgraph.checkpoint.serde.base import CipherProtocol
+from langgraph.checkpoint.serde.base import CipherProtocol, SerializerProtocol
 
 from statehouse.integrations.langgraph.layout import (
     JAVASCRIPT_KINDS,
@@ -52,8 +52,7 @@ def as_part(value: Serialized, kind: str) -> msgspec.Raw:
     if kind == "msgpack" and value.kind in ("bytes", "bytearray"):
         return msgspec.Raw(msgspec.msgpack.encode(value.data))
     raise ValueError(
-        f"a value of the type {value.kind!r} cannot be a part of one of the type {kind!r};"
-        " PostgreSQL stores each channel by itself, so try exporting there"
+        f"a value of the type {value.kind!r} cannot be a part of one of the type {kind!r}"
     )
 
 
@@ -83,6 +82,11 @@ def _fits_jsonb(value: Any) -> bool:
         # That excludes NaN and infinity, -0.0, and 1e+20, which would come back as an integer.
         return repr(value) != "-0.0" and repr(value).lstrip("-").replace(".", "").isdecimal()
     return not isinstance(value, str) or "\0" not in value
+
+
+def cipher_of(serde: SerializerProtocol | None) -> CipherProtocol | None:
+    """Return the cipher of an `EncryptedSerializer`, or None for any other serializer."""
+    return getattr(serde, "cipher", None)
 
 
 def is_encrypted(value: Serialized) -> bool:

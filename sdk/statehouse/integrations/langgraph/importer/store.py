@@ -1,7 +1,7 @@
 """Copies the items of LangGraph's official stores for SQLite and PostgreSQL."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -9,9 +9,11 @@ from statehouse import AsyncStatehouse, ConflictError
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations._base.migration import Counts
+from statehouse.integrations.langgraph.sql_vectors import Vector, to_embedding
 from statehouse.integrations.langgraph.store_items import StoredItem, server_ttl, stored_form
-from statehouse.integrations.langgraph.store_layout import item_address
+from statehouse.integrations.langgraph.store_layout import VECTOR_FIELDS, item_address
 from statehouse.integrations.langgraph.store_writer import ACTOR
+from statehouse.limits import ATTACHMENT_BYTES_MAX
 
 
 def item_rows(database: Database) -> Iterator[Any]:
@@ -28,10 +30,13 @@ def item_rows(database: Database) -> Iterator[Any]:
     )
 
 
-async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
-    """Copy an item with its timestamps, unless it has expired. Its TTL restarts, as after a read.
+async def copy_item(
+    client: AsyncStatehouse, row: Any, vectors: Sequence[Vector], counts: Counts
+) -> None:
+    """Copy an item with its timestamps and vectors, unless it has expired.
 
-    It replaces the copy of an earlier import, but never what the application wrote in Statehouse.
+    Its TTL restarts, as after a read. It replaces the copy of an earlier import, but never what the
+    application wrote in Statehouse.
 
     Raises:
         ValueError: The row is corrupt, exceeds a limit, or differs from the item in Statehouse.
@@ -51,7 +56,18 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
     namespace = tuple(prefix.split("."))
     agent_id, key = item_address(namespace, name)
     old = StoredItem(agent_id, await client.get_state(agent_id, key))
-    if old.row.exists and is_same(old.value, value):
+    embedding = to_embedding(vectors) if vectors else None
+    with_fields = details | {VECTOR_FIELDS: [vector.field for vector in vectors]}
+    stored = stored_form(namespace, name, value, with_fields if vectors else details, embedding)
+    if len(stored.attachment) > ATTACHMENT_BYTES_MAX:
+        embedding, stored = None, stored_form(namespace, name, value, details)
+        counts.skipped.append(
+            f"store item {name!r} in {prefix!r}: its {len(vectors)} vectors were not copied: they"
+            f" exceed {ATTACHMENT_BYTES_MAX} bytes"
+        )
+    # An import by 0.4.0 copied no vectors.
+    gains_vectors = embedding and old.details.get("imported") and not old.row.embedding
+    if old.row.exists and is_same(old.value, value) and not gains_vectors:
         counts.present += 1
         return
     if old.row.exists and not old.details.get("imported"):
@@ -61,12 +77,11 @@ async def copy_item(client: AsyncStatehouse, row: Any, counts: Counts) -> None:
     try:
         async with client.begin_transaction(actor=ACTOR, reason=IMPORT_REASON) as tx:
             tx.require(agent_id, key, version=old.row.version, unchanged_since=old.row.served_at)
-            stored = stored_form(namespace, name, value, details)
             tx.put(agent_id, key, stored, ttl=ttl)
     except ConflictError:
         raise ValueError("another client wrote it during the import") from None
     copy = StoredItem(agent_id, await client.get_state(agent_id, key, at=tx.commit_ts))
-    if not (is_same(copy.value, value) and details.items() <= copy.details.items()):
+    if not (is_same(copy.value, value) and copy.row.attachment == stored.attachment):
         raise ValueError("its copy differs from the source")
     counts.new += 1
 
