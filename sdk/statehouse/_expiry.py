@@ -4,6 +4,9 @@
 thread's commit conditional on the thread having been neither written nor forked since the noted
 commit, so a plan of any age is safe to carry out.
 
+A filter selects threads as it does for `forget`, by `_forget/threads.py`. Nobody is there to decide
+about a thread that may match or is shared, so such a thread stays.
+
 A fork reads its parent's history. So a fork goes before its parent, and a parent stays if one of
 its forks does. No progress is stored: after an interruption, a new plan has what is left.
 
@@ -11,13 +14,16 @@ See docs/design/data-lifecycle.md#expiry-of-idle-threads.
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
-from statehouse.conversations import Thread, find_threads, read
+from statehouse._forget.model import ProgressCallback
+from statehouse._forget.threads import ThreadSelector
+from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.conversations.overview import UNREADABLE
 from statehouse.errors import (
@@ -30,7 +36,9 @@ from statehouse.errors import (
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
 
-SpareReason = Literal["active", "importing", "claimed", "waiting", "paused", "fork", "denied"]
+SpareReason = Literal[
+    "active", "importing", "claimed", "waiting", "paused", "fork", "denied", "shared", "uncertain"
+]
 """Why a thread that is listed as idle stays. `cli/expire.py` has a sentence for each."""
 
 _PAGE_SIZE: Final = 500
@@ -83,8 +91,8 @@ class ExpiryOutcome:
 async def preview(
     client: Client,
     cutoff: datetime,
-    filters: Mapping[str, Any],
-    progress: Callable[[str], object],
+    thread_filter: ThreadFilter,
+    progress: ProgressCallback,
     *,
     erase: bool = False,
     include_waiting: bool = False,
@@ -96,7 +104,8 @@ async def preview(
     Args:
         client: The client.
         cutoff: A thread is idle if its last activity and its last commit are before this time.
-        filters: The `metadata`, `tags` and `framework` of `find_threads`.
+        thread_filter: Which of the idle threads expire. If it is empty, all do. Otherwise it needs
+            metadata or a tag.
         progress: Receives the current step.
         erase: Whether the plan is to erase the threads.
         include_waiting: Whether threads that wait for a human, or may do so, expire too.
@@ -111,9 +120,9 @@ async def preview(
     )
 
     idle: list[Thread] = []
-    async for thread in _list_threads(client, {**filters, "until": cutoff}):
+    async for thread, doubt in _select_idle(client, thread_filter, cutoff, now=now or cutoff):
         progress(f"Checking thread {len(idle) + len(plan.spared) + 1:,}")
-        reason = await examiner.reason_to_spare(thread)
+        reason = doubt or await examiner.reason_to_spare(thread)
         if reason is None:
             idle.append(thread)
         else:
@@ -128,10 +137,51 @@ async def preview(
     return plan
 
 
-async def _list_threads(client: Client, filters: dict[str, Any]) -> AsyncIterator[Thread]:
-    """Yield the threads that `find_threads` lists, the most recently active first."""
+async def _select_idle(
+    client: Client, thread_filter: ThreadFilter, cutoff: datetime, *, now: datetime
+) -> AsyncIterator[tuple[Thread, SpareReason | None]]:
+    """Yield each idle thread that may match a filter, and why that is not enough, if it is not."""
+    if not thread_filter:
+        async for thread in _list_idle(client, cutoff):
+            yield thread, None
+        return
+
+    selector = ThreadSelector(client, thread_filter)
+    candidates = await selector.find_candidates(now)
+    async for thread in _list_idle(client, cutoff):
+        agent_id = thread.agent_id
+        if agent_id not in candidates:
+            continue
+        selector.clear_histories()
+        item = await selector.examine(agent_id)
+        if item is None:
+            continue
+        if item.state != "selected":
+            yield thread, "uncertain"
+        elif await _is_another_users_too(selector, agent_id):
+            yield thread, "shared"
+        else:
+            yield thread, None
+
+
+async def _is_another_users_too(selector: ThreadSelector, agent_id: str) -> bool:
+    """Return whether a filter picks out one of a thread's several users.
+
+    `user_id=u1` must not expire the thread that u1 shares with u2. But `plan=free` is a rule for
+    everyone, like an expiry without a filter. Forks need no test here: one that is not selected
+    stays, and so keeps its parent.
+    """
+    if not await selector.is_selected_by_user(agent_id):
+        return False
+    return bool(await selector.why_shared(agent_id, forks=()))
+
+
+async def _list_idle(client: Client, cutoff: datetime) -> AsyncIterator[Thread]:
+    """Yield the threads that are listed as idle, the most recently active first."""
     cursor = None
-    while page := await resolved(find_threads(client, **filters, limit=_PAGE_SIZE, cursor=cursor)):
+    while page := await resolved(
+        find_threads(client, until=cutoff, limit=_PAGE_SIZE, cursor=cursor)
+    ):
         for thread in page:
             yield thread
         cursor = page[-1].cursor
@@ -170,8 +220,10 @@ class _Examiner:
             forks = await self._forks_of(thread.agent_id)
         except PermissionDeniedError:
             return "denied"
-        if not self._include_waiting and await self._is_paused(thread):
-            return "paused"
+        if not self._include_waiting:
+            wait = await self._unlisted_wait(thread)
+            if wait is not None:
+                return wait
         if forks is None:
             return "fork"
         self._plan.forks[thread.agent_id] = forks
@@ -250,21 +302,41 @@ class _Examiner:
     async def _exists(self, agent_id: str) -> bool:
         return await resolved(self._client.list_agents(prefix=agent_id, limit=1)) == [agent_id]
 
-    async def _is_paused(self, thread: Thread) -> bool:
-        """Return whether a LangGraph thread has stopped with a step still to run.
-
-        A thread at a breakpoint, such as `interrupt_before=["refund"]`, waits for a human but has
-        no status. It cannot be told from a run that was killed, so both are spared.
-        """
-        if thread.framework != "langgraph" or thread.status:
-            return False
+    async def _unlisted_wait(self, thread: Thread) -> Literal["waiting", "paused"] | None:
+        """Return how a thread may wait for a human although its status is not `waiting`."""
+        is_langgraph = thread.framework == "langgraph"
+        if not is_langgraph and thread.status != "failed":
+            return None
+        # LangGraph's last step has all pending tasks. Elsewhere a question may be further back.
+        limit = 1 if is_langgraph else None
         try:
             conversation = await resolved(
-                read(self._client, thread.agent_id, limit=1, with_abandoned=False)
+                read(self._client, thread.agent_id, limit=limit, with_abandoned=False)
             )
         except UNREADABLE:
-            return False
-        return any(step.status == "pending" for step in conversation.steps)
+            return None
+
+        # A thread has one status, and `failed` takes precedence. If one task asks for approval
+        # while a parallel one raises an error, the approval is still pending.
+        if _has_pending_interrupt(conversation):
+            return "waiting"
+        # A thread at a breakpoint, such as `interrupt_before=["refund"]`, has no status. It cannot
+        # be told from a run that was killed, so both are spared.
+        has_step_to_run = any(step.status == "pending" for step in conversation.steps)
+        if has_step_to_run and thread.status is None:
+            return "paused"
+        return None
+
+
+def _has_pending_interrupt(conversation: Conversation) -> bool:
+    """Return whether a question is unanswered, even in a subgraph that reported only its error."""
+    if conversation.interrupts:
+        return True
+    for step in conversation.steps:
+        is_unfinished = step.status != "completed"
+        if is_unfinished and any(_has_pending_interrupt(inner) for inner in step.subgraphs):
+            return True
+    return False
 
 
 def _is_import(commit: ReplayEvent) -> bool:
@@ -308,7 +380,7 @@ def _order_forks_first(
 async def expire(
     client: Client,
     plan: ExpiryPlan,
-    progress: Callable[[str], object],
+    progress: ProgressCallback,
     *,
     wait_s: float,
     actor: str,
@@ -395,9 +467,7 @@ class _Executor:
         tx.remove_agent(agent_id)
         await resolved(tx.commit())
 
-    async def wait_for_disks(
-        self, wait_s: float, progress: Callable[[str], object]
-    ) -> tuple[str, ...]:
+    async def wait_for_disks(self, wait_s: float, progress: ProgressCallback) -> tuple[str, ...]:
         """Wait until all members have purged the erased values, and return those that have not.
 
         A member that has purged one erasure has purged all earlier ones, so this repeats the last

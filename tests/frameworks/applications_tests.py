@@ -319,7 +319,7 @@ def test_forget_erases_one_customer_or_says_what_it_could_not_find(own_applicati
             assert set(map(repr, values)) == {"None"}
     if theirs:
         assert not found & set(ids_of(theirs))
-        assert code == bool(found or report["proposed"] or report["check"]["encrypted"])
+        assert code == bool(found or report["proposed"] or report["gaps"])
     else:
         assert (code, first.agent_id in found) == (1, True)
     for thread in others:

@@ -9,6 +9,8 @@ from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
+from google.adk.events import Event
+from google.genai.types import Content, FunctionCall, Part
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
@@ -16,12 +18,17 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import add_messages
+from langgraph.types import interrupt
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
+from statehouse._forget import procedure
+from statehouse._forget.model import Request
 from statehouse.conversations import find_threads, read
+from statehouse.conversations.filters import ThreadFilter
 from statehouse.integrations._base.database import open_sqlite
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.chat import AsyncChat
+from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, current
 from statehouse.integrations.langgraph.importer.tables import SaverTables
 from statehouse.integrations.langgraph.importer.threads import copy_thread
@@ -258,11 +265,11 @@ async def test_imported_thread_is_idle_since_its_last_checkpoint(url, tmp_path):
         await client.put("annotated", "note", "written before the import")
         await import_threads(client, file)
         await ask(bot(Plain, StatehouseSaver(client)), config_of("continued"), "second")
-        plan = await _expiry.preview(client, cutoff, {}, print, now=cutoff)
+        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print, now=cutoff)
         spared = {thread.thread_id: reason for thread, reason in plan.spared}
         assert (plan.threads, spared) == ([], {"idle": "importing", "annotated": "active"})
         later = datetime.now(UTC) + timedelta(minutes=1)
-        plan = await _expiry.preview(client, cutoff, {}, print, now=later)
+        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print, now=later)
         assert await expire(client, plan) == {"idle"}
 
 
@@ -290,7 +297,7 @@ async def test_threads_of_several_frameworks_expire(url, erase):
         await AsyncChat("chat", client).append({"role": "user", "content": "text-chat"})
         cutoff = datetime.now(UTC)
         await say(store, "active-fork", "text-active-fork")
-        plan = await _expiry.preview(client, cutoff, {}, print, erase=erase)
+        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print, erase=erase)
         await say(store, "late", "text-late-again")
         staying = {name: await store.load(name) for name in ("active-fork", "late")}
         gone = {"idle", "source", "root", "idle-fork", "graph", "chat"}
@@ -317,8 +324,95 @@ async def test_a_thread_at_a_breakpoint_is_spared(url):
         await app.ainvoke(None, config_of("resumed"))
         await saver.aprune(["pruned"])
         cutoff = datetime.now(UTC)
-        plan = await _expiry.preview(client, cutoff, {}, print)
+        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print)
         assert await expire(client, plan) == {"done", "pruned", "resumed"}
         assert (await app.aget_state(config_of("paused"))).next == ("model",)
-        plan = await _expiry.preview(client, cutoff, {}, print, include_waiting=True)
+        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print, include_waiting=True)
         assert await expire(client, plan) == {"paused"}
+
+
+async def test_a_filter_selects_the_same_threads_as_for_forget(url):
+    runs = {
+        "free": [{"user_id": "u1", "plan": "free"}],
+        "upgraded": [{"user_id": "u2", "plan": "free"}, {"plan": "pro"}, {}],
+        "other-name": [{"langfuse_user_id": "u1", "plan": "pro"}],
+        "shared": [{"user_id": "u1", "plan": "free"}, {"user_id": "u3"}],
+        "unreadable": [{"user_id": "u4", "plan": "free"}, {"plan": "pro"}],
+    }
+    async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
+        app = bot(Plain, StatehouseSaver(client))
+        for thread, all_metadata in runs.items():
+            for metadata in all_metadata:
+                await ask(app, config_of(thread, **metadata), "Hi")
+        await client.erase("unreadable", prefix="langgraph/", timeout=0)
+        now = datetime.now(UTC)
+        for condition, expiring, spared in [
+            ("plan=free", {"free", "shared"}, {"unreadable": "uncertain"}),
+            ("plan=pro", {"upgraded", "other-name"}, {"unreadable": "uncertain"}),
+            ("user_id=u1", {"free", "other-name"}, {"shared": "shared"}),
+        ]:
+            thread_filter = ThreadFilter(where=(condition,))
+            plan = await _expiry.preview(client, now, thread_filter, print, erase=True)
+            assert {thread.agent_id for thread in plan.threads} == expiring
+            assert {thread.agent_id: why for thread, why in plan.spared} == spared
+            report = await procedure.preview(client, Request(thread_filter), now, print)
+            assert {item.name for item in report.items} == {*expiring, *spared}
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_an_approval_beside_a_failed_task_is_spared(url, is_nested):
+    def approve(state):
+        if state["messages"][-1].text == "refund":
+            interrupt("Refund?")
+
+    async def fail(_):
+        # An error cancels the other tasks, so it must come after the question.
+        await asked.wait()
+        raise RuntimeError("outage")
+
+    def has_interrupt(state):
+        inner = [task.state for task in state.tasks if task.state]
+        return bool(state.interrupts) or any(map(has_interrupt, inner))
+
+    class Saver(StatehouseSaver):
+        async def aput_writes(self, config, writes, task_id, task_path=""):
+            await super().aput_writes(config, writes, task_id, task_path)
+            if "approve" in task_path:
+                asked.set()
+
+    builder = StateGraph(Plain).add_node(approve).add_node(fail)
+    builder.add_edge(START, "approve").add_edge(START, "fail")
+    if is_nested:
+        builder = StateGraph(Plain).add_node("inner", builder.compile()).add_edge(START, "inner")
+    async with AsyncStatehouse(url, namespace=uuid4().hex) as client, asyncio.timeout(60):
+        app = builder.compile(checkpointer=Saver(client))
+        for thread in ("refund", "hello"):
+            asked = asyncio.Event()
+            with pytest.raises(RuntimeError, match="outage"):
+                await ask(app, config_of(thread), thread)
+            state = await app.aget_state(config_of(thread), subgraphs=True)
+            assert has_interrupt(state) == (thread == "refund")
+        assert {thread.status for thread in await find_threads(client)} == {"failed"}
+
+        cutoff = datetime.now(UTC)
+        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print)
+        assert [(thread.agent_id, why) for thread, why in plan.spared] == [("refund", "waiting")]
+        assert await expire(client, plan) == {"hello"}
+        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print, include_waiting=True)
+        assert await expire(client, plan) == {"refund"}
+
+
+async def test_an_adk_session_that_failed_with_a_pending_call_is_spared(url):
+    call = Part(function_call=FunctionCall(id="c1", name="ask_manager"))
+    question = {"content": Content(role="model", parts=[call]), "long_running_tool_ids": {"c1"}}
+    async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
+        service = StatehouseSessionService(client)
+        for name, first in (("waits", question), ("failed", {})):
+            session = await service.create_session(app_name="app", user_id="u1", session_id=name)
+            for fields in (first, {"error_code": "500"}):
+                await service.append_event(
+                    session, Event(author="bot", invocation_id="i", **fields)
+                )
+        plan = await _expiry.preview(client, datetime.now(UTC), ThreadFilter(), print)
+    assert [thread.thread_id.endswith("failed") for thread in plan.threads] == [True]
+    assert [(thread.status, why) for thread, why in plan.spared] == [("failed", "waiting")]

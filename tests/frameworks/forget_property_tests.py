@@ -298,5 +298,13 @@ def test_a_customers_text_remains_only_where_the_report_says(node_for, seed, cap
         for thread in {agent for agent, _ in left if user in history.users.get(agent, ())}:
             assert thread in spared
             assert len(set().union(*map(history.users.get, history.family(thread)))) > 1
+        # A thread that has the text and never named a user is listed, or else counted.
+        plan = forget(*decisions, "--dry-run")[1]
+        mentioned = {name for gap in plan["gaps"] for name in gap["names"]}
+        mentioned |= {item["name"] for item in plan["proposed"] + plan["kept"]}
+        assert {agent for agent, _ in left if agent.startswith("anonymous")} <= mentioned
+
         if not (left or report["shared"] or report["proposed"]) and report["erased"]:
-            assert (code, forget(*decisions, f"--check={marker}")[0]) == (0, 0)
+            assert code == bool(report["gaps"])
+            decisions += [f"--accept={gap['kind']}={gap['count']}" for gap in report["gaps"]]
+            assert forget(*decisions, f"--check={marker}")[0] == 0

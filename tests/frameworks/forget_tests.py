@@ -5,11 +5,13 @@ import io
 import itertools
 import json
 import os
+import shlex
 import time
 from binascii import hexlify
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 from secrets import token_hex
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -23,7 +25,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from statehouse._calls import erasure
-from statehouse._forget.model import LOST_WRITERS, Request
+from statehouse._forget.model import Request
 from statehouse._forget.procedure import forget, preview
 from statehouse.cli.main import run
 from statehouse.conversations import find_threads
@@ -129,6 +131,15 @@ def history_of(client):
     return str([event.to_dict() for event in client.replay()])
 
 
+def gaps_in(report):
+    return {gap["kind"]: gap["names"] for gap in report["gaps"]}
+
+
+def acceptances_in(client):
+    reasons = [event.metadata.reason for event in client.replay()]
+    return [reason for reason in reasons if "accepted" in reason]
+
+
 def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
     secret, other = token_hex(24), token_hex(24)
 
@@ -175,6 +186,8 @@ def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
         ("user_id=u1", "--check", ""),
         ("user_id=u1", "--check", "47-11"),
         ("user_id=u1", "--erase", "t", "--keep", "t"),
+        ("user_id=u1", "--accept", "no-user"),
+        ("user_id=u1", "--accept", "everything=1"),
     ],
 )
 def test_an_unsafe_request_is_rejected(ctl, arguments):
@@ -272,7 +285,8 @@ def test_the_threads_that_wrote_the_memories_are_proposed_until_they_are_decided
     for _ in range(2):
         assert names(ctl(*BOTH, *JSON, code=1), "proposed") == ["unnamed"]
     assert names(ctl(*BOTH, *JSON, "--erase=unnamed", code=1), "proposed") == ["tips/tip"]
-    assert ctl(*BOTH, *JSON, "--erase=unnamed", "--erase=tips/tip")["is_complete"]
+    report = ctl(*BOTH, *JSON, "--erase=unnamed", "--erase=tips/tip")
+    assert (report["problems"], report["is_complete"]) == ([], False)  # Nothing was checked.
     assert "hello" not in history_of(client)
 
 
@@ -490,18 +504,140 @@ def test_the_check_lists_where_a_text_remains_and_stores_it_nowhere(ctl, client)
 
 
 @pytest.mark.parametrize("encode", [bytes, hexlify])
-def test_a_check_that_meets_encrypted_threads_does_not_succeed(ctl, client, encode):
+def test_a_check_that_meets_encrypted_threads_names_them_until_they_are_accepted(
+    ctl, client, encode
+):
     class Cipher:
         def encrypt(self, plaintext):
             return "aes", encode(os.urandom(32 + len(plaintext)))
 
     graph = StateGraph(MessagesState).add_node("bot", ignore).add_edge(START, "bot")
     saver = StatehouseSaver(client, serde=EncryptedSerializer(Cipher()))
-    config = {"configurable": {"thread_id": "other"}}
+    config = {"configurable": {"thread_id": "other"}, "metadata": {"user_id": "u2"}}
     graph.compile(saver).invoke({"messages": [EMAIL]}, config, durability="exit")
     chat(client, "t", "u1", EMAIL)
     report = ctl(*BOTH, f"--check={EMAIL}", *JSON, code=1)
-    assert report["problems"] == ["encrypted values could not be checked"]
+    assert (gaps_in(report), len(report["problems"])) == ({"unsearched": ["other"]}, 1)
+    assert "\n  other\n" in ctl(*BOTH, f"--check={EMAIL}", *CONFIRMED, code=1)
+    assert ctl(*BOTH, f"--check={EMAIL}", "--accept=unsearched=1", *JSON)["is_complete"]
+    assert acceptances_in(client) == ["request 4711 (accepted without examination: unsearched=1)"]
+
+
+def test_threads_without_a_user_fail_the_request_until_as_many_are_accepted(
+    ctl, client, url, capsys
+):
+    talk(client, "t", {}, {"user_id": "u1"})
+    talk(client, "other", {"langfuse_user_id": "u2"})
+    for thread in ("anonymous", "deleted"):
+        talk(client, thread, {})
+    StatehouseSaver(client).delete_thread("deleted")
+    client.set_attributes("no-thread", {"kind": "account"})
+    command = ("user_id=u1", f"--check={EMAIL}")
+
+    output = ctl(*command, *CONFIRMED, code=1)
+    assert "2 thread(s) have no user" in output
+    assert "--assign-users FIELD" in output
+    assert "--accept no-user=2" in output
+    assert threads_in(client) == ["anonymous", "other"]
+
+    talk(client, "late", {"user_id": ""})
+    report = ctl(*command, "--accept=no-user=2", "--accept=unsearched=9", *JSON, code=1)
+    assert gaps_in(report) == {"no-user": ["anonymous", "deleted", "late"]}
+    assert "only 2 were accepted" in report["problems"][0]
+    ctl(*command, "--accept=no-user=3", "--dry-run")
+    assert acceptances_in(client) == []
+
+    assert "not examined, and accepted: 3" in ctl(*command, "--accept=no-user=5", *CONFIRMED)
+    record = "request 4711 (accepted without examination: no-user=3)"
+    assert acceptances_in(client) == [record]
+    assert run(["--url", url, "erasures"]) == 0
+    assert record in capsys.readouterr().out
+    assert threads_in(client) == ["anonymous", "late", "other"]
+
+
+def test_a_thread_with_another_value_of_the_filters_name_is_attributed(client):
+    for thread, metadata in (("t", {"account": 7}), ("other", {"account": 8}), ("unknown", {})):
+        talk(client, thread, metadata)
+    assert [gap.names for gap in plan_of(client, "account=7").gaps] == [("unknown",)]
+
+
+def test_an_acceptance_is_not_recorded_if_nothing_was_erased(ctl, client):
+    talk(client, "anonymous", {})
+    assert "was not recorded" in ctl("user_id=typo", "--accept=no-user=1", *CONFIRMED, code=1)
+    assert acceptances_in(client) == []
+
+
+def test_a_terminal_asks_about_what_the_check_found_and_about_each_gap(ctl, client, monkeypatch):
+    talk(client, "t", {"user_id": "u1"})
+    talk(client, "anonymous", {})
+    Chat("imported", client).append({"role": "user", "content": EMAIL})
+    terminal = io.StringIO("y\ny\ny\n")
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr("sys.stdin", terminal)
+    ctl("user_id=u1", f"--check={EMAIL}", "--reason=request")
+    assert threads_in(client) == ["anonymous"]
+    assert acceptances_in(client) == ["request (accepted without examination: no-user=1)"]
+
+
+@pytest.mark.parametrize("agents_replayed_max", [0, 32])
+def test_memories_whose_thread_was_erased_are_counted(
+    ctl, client, monkeypatch, agents_replayed_max
+):
+    monkeypatch.setattr("statehouse._forget.memories._AGENTS_REPLAYED_MAX", agents_replayed_max)
+    for thread, user in (("expired", "u1"), ("t", "u1"), ("other" * 100, "u2")):
+        talk(client, thread, {"user_id": user})
+        chat(client, thread, user, elsewhere=thread[:7], is_named=False)
+    chat(client, "named", "u3", elsewhere="named")
+    StatehouseStore(client).put(("tips",), "by a script", {})
+    for thread in ("expired", "named"):
+        client.erase(thread, everything=True, remove=True, timeout=0)  # As `expire --erase` does.
+
+    command = (*BOTH, "--erase=tips/t", f"--check={EMAIL}", *JSON)
+    for _ in range(2):
+        assert gaps_in(ctl(*command, code=1)) == {"lost-link": ["tips/expired"]}
+    assert ctl(*command, "--accept=lost-link=1")["is_complete"]
+    assert gaps_in(ctl(*command, "--memories=tips/expired")) == {}
+
+
+def test_what_the_check_finds_is_proposed_and_erased_by_the_same_command(ctl, client):
+    talk(client, "t", {"user_id": "u1"})
+    chat(client, "imported", "x", EMAIL, elsewhere="tip", is_named=False)
+    client.fork("imported", "what-if")
+    Chat("colleague", client, metadata={"user_id": "u2"}).append({"role": "user", "content": EMAIL})
+    StatehouseStore(client).put(("tips",), "other", {"text": "stays"})
+    client.put("crm", "ada", EMAIL)
+    client.put("crm", "bob", "stays")
+    client.set_attributes("account", {"email": EMAIL})
+    command = ("user_id=u1", f"--check={EMAIL}", *JSON)
+
+    found = ["account", "chat/colleague", "crm/ada", "imported", "memories/x/note", "tips/tip"]
+    assert names(ctl(*command, "--dry-run"), "proposed") == found
+    report = ctl(*command, code=1)
+    assert (names(report, "erased"), names(report, "proposed")) == (["t"], found)
+    assert "text 1 is in a value, and it has user_id=u2" in [x["why"] for x in report["proposed"]]
+
+    decisions = [f"--erase={name}" for name in found if name != "chat/colleague"]
+    report = ctl(*command, *decisions, "--keep=chat/colleague", code=1)
+    assert (report["problems"], threads_in(client)) == (
+        ["a checked text remains"],
+        ["chat/colleague"],
+    )
+    for _ in range(2):
+        assert ctl(*command, *decisions, "--erase=chat/colleague")["is_complete"]
+    assert (history_of(client).count(EMAIL), history_of(client).count("stays")) == (0, 2)
+
+
+def test_the_transcript_of_the_erasure_page(ctl, client):
+    chat(client, "ticket-1", "u217", EMAIL)
+    Chat("old-7", client).append({"role": "user", "content": EMAIL})
+    for number in (8, 9):
+        Chat(f"old-{number}", client).append({"role": "user", "content": "Hi"})
+    page = (Path(__file__).parents[2] / "docs/sdk/erasure.md").read_text("utf-8")
+    transcript = page.split("```console\n")[1].split("```")[0].replace("\\\n", "")
+    _, *steps = transcript.split("$ statehousectl forget ")
+    for step, code in zip(steps, (1, 0), strict=True):
+        command, _, expected = step.partition("\n")
+        assert ctl(*shlex.split(command), code=code).strip() == expected.strip()
 
 
 def test_other_customers_data_costs_no_calls(client, monkeypatch):
@@ -527,6 +663,7 @@ def test_other_customers_data_costs_no_calls(client, monkeypatch):
         compiled = graph.compile(StatehouseSaver(client), store=StatehouseStore(client))
         compiled.invoke({"messages": [other]}, config)
         StatehouseSaver(client).delete_thread(other)
+        talk(client, f"anonymous-{other}", {})
     assert calls_to_forget("2") == alone
 
 
@@ -574,7 +711,7 @@ def test_shared_threads_and_other_users_forks_are_kept_unless_included(ctl, clie
     report = ctl(*options, code=1)
     assert (names(report, "erased"), report["is_complete"]) == (["memories/u1", "own"], False)
     assert names(report, "shared") == threads_in(client) == ["group", "template", "theirs"]
-    assert ctl(*options, "--keep=group", "--keep=template", "--keep=theirs")["is_complete"]
+    assert ctl(*options, "--keep=group", "--keep=template", "--keep=theirs")["problems"] == []
     assert "cannot be kept" in ctl(*BOTH, *CONFIRMED, "--include-shared", "--keep=theirs", code=1)
     assert len(threads_in(client)) == 3
 
@@ -730,9 +867,12 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
         assert names(report, "erased") == ["memories/u1", "t"]
         assert not await client.attribute_history(agent_id="expired")
         assert names(report, "proposed") == ["tips/old", "tips/tip"]
-        assert report.unknown == (LOST_WRITERS,)
+        assert [(gap.kind, gap.names) for gap in report.gaps] == [("lost-link", ("tips/unnamed",))]
+        with monkeypatch.context() as patch:
+            patch.setattr("statehouse._forget.memories._AGENTS_REPLAYED_MAX", 0)
+            assert (await preview(client, U1, NOW, ignore)).gaps == report.gaps
         await client.erase("store/tips", key=":unnamed", timeout=0)
-        assert (await preview(client, U1, NOW, ignore)).unknown == ()
+        assert (await preview(client, U1, NOW, ignore)).gaps == ()
 
 
 def test_the_console_previews_erases_and_reports(url, client):
@@ -773,6 +913,32 @@ def test_the_console_previews_erases_and_reports(url, client):
         assert link_in(result, "example.com") is None
     assert threads_in(client) == ["theirs"]
     assert len(client.list_keys("store/memories")) == 1
+
+
+def test_the_console_accepts_a_gap_and_erases_what_the_check_found(url, client):
+    talk(client, "t", {"user_id": "u1"})
+    talk(client, "<b>anonymous", {})
+    Chat("imported", client).append({"role": "user", "content": EMAIL})
+    form = f"/forget?ns={client.namespace}&where=user_id=u1"
+    with running_console(url) as address:
+        browser = Browser(address)
+        page = get(browser, form)
+        assert "2 thread(s) have no user" in text_of(page)
+        assert "<b>anonymous" not in page
+        result = text_of(submit(browser, form, **fields_in(page), understood="on").text)
+        assert "Not complete 2 thread(s) have no user" in result
+
+        accepted = {"accept-no-user": "on", "count-no-user": "2", "understood": "on"}
+        result = text_of(submit(browser, form, **fields_in(page), **accepted).text)
+        assert "Erased, but not checked" in result
+
+        page = submit(browser, form, checks=EMAIL, preview="1").text
+        assert json.loads(fields_in(page)["choices"]) == ["chat/imported"]
+        fields = fields_in(page) | accepted | {"checks": EMAIL, "decision-0": "erase"}
+        result = text_of(submit(browser, form, **fields).text)
+        assert "Complete All that" in result
+        assert "Accepted without examination: 1 thread(s) have no user" in result
+    assert (threads_in(client), len(acceptances_in(client))) == (["<b>anonymous"], 2)
 
 
 def test_a_read_only_console_neither_offers_nor_makes_changes(url, client):

@@ -126,7 +126,23 @@ def test_user_is_found_through_deletion_reuse_and_forks_until_the_erasure(client
     assert ever(client, "bo") == ["chat/other"]
 
 
+def test_agents_that_ever_had_an_attribute_can_be_left_out(client):
+    for agent_id, user in (("now", "ada"), ("earlier", "bo"), ("empty", "")):
+        client.set_attributes(agent_id, {"user_id": user})
+    for agent_id in ("earlier", "never", "removed"):
+        client.set_attributes(agent_id, {"plan": "free"})
+    client.remove_agent("removed")
+    client.fork("earlier", "heir")
+    found = client.attribute_history(without=["customer", "user_id"])
+    assert [agent.agent_id for agent in found] == ["empty", "never", "removed"]
+
+
 def test_invalid_search_is_rejected(client):
-    for arguments in ({"agent_id": ""}, {"names": [""]}, {"where": {"user_id": 7}}):
+    for arguments in (
+        {"agent_id": ""},
+        {"names": [""]},
+        {"without": [""]},
+        {"where": {"user_id": 7}},
+    ):
         with pytest.raises(InvalidRequestError):
             client.attribute_history(**arguments)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.conversations.filters import ThreadFilter
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph.layout import NEWEST
 from statehouse_server.core.keys import Table
@@ -91,7 +92,9 @@ def _expire(url: str, count: int) -> str:
     """Delete all threads, and return the last one."""
     with Statehouse(url) as client:
         # No thread waits, and finding that out would decode each one.
-        plan = _expiry.preview(client, datetime.now(UTC), {}, lambda _: None, include_waiting=True)
+        plan = _expiry.preview(
+            client, datetime.now(UTC), ThreadFilter(), lambda _: None, include_waiting=True
+        )
         outcome = _expiry.expire(client, plan, lambda _: None, wait_s=0, actor="", reason="idle")
     if len(outcome.threads) != count:
         raise RuntimeError(f"{len(outcome.threads)} of {count} threads expired")

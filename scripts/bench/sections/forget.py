@@ -1,4 +1,4 @@
-"""The calls that `statehousectl forget` costs, before and after other threads are deleted."""
+"""The calls that `statehousectl forget` costs, beside deleted threads and anonymous ones."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ async def _remember(state: MessagesState, store: BaseStore) -> None:
     await store.aput((state["messages"][0].text, "memories"), "phone", {"text": "555-0199"})
 
 
-async def _serve(url: str, users: list[str], *, delete: bool) -> None:
+async def _serve(url: str, users: list[str], *, delete: bool, name_user: bool = True) -> None:
     async with AsyncStatehouse(url, timeout=60) as client:
         saver = StatehouseSaver(client)
         builder = StateGraph(MessagesState).add_node("bot", _remember).add_edge(START, "bot")
         graph = builder.compile(checkpointer=saver, store=StatehouseStore(client))
 
         async def turn(user: str) -> None:
-            config = {"configurable": {"thread_id": f"of-{user}"}, "metadata": {"user_id": user}}
+            metadata = {"user_id": user} if name_user else {}
+            config = {"configurable": {"thread_id": f"of-{user}"}, "metadata": metadata}
             await graph.ainvoke({"messages": [user]}, config)
             if delete:
                 await saver.adelete_thread(f"of-{user}")
@@ -41,11 +42,12 @@ async def _serve(url: str, users: list[str], *, delete: bool) -> None:
             await asyncio.gather(*map(turn, users[first : first + CONCURRENT_RUNS]))
 
 
-def _calls_to_forget(node: SingleNode, user: str) -> float:
+def _calls_to_forget(node: SingleNode, user: str, *, anonymous: int = 0) -> float:
     asyncio.run(_serve(node.url, [user], delete=False))
     before = node.calls()
     command = [sys.executable, "-m", "statehouse.cli", "--url", node.url, "forget"]
     options = [f"user_id={user}", f"--erase={user}", f"--check={user}@example.com"]
+    options.append(f"--accept=no-user={anonymous}")
     subprocess.run([*command, *options, "--yes", "--reason=test"], check=True, capture_output=True)
     return node.calls() - before
 
@@ -59,3 +61,7 @@ def measure(run: Run) -> Iterator[Row]:
     yield Row.single("Forget: calls for one thread and one memory", "calls", alone)
     name = "Forget: extra calls for each 1,000 unrelated deleted threads"
     yield Row.single(name, "calls", extra, Target(20))
+    visitors = [f"visitor-{number}" for number in range(count)]
+    asyncio.run(_serve(node.url, visitors, delete=False, name_user=False))
+    extra = (_calls_to_forget(node, "cyd", anonymous=count) - alone) * 1000 / count
+    yield Row.single("Forget: extra calls for each 1,000 threads without a user", "calls", extra)

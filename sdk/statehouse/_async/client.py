@@ -962,6 +962,7 @@ class AsyncStatehouse:
         where: Attributes | None = None,
         *,
         names: Iterable[str] = (),
+        without: Iterable[str] = (),
         agent_id: str | None = None,
         **options: Unpack[ReadOptions],
     ) -> list[AttributeHistory]:
@@ -974,6 +975,8 @@ class AsyncStatehouse:
         Args:
             where: An agent must have had at least one of these values. Defaults to any attribute.
             names: Further attributes whose past values to return, besides those in `where`.
+            without: An agent must never have had a non-empty value of any of these attributes. A
+                node of release 0.4.0 ignores this.
             agent_id: Examine only this agent.
             **options: `stale`; see `ReadOptions`.
 
@@ -996,6 +999,7 @@ class AsyncStatehouse:
             options,
             where=wire_attributes.pairs(where, "where"),
             names=wire_attributes.names(names, "names"),
+            without=wire_attributes.names(without, "without"),
             **({} if agent_id is None else {"agent_id": agent_id}),
         )
         return await self._session.run(reads.items, request, "agents")

@@ -31,6 +31,7 @@ from statehouse.models.text_matches import TextMatch
 
 _THREAD_FIELD: Final = "thread_id"
 """The field of a commit's `extra` in which the store names the thread that wrote."""
+_AGENTS_REPLAYED_MAX: Final = 32
 
 
 # -- By name ---------------------------------------------------------------------------------------
@@ -169,41 +170,35 @@ async def _may_name_user(client: Client, match: TextMatch, stored_ids: set[str])
     return not stored_ids.isdisjoint(users)
 
 
-async def may_have_lost_writers(client: Client) -> bool:
-    """Return whether retention may have removed the only link between a memory and its user.
+@dataclass(frozen=True, slots=True)
+class MemoryVersion:
+    """One readable version of an item of the store."""
 
-    If a run names no user, only its thread says whose the memories are that it writes. Once
-    retention has trimmed that thread, nothing does.
-    """
-    if not await _is_history_trimmed(client):
-        return False
+    address: Address
+    commit_ts: int
+
+
+async def versions_without_user(client: Client) -> list[MemoryVersion]:
+    """Return the versions that a thread wrote in a run that named no user."""
     names_thread = f"{_THREAD_FIELD}="
     has_details = store_layout.DETAILS
     names_user = f'"{store_layout.USERS}":['
-    hits = _search(
-        client,
-        [names_thread, has_details, names_user],
-        agents=store_layout.AGENTS,
-        places=("attachment", "commit"),
-    )
-    commits_without_user = set()
-    # The node reports all attachments before the first commit.
-    async for hit in hits:
-        if hit.match.place == "attachment":
-            if hit.texts == {has_details}:
-                commits_without_user.add(hit.match.commit_ts)
-        elif names_thread in hit.texts and hit.match.commit_ts in commits_without_user:
-            return True
-    return False
 
+    versions = []
+    texts = [has_details, names_user]
+    async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("attachment",)):
+        if names_user not in hit.texts and not hit.match.is_inherited:
+            address = Address(hit.match.agent_id, key=hit.match.key)
+            versions.append(MemoryVersion(address, hit.match.commit_ts))
+    if not versions:
+        return []
 
-async def _is_history_trimmed(client: Client) -> bool:
-    try:
-        async for _ in each(client.replay(start_ts=1, limit=1, preview_bytes=0)):
-            pass
-    except TrimmedError:
-        return True
-    return False
+    # What an import or a script wrote never had a thread.
+    commits_of_threads = set()
+    texts = [names_thread]
+    async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("commit",)):
+        commits_of_threads.add(hit.match.commit_ts)
+    return [version for version in versions if version.commit_ts in commits_of_threads]
 
 
 # -- By the thread that wrote them -----------------------------------------------------------------
@@ -234,6 +229,31 @@ async def threads_that_wrote(
             agent_ids += await resolved(client.list_agents(prefix=name, removed=False))
             agent_ids += await resolved(client.list_agents(prefix=name, removed=True))
     return agent_ids
+
+
+async def writers_of_versions(
+    client: Client, versions: Collection[MemoryVersion]
+) -> dict[int, list[str]]:
+    """Return the names of the threads that wrote some versions, by commit_ts."""
+    commits = {version.commit_ts for version in versions}
+    agent_ids = {version.address.agent_id for version in versions}
+
+    # With namespaces such as ("memories", user), one agent has all the commits. With
+    # (user, "memories") there is an agent for each customer, and one pass over the whole namespace
+    # replaces thousands of calls.
+    streams: list[AsyncIterator[ReplayEvent]] = []
+    if len(agent_ids) > _AGENTS_REPLAYED_MAX:
+        streams.append(each(client.replay(preview_bytes=0)))
+    else:
+        for agent_id in sorted(agent_ids):
+            streams.append(replay_generations(client, agent_id, preview_bytes=0))
+
+    writers = {}
+    for stream in streams:
+        async for event in stream:
+            if event.commit_ts in commits:
+                writers[event.commit_ts] = _writer_names(event)
+    return writers
 
 
 async def written_to_store_by(

@@ -1,7 +1,8 @@
 """What to forget, and the report of what is erased and what remains."""
 
 import json
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final, Literal, get_args
@@ -19,6 +20,7 @@ ProgressCallback = Callable[[str], object]
 
 ItemKind = Literal["thread", "memory", "agent", "copy"]
 ItemState = Literal["selected", "erased", "proposed", "shared", "kept", "failed"]
+GapKind = Literal["no-user", "lost-link", "unsearched"]
 
 LIMITS: Final = (
     "This covers one namespace. Names, reasons, backups, and text that your application copied"
@@ -26,15 +28,11 @@ LIMITS: Final = (
 )
 UNREADABLE: Final = "you may not read every agent in this namespace, so data may have been missed"
 
-LOST_WRITERS: Final = (
-    "retention may have removed threads of this customer whose memories name no user; search for"
-    " those by checking a text"
-)
-
 SEARCHED_CHARS_MAX: Final = 250
 """How much of a long id is searched for. That finds candidates, which are then compared exactly."""
 
 _CHECK_CHARS_MAX: Final = 256
+_GAP_NAMES_SHOWN: Final = 5
 
 
 def user_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
@@ -59,6 +57,7 @@ class Request:
         erase: The names or groups of the proposals that are accepted.
         keep: The names or groups of the proposals and shared threads that are declined.
         checks: Texts that must no longer occur. They are sent only to the node's search.
+        accept: For each kind of `Gap`, how many unexamined places the operator accepts at most.
 
     Raises:
         InvalidRequestError: It selects nothing, or does not identify a customer.
@@ -70,6 +69,7 @@ class Request:
     erase: frozenset[str] = frozenset()
     keep: frozenset[str] = frozenset()
     checks: tuple[str, ...] = field(default=(), repr=False)
+    accept: Mapping[str, int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         # A filter of only a framework, a status or a time would select every customer's threads.
@@ -95,6 +95,14 @@ class Request:
                     f"a text to check needs a letter or digit, and at most {_CHECK_CHARS_MAX}"
                     " characters; nothing was erased"
                 )
+        if not set(self.accept).issubset(get_args(GapKind)):
+            raise InvalidRequestError(
+                f"only {', '.join(get_args(GapKind))} can be accepted; nothing was erased"
+            )
+
+    def accepts(self, gap: "Gap") -> bool:
+        """Return whether the operator has accepted a gap, and it has not outgrown their count."""
+        return gap.count <= self.accept.get(gap.kind, 0)
 
     @property
     def run_id(self) -> str:
@@ -130,6 +138,25 @@ class Request:
                 "the reason and the actor are kept permanently, so they must not contain a text to"
                 " check; nothing was erased"
             )
+
+
+def parse_acceptances(texts: Iterable[str]) -> dict[str, int]:
+    """Return `Request.accept`, given texts such as `no-user=1204`.
+
+    Raises:
+        InvalidRequestError: A text has no count. There is no way to accept any number.
+    """
+    counts = {}
+    for text in texts:
+        parts = re.fullmatch(r"([a-z-]+)=([0-9]{1,12})", text)
+        if parts is None:
+            raise InvalidRequestError(
+                "accept a gap as KIND=COUNT, such as no-user=12, with the count that a preview"
+                " showed; nothing was erased"
+            )
+        kind, count = parts.groups()
+        counts[kind] = int(count)
+    return counts
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -281,12 +308,14 @@ class Check(Model):
 
     Attributes:
         findings: Where they remain.
+        unsearched: The names of the threads, memories and agents that have `encrypted` versions.
         encrypted: The versions that could not be searched, being encrypted or compressed.
         embedded: The versions that were searched, except for images or other binary data in them.
         is_limited: Whether the caller may not read every agent.
     """
 
     findings: tuple[Finding, ...]
+    unsearched: tuple[str, ...]
     encrypted: int
     embedded: int
     is_limited: bool
@@ -306,6 +335,41 @@ class Check(Model):
         return summary
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Gap:
+    """Places that may hold the customer's data, but could not be attributed or searched.
+
+    Attributes:
+        kind: Why not. See `gaps.py`.
+        names: The threads, memories or agents.
+        description: A phrase that says how many there are, and why they matter.
+        advice: A sentence that says how to close the gap.
+    """
+
+    kind: GapKind
+    names: tuple[str, ...]
+    description: str
+    advice: str
+
+    @property
+    def count(self) -> int:
+        """The number that the operator accepts."""
+        return len(self.names)
+
+    @property
+    def acceptance(self) -> str:
+        """The text that accepts this gap at its present size, such as `no-user=1204`."""
+        return f"{self.kind}={self.count}"
+
+    @property
+    def examples(self) -> str:
+        """The first few names."""
+        examples = ", ".join(self.names[:_GAP_NAMES_SHOWN])
+        if self.count > _GAP_NAMES_SHOWN:
+            examples += f" and {self.count - _GAP_NAMES_SHOWN:,} more"
+        return examples
+
+
 @dataclass(frozen=True, slots=True)
 class Report:
     """The state of a request, as read from the cluster.
@@ -313,7 +377,8 @@ class Report:
     Attributes:
         request: The request.
         items: All that was found, in the order in which it was found.
-        unknown: Why something may be missing from `items`.
+        unknown: Why something may be missing from `items`, where that cannot be counted.
+        gaps: What could not be attributed or searched. None of them is empty.
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
     """
@@ -321,8 +386,15 @@ class Report:
     request: Request
     items: tuple[Item, ...]
     unknown: tuple[str, ...] = ()
+    gaps: tuple[Gap, ...] = ()
     check: Check | None = None
     waiting: tuple[str, ...] = ()
+
+    def with_unknown(self, text: str) -> "Report":
+        """Return the report with one more reason why something may be missing, unless it has it."""
+        if text in self.unknown:
+            return self
+        return replace(self, unknown=(*self.unknown, text))
 
     def having(self, *states: ItemState) -> list[Item]:
         """Return the items in some states."""
@@ -336,13 +408,31 @@ class Report:
         return groups
 
     @property
+    def accepted_gaps(self) -> list[Gap]:
+        """The gaps that the operator has accepted."""
+        return [gap for gap in self.gaps if self.request.accepts(gap)]
+
+    @property
+    def open_gaps(self) -> list[Gap]:
+        """The gaps that fail the request."""
+        return [gap for gap in self.gaps if not self.request.accepts(gap)]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the request has succeeded, and a check confirms it.
+
+        Without a check, success shows only that the items which were found are erased.
+        """
+        return self.check is not None and not self.problems
+
+    @property
     def check_summary(self) -> str:
         """A sentence that says which search was made, if any."""
         return self.check.summary if self.check else "No text was searched."
 
     @property
     def problems(self) -> list[str]:
-        """After `forget`: why the request is not complete. Empty if it is."""
+        """After `forget`: why the request has not succeeded. Empty if it has."""
         problems = []
         if self.request.filter and not self._has_found_customer():
             problems.append(self._no_match_problem())
@@ -358,8 +448,12 @@ class Report:
             problems.append(f"the disks of {', '.join(self.waiting)} are not yet purged")
         if self.check and self.check.findings:
             problems.append("a checked text remains")
-        if self.check and self.check.encrypted:
-            problems.append("encrypted values could not be checked")
+        for gap in self.open_gaps:
+            if gap.kind in self.request.accept:
+                accepted_count = self.request.accept[gap.kind]
+                problems.append(f"{gap.description}; only {accepted_count:,} were accepted")
+            else:
+                problems.append(gap.description)
         problems.extend(self.unknown)
         return problems
 
@@ -406,6 +500,15 @@ class Report:
         for state in get_args(ItemState):
             document[state] = [item.to_dict() for item in self.having(state)]
         document["unknown"] = list(self.unknown)
+        document["gaps"] = [
+            {
+                "kind": gap.kind,
+                "count": gap.count,
+                "names": list(gap.names),
+                "is_accepted": self.request.accepts(gap),
+            }
+            for gap in self.gaps
+        ]
         document["check"] = self.check.to_dict() if self.check else None
         document["waiting"] = list(self.waiting)
         return document

@@ -20,7 +20,12 @@ until nothing new appears.
 that work. It is a second plan, in which the node reads back each erasure, and in which anything
 that was missed or written meanwhile is still `selected`. Both plans share their blind spots, so the
 *check* (`check.py`) uses neither: it searches every stored version for texts that the operator
-knows. `Report.problems` is the only definition of success.
+knows. What it finds is proposed too.
+
+Finding nothing is not proof where the evidence is missing. So the report also has *gaps*
+(`gaps.py`): the threads without a user, the memories whose thread is gone, and the values that the
+check cannot read. The operator accepts a gap by its kind and its size, and `forget` records that.
+`Report.problems` is the only definition of success.
 
 There is no job record. An erasure destroys the attributes by which its thread was found, but its
 own commit stays, and carries a hash of the selection as its `run_id` (`attempts.py`). The metadata
@@ -32,14 +37,14 @@ Whatever has to look at all agents is a query in the node. The number of calls d
 customer's own data. See docs/design/data-lifecycle.md#forgetting-a-customer.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
+from statehouse._forget import check, gaps
 from statehouse._forget.attempts import Erasure, erasure_extra
-from statehouse._forget.check import check
 from statehouse._forget.model import UNREADABLE, Address, Item, ProgressCallback, Report, Request
 from statehouse._forget.plan import Planner
 from statehouse.conversations.clients import Client, for_both_clients, resolved
@@ -57,12 +62,7 @@ ERASING: Final = "Erasing"
 
 @for_both_clients
 async def preview(
-    client: Client,
-    request: Request,
-    now: datetime,
-    progress: ProgressCallback,
-    *,
-    search: bool = False,
+    client: Client, request: Request, now: datetime, progress: ProgressCallback
 ) -> Report:
     """Report what `forget` would erase and leave.
 
@@ -71,7 +71,6 @@ async def preview(
         request: What to forget.
         now: Ages in the filter count back from this time.
         progress: Receives the current step.
-        search: Whether to search for the request's texts, in what would remain.
 
     Raises:
         InvalidRequestError: A decision contradicts the plan, or a named memory namespace is above
@@ -79,11 +78,11 @@ async def preview(
         NotFoundError: A named memory never existed.
     """
     client = client.with_options(stale=False)
-    report = await Planner(client, request, progress).read(now)
-    _reject_ineffective_decisions(report)
-    if search:
-        return await _add_check(client, report, progress, assume_erased=report.having("selected"))
-    return report
+    found = await check.search(client, request.checks, progress)
+    plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
+    _reject_ineffective_decisions(plan)
+    plan = _add_check(plan, found, assume_erased=plan.having("selected"))
+    return await _add_gaps(client, plan, progress)
 
 
 @for_both_clients
@@ -120,7 +119,9 @@ async def forget(
     run_id = request.run_id if request.may_store_run_id else ""
     metadata = {"actor": actor, "reason": reason, "run_id": run_id}
 
-    plan = await Planner(client, request, progress).read(now)
+    # What a search finds is only proposed, so this one matters only if a proposal is accepted.
+    found = await check.search(client, request.checks if request.erase else (), progress)
+    plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
     _reject_ineffective_decisions(plan)
     to_erase = plan.having("selected")
     if confirmed is not None:
@@ -131,16 +132,28 @@ async def forget(
     erased_items = plan.having("erased") + [erasure.item for erasure in attempt.erasures]
     waiting = await _wait_for_disks(client, erased_items, metadata, progress, wait_s=wait_s)
 
-    verifier = Planner(client, request, lambda step: progress(f"Verifying. {step}"))
-    report = await verifier.read(now, just_erased=attempt.erasures)
+    report = await _verify(
+        client, request, now, attempt, lambda step: progress(f"Verifying. {step}")
+    )
+    return await _record_acceptance(client, replace(report, waiting=waiting), metadata)
+
+
+async def _verify(
+    client: Client, request: Request, now: datetime, attempt: "_Attempt", progress: ProgressCallback
+) -> Report:
+    """Read the state of a request anew, after an attempt to erase it."""
+    found = await check.search(client, request.checks, progress)
+    report = await Planner(client, request, progress).read(
+        now, occurrences=found.occurrences, just_erased=attempt.erasures
+    )
     items = []
     for item in report.items:
         if item.address in attempt.failures:
             items.append(replace(item, state="failed", why=attempt.failures[item.address]))
         else:
             items.append(item)
-    report = replace(report, items=tuple(items), waiting=waiting)
-    return await _add_check(client, report, progress)
+    report = _add_check(replace(report, items=tuple(items)), found)
+    return await _add_gaps(client, report, progress)
 
 
 def _reject_ineffective_decisions(plan: Report) -> None:
@@ -244,33 +257,75 @@ async def _wait_for_disks(
     """Wait until all members have cleared their disks, and return those that have not.
 
     A member that has cleared one erasure has cleared all earlier ones, so this makes one more and
-    waits for that. It covers only what was written before the first commit, which is nothing, so it
-    is harmless even if the item's name has been reused.
+    waits for that.
     """
 
     def show(status: ErasureStatus) -> None:
         progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
     for item in reversed(erased):
-        arguments = item.address.erase_scope() | metadata
         with suppress(NotFoundError):  # It was erased so long ago that retention removed its name.
-            erasure = client.erase(**arguments, before=1, timeout=wait_s, on_progress=show)
-            return (await resolved(erasure)).waiting
+            status = await _erase_nothing(client, item, metadata, wait_s=wait_s, on_progress=show)
+            return status.waiting
     return ()
 
 
-async def _add_check(
+async def _record_acceptance(client: Client, report: Report, metadata: dict[str, Any]) -> Report:
+    """Commit which gaps were accepted. If that is impossible, add a problem to the report.
+
+    The record is an erasure, so that it needs no other permission and reaches the erasure log. It
+    has the kinds and counts, but no names.
+    """
+    if not report.accepted_gaps:
+        return report
+    acceptances = ", ".join(gap.acceptance for gap in report.accepted_gaps)
+    reason = f"{metadata['reason']} (accepted without examination: {acceptances})"
+    for item in report.having("erased"):
+        with suppress(NotFoundError, PermissionDeniedError, ManagedKeyError):
+            await _erase_nothing(client, item, metadata | {"reason": reason}, wait_s=0)
+            return report
+    return report.with_unknown("the acceptance was not recorded, because nothing was erased")
+
+
+async def _erase_nothing(
     client: Client,
-    report: Report,
-    progress: ProgressCallback,
+    item: Item,
+    metadata: dict[str, Any],
     *,
-    assume_erased: Sequence[Item] = (),
+    wait_s: float,
+    on_progress: Callable[[ErasureStatus], None] | None = None,
+) -> ErasureStatus:
+    """Commit an erasure of what an item had before the first commit, which is nothing.
+
+    It is harmless even if the item's name has been reused.
+    """
+    arguments = item.address.erase_scope() | metadata
+    return await resolved(
+        client.erase(**arguments, before=1, timeout=wait_s, on_progress=on_progress)
+    )
+
+
+def _add_check(
+    report: Report, found: check.SearchResult, *, assume_erased: Sequence[Item] = ()
 ) -> Report:
     """Return a report with the result of searching for its request's texts, if it has any."""
     if not report.request.checks:
         return report
-    result = await check(client, report.request.checks, progress, assume_erased=assume_erased)
-    unknown = report.unknown
-    if result.is_limited and UNREADABLE not in unknown:
-        unknown = (*unknown, UNREADABLE)
-    return replace(report, check=result, unknown=unknown)
+    report = replace(report, check=check.summarize(found, assume_erased=assume_erased))
+    return report.with_unknown(UNREADABLE) if found.is_limited else report
+
+
+async def _add_gaps(client: Client, report: Report, progress: ProgressCallback) -> Report:
+    """Return a report with what could not be attributed or searched."""
+    found = []
+    # A request that only names memories makes no claim to have found a customer's data.
+    if report.request.filter:
+        progress("Counting what has no user")
+        found.append(await gaps.threads_without_user(client, report))
+        try:
+            found.append(await gaps.memories_with_lost_link(client, report))
+        except PermissionDeniedError:
+            report = report.with_unknown(UNREADABLE)
+    if report.check is not None:
+        found.append(gaps.unsearched_values(report.check))
+    return replace(report, gaps=tuple(gap for gap in found if gap.count))

@@ -1,5 +1,7 @@
 """Decides which threads a filter selects, and whether they belong to someone else too.
 
+`forget` and `expire` both select with this module, so that a filter means the same to both.
+
 An erasure covers a thread's whole history, so the selection looks at that history. A listing such
 as `find_threads` is not enough: it omits deleted threads, and it matches outdated metadata.
 
@@ -71,6 +73,7 @@ class ThreadSelector:
         self._client = client
         self._filter = thread_filter
         self._histories: dict[str, ThreadHistory] = {}
+        self._listed: set[str] = set()
 
         # Users match at any point in history and other labels only at its end, so the filter's
         # metadata is split: `user_id=u1 plan=free` into {"user_id": "u1"} and {"plan": "free"}.
@@ -93,20 +96,22 @@ class ThreadSelector:
         """
         if not self._filter:
             return []
-        listing = await resolved(find_threads(self._client, **self._filter.arguments(now)))
-        listed = {thread.agent_id for thread in listing}
-        candidates = listed | await self.find_candidates()
-
         items = []
-        for agent_id in sorted(candidates):
-            item = await self.examine(agent_id, is_listed=agent_id in listed)
+        for agent_id in sorted(await self.find_candidates(now)):
+            item = await self.examine(agent_id)
             if item is not None:
                 items.append(item)
         return items
 
     # -- Step 1: find the candidates ---------------------------------------------------------------
 
-    async def find_candidates(self) -> set[str]:
+    async def find_candidates(self, now: datetime) -> set[str]:
+        """Return the threads that are listed for the filter, and those that once may have been."""
+        listing = await resolved(find_threads(self._client, **self._filter.arguments(now)))
+        self._listed = {thread.agent_id for thread in listing}
+        return self._listed | await self._candidates_in_history()
+
+    async def _candidates_in_history(self) -> set[str]:
         """Return the agents that may ever have met one condition of the filter.
 
         One condition is enough, because `examine` tests them all. The user is the most selective
@@ -189,18 +194,14 @@ class ThreadSelector:
 
     # -- Step 2: examine each candidate ------------------------------------------------------------
 
-    async def examine(self, agent_id: str, *, is_listed: bool) -> Item | None:
-        """Return a candidate as a selected or proposed item, or None if it does not match.
-
-        Args:
-            agent_id: The candidate.
-            is_listed: Whether `find_threads` lists it for this filter. That proves every condition
-                except that its metadata is still the latest.
-        """
+    async def examine(self, agent_id: str) -> Item | None:
+        """Return a candidate as a selected or proposed item, or None if it does not match."""
         address = Address(agent_id)
         history = await self.history_of(agent_id)
 
-        if not is_listed:
+        # The listing proves every condition, except that the metadata is still the latest. For any
+        # other candidate, such as a deleted thread, the history has to prove them.
+        if agent_id not in self._listed:
             if self._requires_listing:
                 return None
             if not (self._had_framework(history) and self._had_users(history)):
@@ -252,6 +253,15 @@ class ThreadSelector:
             names = [name for name, _ in identity.indexed_pairs()]
             self._histories[agent_id] = await ThreadHistory.read(self._client, agent_id, names)
         return self._histories[agent_id]
+
+    def clear_histories(self) -> None:
+        """Free the histories that were read so far. They are read again if they are needed."""
+        self._histories.clear()
+
+    async def is_selected_by_user(self, agent_id: str) -> bool:
+        """Return whether the filter has a name that identifies a thread's users."""
+        history = await self.history_of(agent_id)
+        return any(name in self._filter.metadata for name in user_names(history.values))
 
     async def users_of(self, agent_id: str) -> list[User]:
         """Return every user that a thread has had, as far as its history is readable."""

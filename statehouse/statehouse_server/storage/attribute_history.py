@@ -79,6 +79,8 @@ class AttributeHistorySearch:
             pairs = system_records.attributes_of(codec.record_value(record)).pairs
             last = last or pairs
             for name, value in pairs:
+                if value and name in self._query.without:
+                    return
                 seen = values.get(name)
                 if seen is not None and (
                     self._query.agent_id
