@@ -99,7 +99,8 @@ def test_langgraph_threads_resume(statehouse, tmp_path):
     # What the thread read before the import is not known, so the model is not to blame.
     trace = provenance.trace(statehouse, "north", thread="b/ü")
     assert [origin.kind for origin in trace.origins] == ["unknown"]
-    assert [gap.reason for gap in trace.gaps] == ["unrecorded"]
+    assert [gap.reason for gap in trace.gaps] == ["unrecorded", "imported"]
+    assert [thread.agent_id for thread in trace.threads] == ["a", "b/ü"]
 
 
 @pytest.fixture

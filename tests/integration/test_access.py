@@ -11,12 +11,15 @@ from unittest import mock
 
 import grpc
 import pytest
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.graph import START, MessagesState, StateGraph
 from statehouse._session.endpoints import Endpoints
 from statehouse._transport import channel
 from statehouse._values.formatting import format_ts
 from statehouse.cli import expire
 from statehouse.cli.main import run
 from statehouse.integrations.chat import Chat
+from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.models.events import CursorChange, LabelChange
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
@@ -105,6 +108,32 @@ def test_a_chat_step_and_its_attribution_respect_permissions(secure):
         assert denied(lambda: bot.impact("policy", "limit", also=also)).endswith("chat/eve")
         seen = repr((impact, writer, trace, bot.explain("chat/ben", key)))
         assert [text for text in ("private", "chat/eve", "chat/cy") if text in seen] == []
+
+
+def test_a_saver_that_may_not_store_its_answer_tools_warns_once(secure, caplog):
+    secure.create_user("mailer", Grant.on("mail/t-*", "read", "write"))
+    call = {"id": "1", "name": "send_email", "args": {"body": "365 days"}}
+    messages = [
+        AIMessage("", tool_calls=[call]),
+        ToolMessage("Sent", tool_call_id="1"),
+        ("ai", "Ok"),
+    ]
+    builder = StateGraph(MessagesState).add_node("send", lambda _: {"messages": messages})
+    builder.add_edge(START, "send")
+    with (
+        secure.client(namespace="mail") as admin,
+        secure.client("mailer", namespace="mail") as bot,
+    ):
+        graph = builder.compile(checkpointer=StatehouseSaver(bot, answer_tools=["send_email"]))
+        graph.invoke({"messages": ["Hello"]}, {"configurable": {"thread_id": "t-1"}})
+        assert caplog.text.count("statehousectl threads --answer-tools 'send_email'") == 1
+        assert denied(conversations.set_answer_tools, bot, []).endswith(".statehouse/settings")
+
+        conversations.set_answer_tools(admin, ["send_email"])
+        assert provenance.trace(admin, "365 days", thread="t-1").threads[0].exposure == "told"
+        limited = provenance.trace(bot, "365 days", thread="t-1")
+        assert limited.threads[0].exposure == "unknown"
+        assert limited.gaps[0].names == (".statehouse/settings",)
 
 
 @pytest.mark.usefixtures("transport")

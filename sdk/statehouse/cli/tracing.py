@@ -23,7 +23,12 @@ _ORIGINS: Final = {
     "write": "it was written outside any thread",
     "unknown": "it first appears here, but what came before is not known",
 }
-_EXPOSURES: Final = {"told": "told", "unknown": "unknown", "read": "only read"}
+_EXPOSURES: Final = {
+    "told": "told",
+    "unknown": "unknown",
+    "waiting": "waiting",
+    "read": "only read",
+}
 
 text_option = click.option(
     "--text", "texts", multiple=True, help="The wrong text. Repeat it for other spellings."
@@ -52,8 +57,11 @@ def run_trace(
 
 
 def trace_lines(trace: Trace) -> Iterator[str]:
-    """Yield the origins, the copies and the customers."""
+    """Yield the waiting drafts, the origins, the copies and the customers."""
     wording = Wording(trace.texts)
+    if trace.totals["drafts"]:
+        yield from draft_lines(trace)
+        yield ""
     for origin in trace.origins:
         yield from origin_lines(origin, wording)
     totals = trace.totals
@@ -66,20 +74,35 @@ def trace_lines(trace: Trace) -> Iterator[str]:
     yield from map(_customer_line, trace.customers)
 
 
+def draft_lines(trace: Trace) -> Iterator[str]:
+    """Yield the calls with the text that wait for approval, if there are any."""
+    count = trace.totals["drafts"]
+    if not count:
+        return
+    wording = Wording(trace.texts)
+    yield f"{counted(count, 'waiting draft')} can still be stopped; a repair changes no draft:"
+    for thread in trace.threads:
+        for draft in thread.drafts:
+            parts = [f"thread={thread.agent_id}", draft.user or "(no user)", f"{draft.tool}:"]
+            yield f"  {one_line('  '.join(parts))} {excerpt(draft.text, wording)}"
+
+
 def summary(trace: Trace) -> str:
     """Return the totals of customers and threads."""
     totals = trace.totals
-    lines = [
-        f"{kind}: "
-        + ", ".join(
-            f"{totals[f'{kind}_{exposure}']:,} {label}"
-            for exposure, label in _EXPOSURES.items()
-            if exposure != "unknown" or totals["threads_unknown"] or totals["customers_unknown"]
-        )
-        for kind in ("customers", "threads")
-    ]
-    without_user = totals["threads_without_user"]
-    return "; ".join(lines) + f" ({without_user:,} without a user)" * bool(without_user)
+    exposures = []
+    for exposure in _EXPOSURES:
+        occurs = totals[f"threads_{exposure}"] or totals[f"customers_{exposure}"]
+        if occurs or exposure in ("told", "read"):
+            exposures.append(exposure)
+    parts = []
+    for kind in ("customers", "threads"):
+        counts = [f"{totals[f'{kind}_{name}']:,} {_EXPOSURES[name]}" for name in exposures]
+        parts.append(f"{kind}: {', '.join(counts)}")
+    text = "; ".join(parts)
+    if totals["threads_without_user"]:
+        text += f" ({totals['threads_without_user']:,} without a user)"
+    return text
 
 
 def origin_lines(origin: TextOrigin, wording: Wording) -> Iterator[str]:

@@ -12,6 +12,7 @@ Stored data is untrusted. Nothing here imports a framework, or imports or calls 
 data names. A value that cannot be decoded becomes a `Placeholder`.
 """
 
+from statehouse.conversations.answer_tools import set_answer_tools
 from statehouse.conversations.attribution import impact, written_by
 from statehouse.conversations.decoders import Decoder, is_framework_key
 from statehouse.conversations.model import (
@@ -63,6 +64,7 @@ __all__ = [
     "is_framework_key",
     "list_paths",
     "read",
+    "set_answer_tools",
     "tag_thread",
     "written_by",
 ]

@@ -2,12 +2,13 @@
 
 from collections.abc import Hashable
 
-from statehouse.provenance.model import AffectedThread, Answer, Copy, Exposure
+from statehouse.provenance.exposure import examine_thread
+from statehouse.provenance.model import AffectedThread, Copy
 from statehouse.provenance.sources import Sources
 from statehouse.provenance.spread import SpreadSearch
 from statehouse.provenance.thread_cache import WriteContext
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
-from statehouse.provenance.turns import ThreadHistory, ThreadTurn, TurnMessage
+from statehouse.provenance.turns import ThreadHistory, ThreadTurn
 
 
 class Findings:
@@ -17,6 +18,9 @@ class Findings:
         cache: What the trace has read.
         spread: The search from the origins forward.
         origin_turns: The turns that contain an origin.
+
+    Attributes:
+        other_tools: After `threads`, the tools that got the text and are not answer tools.
     """
 
     def __init__(
@@ -25,6 +29,7 @@ class Findings:
         self._cache = cache
         self._spread = spread
         self._origin_turns = origin_turns
+        self.other_tools: set[str] = set()
         self._uncertain: set[MatchingVersion | ThreadHistory] = set()
         self._reached_by_thread: dict[ThreadHistory, list[ThreadTurn]] = {}
         for turn in spread.reached:
@@ -115,47 +120,24 @@ class Findings:
     async def _affected_thread(
         self, history: ThreadHistory, turns: list[ThreadTurn]
     ) -> AffectedThread:
-        answers = []
-        may_have_been_shown = False
         versions_read: set[int] = set()
         for turn in turns:
             versions_read.update(self._spread.versions_read.get(turn, ()))
-            for mention in self._cache.mentions(turn):
-                # What a fork inherited was said in its parent, and is counted there.
-                if history.fork is not None and mention.commit_ts <= history.fork.forked_at:
-                    continue
-                # A mention may have the text only in its reasoning or its tool calls.
-                if mention.is_answer and self._cache.has_text(mention.message.text):
-                    answers.append(await self._answer(turn, mention))
-                if mention.may_be_shown:
-                    may_have_been_shown = True
         for loss in history.losses:
             self._cache.gaps.add_loss(loss, history.agent.agent_id)
-
-        exposure: Exposure = "read"
-        if answers:
-            exposure = "told"
-        elif may_have_been_shown or history.losses:
-            exposure = "unknown"
+        shown = await examine_thread(self._cache, history, turns)
+        self.other_tools.update(shown.other_tools)
         return AffectedThread(
             namespace=history.agent.namespace,
             agent_id=history.agent.agent_id,
             thread_id=history.thread_id,
             users=history.users,
-            exposure=exposure,
-            answers=tuple(sorted(answers, key=lambda answer: answer.commit_ts)),
+            exposure=shown.exposure,
+            answers=tuple(sorted(shown.answers, key=lambda answer: answer.commit_ts)),
+            drafts=tuple(shown.drafts),
             read=tuple(sorted(versions_read)),
             is_origin=not self._origin_turns.isdisjoint(turns),
             is_uncertain=history in self._uncertain,
-        )
-
-    async def _answer(self, turn: ThreadTurn, mention: TurnMessage) -> Answer:
-        users = await self._cache.threads.users_of(turn)
-        return Answer(
-            text=mention.message.text,
-            commit_ts=mention.commit_ts,
-            committed_at=mention.committed_at,
-            user=users[0] if len(users) == 1 else "",
         )
 
 

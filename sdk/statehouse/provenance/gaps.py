@@ -12,7 +12,11 @@ _MESSAGES: Final[dict[GapReason, str]] = {
     "encryption": "Some values are encrypted or cannot be decoded, and were not searched.",
     "unrecorded": (
         "Some reads were not recorded, or some memories have the text although no recorded read"
-        " leads to them. The readers of those memories are not listed."
+        " leads to them. The readers of those memories may not be listed."
+    ),
+    "imported": (
+        "Imported threads have no recorded reads. These were found by a search for the text, and"
+        " may have it for another reason."
     ),
 }
 

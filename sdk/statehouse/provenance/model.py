@@ -10,16 +10,25 @@ from typing import Any, Final, Literal
 from statehouse.conversations.model import Message
 from statehouse.models.state import Model, as_json, value_to_dict
 
-Exposure = Literal["told", "unknown", "read"]
+Exposure = Literal["told", "unknown", "waiting", "read"]
 OriginKind = Literal["message", "tool", "model", "write", "unknown"]
-GapReason = Literal["retention", "erasure", "permissions", "encryption", "unrecorded"]
+GapReason = Literal["retention", "erasure", "permissions", "encryption", "unrecorded", "imported"]
 
 SCOPE: Final = "A trace follows these words through recorded reads. A paraphrase is not followed."
 """What holds for every trace. Show it with the result."""
 
-_EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "unknown", "read")
+_EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "unknown", "waiting", "read")
 """From the most serious to the least. A customer gets the most serious of their threads."""
-_CSV_COLUMNS: Final = ("user", "exposure", "is_origin", "threads", "answers", "told_at", "answer")
+_CSV_COLUMNS: Final = (
+    "user",
+    "exposure",
+    "is_origin",
+    "threads",
+    "answers",
+    "told_at",
+    "answer",
+    "waiting_drafts",
+)
 _FORMULA_SIGNS: Final = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 """A spreadsheet runs a cell that begins with one of these. The last four are full-width forms."""
 
@@ -114,19 +123,21 @@ class TextOrigin(Model):
 
 @dataclass(frozen=True, slots=True)
 class Answer(Model):
-    """An assistant's message that contains the text, as it was first stored.
+    """An assistant's message with the text as it was first stored, or an answer tool's call.
 
     Attributes:
-        text: The whole message.
-        commit_ts: The commit that recorded it.
+        text: The whole message, or the arguments of the call after a reviewer's edits.
+        commit_ts: The commit that recorded the message, the call's result, or that it waits.
         committed_at: Its time.
         user: The id of the user whose turn it answered. Empty if that is unknown.
+        tool: The tool that was called. Empty for a message.
     """
 
     text: str
     commit_ts: int
     committed_at: datetime | None
     user: str
+    tool: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,10 +149,12 @@ class AffectedThread(Model):
         agent_id: Its agent.
         thread_id: The framework's id for it.
         users: The ids of its users. A job's thread may have none.
-        exposure: `told` if an answer contains the text, or `read` if none does. `unknown` if
-            some of its messages cannot be read, or if the text is in something else that the user
-            may have seen, such as the state or a tool's result in a turn without an answer.
-        answers: The answers that contain the text, oldest first.
+        exposure: `told` if an answer contains the text. Otherwise `unknown` if some of its messages
+            cannot be read, or if the text is in something else that the user may have seen, such
+            as the state in a turn without an answer, or a call that may have run. Otherwise
+            `waiting` if it has `drafts`, and `read` if it does not.
+        answers: The answers that contain the text, oldest first, including abandoned ones.
+        drafts: The calls of answer tools that have the text and wait for approval.
         read: The commit_ts of each copy that it read.
         is_origin: Whether the text first appears in it.
         is_uncertain: As for a `Copy`.
@@ -153,6 +166,7 @@ class AffectedThread(Model):
     users: tuple[str, ...]
     exposure: Exposure
     answers: tuple[Answer, ...]
+    drafts: tuple[Answer, ...]
     read: tuple[int, ...]
     is_origin: bool
     is_uncertain: bool
@@ -164,7 +178,7 @@ class Customer:
 
     Attributes:
         user: The user's id, or empty.
-        exposure: `told` if that holds for any of the threads, else `unknown`, else `read`.
+        exposure: The first of `told`, `unknown`, `waiting` and `read` that one of the threads has.
         threads: The threads, each with only the answers to this user. One in which only someone
             else was told is `unknown`: the application may show its users each other's turns.
     """
@@ -192,7 +206,7 @@ class Gap(Model):
     """A reason why a result may be incomplete.
 
     Attributes:
-        reason: `retention`, `erasure`, `permissions`, `encryption` or `unrecorded`.
+        reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded` or `imported`.
         message: A sentence for a person.
         names: The threads or memories concerned, if they are known.
     """
@@ -214,6 +228,9 @@ class Trace(Model):
         threads: The threads that it reached, those that were told first.
         gaps: Why it may be incomplete.
         commit_ts: The latest commit when it began.
+        answer_tools: The tools whose arguments reach a customer. None if they were never named, or
+            if the caller may not read that setting.
+        other_tools: The other tools that were called with the text.
     """
 
     texts: tuple[str, ...]
@@ -223,6 +240,23 @@ class Trace(Model):
     threads: tuple[AffectedThread, ...]
     gaps: tuple[Gap, ...]
     commit_ts: int
+    answer_tools: tuple[str, ...] | None = None
+    other_tools: tuple[str, ...] = ()
+
+    @property
+    def tools_notice(self) -> str:
+        """Which tools were not counted as answers and how to name them, or empty if none."""
+        if not self.other_tools:
+            return ""
+        names = ", ".join(self.other_tools)
+        if self.answer_tools is not None:
+            return f"Calls of these tools also have the text, but are not answer tools: {names}."
+        # A model chose these names, so they are not put into a command that someone may paste.
+        return (
+            f"Calls of these tools have the text: {names}. Whether they reach a customer is"
+            " unknown. Name those that do, once: pass answer_tools=[NAME] to StatehouseSaver, or"
+            ' run statehousectl threads --answer-tools NAME, with "" if none does.'
+        )
 
     @property
     def customers(self) -> tuple[Customer, ...]:
@@ -250,7 +284,7 @@ class Trace(Model):
     def _users_of(self, thread: AffectedThread) -> set[str]:
         """Return a thread's users, including earlier ones that the thread no longer lists."""
         users = set(thread.users)
-        for answer in thread.answers:
+        for answer in (*thread.answers, *thread.drafts):
             if answer.user:
                 users.add(answer.user)
         return users | self._origin_users(thread)
@@ -267,13 +301,18 @@ class Trace(Model):
     def _part_of(self, thread: AffectedThread, user: str) -> AffectedThread:
         """Return a shared thread as it concerns one of its users."""
         answers = tuple(answer for answer in thread.answers if answer.user == user)
+        drafts = tuple(draft for draft in thread.drafts if draft.user in (user, ""))
         exposure = thread.exposure
+        if exposure == "waiting" and not drafts:
+            exposure = "read"
         # Only the application knows whether its users see each other's turns. Example: Ada and
         # Bob share a thread, and the answer to Ada has the text. Ada was told; Bob is unknown.
         if thread.answers and not answers:
             exposure = "unknown"
         is_origin = user in self._origin_users(thread)
-        return replace(thread, exposure=exposure, answers=answers, is_origin=is_origin)
+        return replace(
+            thread, exposure=exposure, answers=answers, drafts=drafts, is_origin=is_origin
+        )
 
     @property
     def namespaces(self) -> tuple[str, ...]:
@@ -289,7 +328,7 @@ class Trace(Model):
         """The numbers for a summary.
 
         They are `customers_` and `threads_` with each exposure, `threads_without_user`, `answers`,
-        and the `memories` and `unlinked_memories` that have the text now.
+        waiting `drafts`, and the `memories` and `unlinked_memories` that have the text now.
         """
         customers = Counter(customer.exposure for customer in self.customers if customer.user)
         threads = Counter(thread.exposure for thread in self.threads)
@@ -300,6 +339,7 @@ class Trace(Model):
             totals[f"threads_{exposure}"] = threads[exposure]
         totals["threads_without_user"] = len([item for item in self.threads if not item.users])
         totals["answers"] = sum(len(thread.answers) for thread in self.threads)
+        totals["drafts"] = sum(len(thread.drafts) for thread in self.threads)
         totals["memories"] = len([copy for copy in self.copies if copy.is_current])
         totals["unlinked_memories"] = len([copy for copy in self.unlinked if copy.is_current])
         return totals
@@ -338,6 +378,7 @@ def _csv_row(customer: Customer) -> dict[str, str]:
         "is_origin": "true" if is_origin else "false",
         "threads": " ".join(thread.thread_id for thread in customer.threads),
         "answers": str(len(customer.answers)),
+        "waiting_drafts": str(sum(len(thread.drafts) for thread in customer.threads)),
     }
     if customer.answers:
         first = customer.answers[0]

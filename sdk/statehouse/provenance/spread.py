@@ -8,6 +8,9 @@ The search keeps a queue of versions and a queue of turns, and each feeds the ot
   inherited it, and to the matching versions that all of these wrote.
 
 A version that the search arrives at is *linked*, and a turn is *reached*.
+
+Imported history has no recorded reads. If the text is older than an import, `search_imports` finds
+by a search what the reads would have led to.
 """
 
 from collections import deque
@@ -16,6 +19,7 @@ from typing import NamedTuple
 
 from statehouse.conversations.attribution import CORRECTION
 from statehouse.conversations.causes import has_unknown_sources
+from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
@@ -69,6 +73,44 @@ class SpreadSearch:
                 await self._visit_turn(pending.turn)
             else:
                 await self._visit_version(self._pending_versions.popleft())
+
+    async def search_imports(self) -> None:
+        """Continue from the imported threads and memories with the text, if the trace met one.
+
+        For example, a bot on PostgreSQL told Ada and Bob the wrong limit, and was then imported.
+        Nothing leads from Ada's thread to Bob's, or to the memory that both had read. Without this
+        search, a trace from her answer would name only her.
+        """
+        for namespace in self._namespaces_with_imported_text():
+            # Only their readers are followed. They stay unlinked, as no read leads to them.
+            await self._cache.search_store(namespace)
+            for version in self._cache.matches:
+                is_in_namespace = version.address.namespace == namespace
+                if is_in_namespace and _is_imported(version) and version not in self.linked:
+                    self._pending_versions.append(version)
+            for agent in await self._cache.search_threads(namespace):
+                for history in await self._cache.threads.generations(agent):
+                    self._queue_first_imported_mention(history.turns)
+        await self.run()
+
+    def _namespaces_with_imported_text(self) -> list[str]:
+        namespaces = set()
+        for version in self.linked:
+            if _is_imported(version):
+                namespaces.add(version.address.namespace)
+        for turn in self.reached:
+            if turn.is_imported and self._cache.mentions(turn):
+                namespaces.add(turn.thread.namespace)
+        return sorted(namespaces)
+
+    def _queue_first_imported_mention(self, turns: list[ThreadTurn]) -> None:
+        for turn in turns:
+            mentions = self._cache.mentions(turn)
+            if turn.is_imported and mentions:
+                if turn not in self.reached:
+                    self._cache.gaps.add("imported", turn.thread.agent_id)
+                    self.add_turn(turn, has_text_from=mentions[0].commit_ts)
+                return
 
     async def _visit_version(self, version: MatchingVersion) -> None:
         self.add_versions(self._cache.successors_of(version))
@@ -166,6 +208,10 @@ class SpreadSearch:
             was_written_by_a_reached_turn = any(turn in self.reached for turn in write.turns)
             if was_written_by_a_reached_turn:
                 self.add_versions([version])
+
+
+def _is_imported(version: MatchingVersion) -> bool:
+    return version.stored.metadata.reason == IMPORT_REASON
 
 
 def _can_pass_text_on(reader: ReplayEvent) -> bool:

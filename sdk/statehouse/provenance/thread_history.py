@@ -106,6 +106,7 @@ async def _decode_generation(
         fork=fork,
         forks=lineage.forks,
         losses=losses,
+        is_deleted=_ends_generation(events[-1]),
     )
 
 

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from statehouse.conversations.answer_tools import SETTINGS_AGENT, read_answer_tools
 from statehouse.conversations.attribution import Key
 from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import Placeholder
@@ -91,6 +92,7 @@ class TraceCache:
         self._by_named_thread: dict[str, list[MatchingVersion]] = defaultdict(list)
         self._successors: dict[MatchingVersion, list[MatchingVersion]] = defaultdict(list)
         self._mentions: dict[ThreadTurn, list[TurnMessage]] = {}
+        self._answer_tools: dict[str, frozenset[str] | None] = {}
 
     def client(self, namespace: str) -> Client:
         """Return a client for a namespace."""
@@ -109,6 +111,43 @@ class TraceCache:
         if turn not in self._mentions:
             self._mentions[turn] = [item for item in turn.messages if self.has_text(item.message)]
         return self._mentions[turn]
+
+    async def answer_tools(self, namespace: str) -> frozenset[str] | None:
+        """Return the tools that reach a namespace's customers, or None if they are not known."""
+        if namespace not in self._answer_tools:
+            try:
+                self._answer_tools[namespace] = await read_answer_tools(self.client(namespace))
+            except PermissionDeniedError:
+                self._answer_tools[namespace] = None
+                self.gaps.add("permissions", SETTINGS_AGENT)
+        return self._answer_tools[namespace]
+
+    async def search_threads(self, namespace: str) -> list[Agent]:
+        """Return the agents outside the store that may ever have had the text.
+
+        The node reads the namespace's whole history for this, so a trace avoids it if it can.
+        """
+        agent_ids = set()
+        searched = 0
+        search = self.client(namespace).find_text(
+            self.wording.texts,
+            history=True,
+            commits=False,
+            ignore_punctuation=self.wording.ignores_punctuation,
+        )
+        async with aclosing(each(search)) as pages:
+            async for page in pages:
+                searched += page.searched
+                self.progress("searching imported threads", searched, 0)
+                for match in page.matches:
+                    is_in_store = match.agent_id.startswith(layout.AGENTS)
+                    if match.place == "value" and not match.is_inherited and not is_in_store:
+                        agent_ids.add(match.agent_id)
+                for skipped in page.unsearchable:
+                    is_in_store = skipped.agent_id.startswith(layout.AGENTS)
+                    if skipped.reason == "opaque" and not is_in_store:
+                        self.gaps.add("encryption", skipped.agent_id)
+        return [Agent(namespace, agent_id) for agent_id in sorted(agent_ids)]
 
     # -- Finding the matching versions
 

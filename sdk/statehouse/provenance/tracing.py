@@ -11,7 +11,8 @@ A trace has four phases, and reads only the threads that they come across:
 2. `_OriginSearch`, in this module, goes back from the answer or memory to the origins.
 3. `SpreadSearch` goes forward to all readers, and on to what they wrote (`spread.py`).
 4. `Sources` marks what may have the same words for another reason (`sources.py`), and
-   `findings.py` turns all of this into lists of copies and threads.
+   `findings.py` turns all of this into lists of copies and threads. `exposure.py` decides who
+   was told.
 
 How an origin is chosen
 -----------------------
@@ -23,7 +24,8 @@ The search alternates between two questions:
   them are followed. On the way, a message with the text becomes an origin in two cases:
 
   a. It is the thread's first message with the text, and no matching version was read before it.
-     The caller's input precedes the reads of its turn, and all other messages follow them.
+     The caller's input, which includes a reply to an interrupt, counts as coming before the reads
+     of its turn. All other messages count as coming after them.
   b. It is a tool's result in a thread that has read a matching version, but the tool does not
      merely repeat that version or the conversation. So the tool is an additional source.
 
@@ -127,6 +129,7 @@ async def trace(
     await findings.mark_uncertain(sources, start)
     copies, unlinked = await findings.copies()
     threads = await findings.threads()
+    answer_tools = await cache.answer_tools(client.namespace)
     return Trace(
         texts=cache.wording.texts,
         origins=origins,
@@ -135,6 +138,8 @@ async def trace(
         threads=threads,
         gaps=cache.gaps.result(),
         commit_ts=cache.end_ts,
+        answer_tools=None if answer_tools is None else tuple(sorted(answer_tools)),
+        other_tools=tuple(sorted(findings.other_tools)),
     )
 
 
@@ -450,6 +455,7 @@ async def _follow_forward(cache: TraceCache, backward: _OriginSearch) -> SpreadS
     # The oldest comes first, so that the node's scan for its readers also covers the others.
     forward.add_versions(sorted(backward.visited, key=lambda version: version.commit_ts))
     await forward.run()
+    await forward.search_imports()
     return forward
 
 

@@ -14,16 +14,21 @@ from typing import Final, NamedTuple
 from statehouse._search.text import text_of
 from statehouse.conversations.attribution import starts_turn
 from statehouse.conversations.causes import has_unknown_sources
+from statehouse.conversations.content import as_list
 from statehouse.conversations.model import (
     CALLING_THREAD,
+    IMPORT_REASON,
+    IMPORTED_ANSWERS,
     INPUT,
     STORE_WRITES,
     UPDATE,
+    Interrupt,
     Message,
     Placeholder,
     Role,
     Step,
 )
+from statehouse.conversations.tool_reviews import review_request_in
 from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_KEYS
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import ForkPoint
@@ -64,6 +69,7 @@ class TurnMessage:
         step: The step that added it.
         committed_at: When that step was committed.
         is_input: Whether the caller supplied it.
+        is_reply: Whether it is the kind of input that answers an interrupt.
         is_answer: Whether the assistant said it to the user. What it says inside a subgraph is no
             answer, and neither is an old answer that the caller sends again as input.
         may_be_shown: Whether the user may have seen it although it is no answer. Only the
@@ -74,6 +80,7 @@ class TurnMessage:
     step: Step
     committed_at: datetime | None
     is_input: bool = False
+    is_reply: bool = False
     is_answer: bool = False
     may_be_shown: bool = False
 
@@ -91,28 +98,39 @@ class ThreadTurn:
         thread: Its thread.
         previous: The turn before it, whose messages it may have seen.
         commits: The commit_ts of its commits, in order.
+        commit_times: The time of each commit of its thread, by commit_ts.
+        steps: Its steps, including those of subgraphs, in the order in which they started.
         messages: Its messages, in order.
         reads: What it read, other than its thread's own keys.
         reads_by_commit: The same reads, with the steps that may have made them.
         checkpoints: Its LangGraph checkpoints.
         write_commits: The commits in which it wrote other keys. Background work is not listed.
         has_unknown_reads: Whether it may have read more than was recorded.
+        is_imported: Whether it was copied from another database, which recorded no reads.
+        is_subagent: Whether another thread called it, so that no user wrote or saw its messages.
     """
 
     thread: Agent
     previous: ThreadTurn | None = field(default=None, repr=False)
     commits: list[int] = field(default_factory=list)
+    commit_times: Mapping[int, datetime | None] = field(default_factory=dict, repr=False)
+    steps: list[Step] = field(default_factory=list)
     messages: list[TurnMessage] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
     reads_by_commit: list[CommitReads] = field(default_factory=list)
     checkpoints: list[CheckpointVersion] = field(default_factory=list)
     write_commits: list[int] = field(default_factory=list)
     has_unknown_reads: bool = False
+    is_imported: bool = False
+    is_subagent: bool = False
 
     @property
     def question(self) -> str:
         """The text of the user's message that began it, or empty if there is none."""
-        from_user = [item for item in self.messages if item.message.role == "user"]
+        from_user = []
+        for item in self.messages:
+            if item.message.role == "user" and not item.is_reply:
+                from_user.append(item)
         # A caller may send the whole conversation again, and then the new message is the last.
         for item in reversed(from_user):
             if item.is_input:
@@ -121,8 +139,22 @@ class ThreadTurn:
             return from_user[0].message.text
         return ""
 
+    @property
+    def ends_with_answer(self) -> bool:
+        """Whether the last thing that a model or a tool produced is a text for the user."""
+        for item in reversed(self.messages):
+            is_from_main_run = not item.step.path and not item.is_input and item.step.name != UPDATE
+            if not is_from_main_run:
+                continue
+            if item.message.role == "tool":
+                return False
+            if item.message.role == "assistant":
+                return bool(item.message.text) and not item.message.tool_calls
+        return False
+
     def mark_as_subagent(self) -> None:
         """Note that another thread called this one, so that no user wrote or saw its messages."""
+        self.is_subagent = True
         for item in self.messages:
             item.is_input = False
             item.is_answer = False
@@ -151,6 +183,7 @@ class ThreadHistory:
         fork: Its fork point, if it is a fork. The commits before that are its parent's.
         forks: The forks that were made of it.
         losses: A placeholder for each kind of data that cannot be read.
+        is_deleted: Whether it has been deleted, so that it cannot be resumed.
     """
 
     agent: Agent
@@ -160,6 +193,11 @@ class ThreadHistory:
     fork: ForkPoint | None
     forks: tuple[ForkPoint, ...]
     losses: set[Placeholder]
+    is_deleted: bool
+
+    def is_inherited(self, commit_ts: int) -> bool:
+        """Return whether a commit was made in the thread that this one is a fork of."""
+        return self.fork is not None and commit_ts <= self.fork.forked_at
 
 
 def split_into_turns(
@@ -173,13 +211,15 @@ def split_into_turns(
         steps_by_commit: The steps that each of them recorded, by commit_ts.
     """
     commit_times = {event.commit_ts: event.committed_at for event in events}
+    imported = {event.commit_ts for event in events if event.metadata.reason == IMPORT_REASON}
     turns: list[ThreadTurn] = []
     turn_by_step: dict[tuple[str, str], ThreadTurn] = {}
     seen_messages: set[_MessageIdentity] = set()
     previous = None
     for steps in _group_steps(steps_by_commit, commit_times):
-        turn = ThreadTurn(agent, previous=previous)
-        _add_messages(turn, steps, commit_times, seen_messages)
+        turn = ThreadTurn(agent, previous=previous, commit_times=commit_times, steps=steps)
+        turn.is_imported = any(step.commit_ts in imported for step in steps)
+        _add_messages(turn, seen_messages)
         for step in steps:
             turn_by_step[step.path, step.id] = turn
         turns.append(turn)
@@ -213,9 +253,11 @@ def _group_steps(
 
     # The order of commits does not show where a turn begins, because LangGraph may commit an
     # input after the first steps that it caused. The start times do.
-    def start_of(step: Step) -> tuple[datetime, int]:
+    def start_of(step: Step) -> tuple[datetime, bool, int]:
         started_at = step.started_at or commit_times.get(step.commit_ts) or _EARLIEST_TIME
-        return started_at, step.commit_ts
+        # A resumed step has no start time of its own, and may get that of the step after it.
+        continues_run = not step.starts_run
+        return started_at, continues_run, step.commit_ts
 
     groups = []
     current: list[Step] = []
@@ -242,7 +284,7 @@ def _begins_turn(step: Step) -> bool:
     return step.messages[0].role == "user"
 
 
-def _in_message_order(steps: list[Step]) -> list[Step]:
+def _in_message_order(turn: ThreadTurn) -> list[Step]:
     """Return the steps of a turn in the order of their messages: the input, then as they ended."""
 
     # A step that runs a subgraph starts before the subgraph's steps, and ends after them. So
@@ -250,9 +292,17 @@ def _in_message_order(steps: list[Step]) -> list[Step]:
     def end_of(step: Step) -> tuple[int, int]:
         return step.commit_ts, -len(step.path)
 
+    # An import copies one graph after the other, so there only the stored times show the order.
+    def imported_end_of(step: Step) -> tuple[datetime, int]:
+        ended_at = step.ended_at or step.started_at or turn.commit_times.get(step.commit_ts)
+        return ended_at or _EARLIEST_TIME, -len(step.path)
+
+    steps = sorted(turn.steps, key=end_of)
+    if turn.is_imported:
+        steps.sort(key=imported_end_of)
     inputs = []
     others = []
-    for step in sorted(steps, key=end_of):
+    for step in steps:
         if _begins_turn(step):
             inputs.append(step)
         else:
@@ -274,27 +324,25 @@ class _MessageIdentity(NamedTuple):
     message: Message
 
 
-def _add_messages(
-    turn: ThreadTurn,
-    steps: list[Step],
-    commit_times: Mapping[int, datetime | None],
-    seen: set[_MessageIdentity],
-) -> None:
+def _add_messages(turn: ThreadTurn, seen: set[_MessageIdentity]) -> None:
     """Fill in a turn's messages. `seen` has those of earlier turns, and gets this turn's."""
-    for step in _in_message_order(steps):
+    for step in _in_message_order(turn):
         edits_own_run = bool(step.removed) and not step.starts_run and not step.path
         if edits_own_run:
             _withdraw_rewritten_answers(turn, step)
-        committed_at = commit_times.get(step.commit_ts)
+        committed_at = turn.commit_times.get(step.commit_ts)
+        turn.messages.extend(_replies(step, committed_at))
         turn.messages.extend(_new_messages(step, committed_at, seen))
-        turn.messages.extend(_other_content(step, committed_at))
+        turn.messages.extend(_other_content(turn, step, committed_at))
 
-    # An application shows its user something in every turn. If that is not a final message of the
-    # assistant, it may be anything that the turn produced. Example: a graph ends by setting
-    # state["reply"], or with the result of a tool that returns directly.
-    if not _ends_with_answer(turn):
-        for item in turn.messages:
-            item.may_be_shown = not item.is_input
+
+def _replies(step: Step, committed_at: datetime | None) -> list[TurnMessage]:
+    """Return the replies to the interrupts of a step, which precede all that it then produced."""
+    replies = []
+    for reply in (*step.answers, *as_list(step.updates.get(IMPORTED_ANSWERS))):
+        message = Message("user", text_of(reply))
+        replies.append(TurnMessage(message, step, committed_at, is_input=True, is_reply=True))
+    return replies
 
 
 def _new_messages(
@@ -326,28 +374,43 @@ def _new_messages(
     return added
 
 
-def _other_content(step: Step, committed_at: datetime | None) -> list[TurnMessage]:
-    """Return a step's changes of other state, its interrupts and the replies to them."""
+def _other_content(
+    turn: ThreadTurn, step: Step, committed_at: datetime | None
+) -> list[TurnMessage]:
+    """Return a step's changes of other state, and its interrupts."""
     is_input_step = _is_callers_input(step)
     role: Role = "user" if is_input_step else "unknown"
     content = []
     for name, value in step.updates.items():
+        if name == IMPORTED_ANSWERS:
+            continue
         # A placeholder is a string, and must stay one so that the loss is noticed.
         text = value if isinstance(value, str) else text_of(value)
         message = Message(role, text, name=name)
         content.append(TurnMessage(message, step, committed_at, is_input=is_input_step))
     for interrupt in step.interrupts:
+        if _is_asked_by_subgraph(interrupt, step, turn):
+            continue
         # A request to approve a tool call is usually for an operator. Any other interrupt, such as
         # "Shall I refund 1000 dollars?", may be a question to the user.
-        is_approval_request = bool(interrupt.tool_calls)
+        is_approval_request = review_request_in(interrupt) is not None
         message = Message("unknown", text_of(interrupt.value), name="interrupt")
         content.append(
             TurnMessage(message, step, committed_at, may_be_shown=not is_approval_request)
         )
-    for reply in step.answers:
-        message = Message("user", text_of(reply))
-        content.append(TurnMessage(message, step, committed_at, is_input=True))
     return content
+
+
+def _is_asked_by_subgraph(interrupt: Interrupt, step: Step, turn: ThreadTurn) -> bool:
+    """Return whether a step only passes on the interrupt of a subgraph.
+
+    The subgraph's step has it in the right place among the messages. An imported outer step has
+    only the last of several questions, and would show it before the replies to the earlier ones.
+    """
+    for other in turn.steps:
+        if len(other.path) > len(step.path) and interrupt in other.interrupts:
+            return True
+    return False
 
 
 def _is_callers_input(step: Step) -> bool:
@@ -368,19 +431,6 @@ def _withdraw_rewritten_answers(turn: ThreadTurn, step: Step) -> None:
             if new.id == item.message.id and new.text != item.message.text:
                 item.is_answer = False
                 item.may_be_shown = True
-
-
-def _ends_with_answer(turn: ThreadTurn) -> bool:
-    """Return whether the last thing that a model or tool produced is a text for the user."""
-    for item in reversed(turn.messages):
-        is_from_main_run = not item.step.path and not item.is_input and item.step.name != UPDATE
-        if not is_from_main_run:
-            continue
-        if item.message.role == "tool":
-            return False
-        if item.message.role == "assistant":
-            return bool(item.message.text) and not item.message.tool_calls
-    return False
 
 
 # -- The reads and writes of a turn

@@ -1511,13 +1511,18 @@ export interface components {
         /**
          * Trace
          * @description Where a text came from and went. `unlinked` are copies that only a search found.
+         *
+         *     `answer_tools` reach a customer, and are null until they are named. `other_tools` were also
+         *     called with the text.
          */
         Trace: {
+            answer_tools: string[] | null;
             commit_ts: number;
             copies: components["schemas"]["Copy"][];
             customers: components["schemas"]["Customer"][];
             gaps: components["schemas"]["Gap"][];
             origins: components["schemas"]["Origin"][];
+            other_tools: string[];
             scope: string;
             texts: string[];
             threads: components["schemas"]["AffectedThread"][];
@@ -1557,7 +1562,7 @@ export interface components {
          */
         Customer: {
             /** @enum {unknown} */
-            exposure: "read" | "told" | "unknown";
+            exposure: "read" | "told" | "unknown" | "waiting";
             threads: string[];
             user: string;
         };
@@ -1569,7 +1574,7 @@ export interface components {
             message: string;
             names: string[];
             /** @enum {unknown} */
-            reason: "encryption" | "erasure" | "permissions" | "retention" | "unrecorded";
+            reason: "encryption" | "erasure" | "imported" | "permissions" | "retention" | "unrecorded";
         };
         /**
          * Origin
@@ -1609,12 +1614,15 @@ export interface components {
         /**
          * AffectedThread
          * @description A thread that the text reached. `read` has the commit_ts of each copy that it read.
+         *
+         *     `drafts` are the calls of answer tools that have the text and wait for approval.
          */
         AffectedThread: {
             agent_id: string;
             answers: components["schemas"]["Answer"][];
+            drafts: components["schemas"]["Answer"][];
             /** @enum {unknown} */
-            exposure: "read" | "told" | "unknown";
+            exposure: "read" | "told" | "unknown" | "waiting";
             is_origin: boolean;
             is_uncertain: boolean;
             namespace: string;
@@ -1624,12 +1632,15 @@ export interface components {
         };
         /**
          * Answer
-         * @description An assistant's message with the text. `user` is whom it answered, or empty if unknown.
+         * @description An assistant's message with the text, or the arguments of a call of the answer tool `tool`.
+         *
+         *     `user` is whom it answered, or empty if unknown.
          */
         Answer: {
             commit_ts: number;
             committed_at: string | null;
             text: string;
+            tool: string;
             user: string;
         };
         /**

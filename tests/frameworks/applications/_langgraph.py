@@ -51,10 +51,11 @@ def refund(order: str) -> str:
 
 
 @contextmanager
-def persistence(url, namespace):
+def persistence(url, namespace, **saver_options):
     """Yield the arguments that connect a graph to Statehouse."""
     with Statehouse(url, namespace) as client:
-        yield {"checkpointer": StatehouseSaver(client), "store": StatehouseStore(client)}
+        saver = StatehouseSaver(client, **saver_options)
+        yield {"checkpointer": saver, "store": StatehouseStore(client)}
 
 
 def ask(graph, config, *questions, **options):
@@ -87,6 +88,8 @@ def thread_of(graph, thread_id, **fields):
 def _question_of(value):
     match value:
         case {"action_requests": [{"name": name}, *_]} | {"name": name}:
+            return name
+        case [{"action_request": {"action": name}}]:
             return name
     return value if isinstance(value, str) else json.dumps(value)
 

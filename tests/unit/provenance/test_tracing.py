@@ -461,3 +461,32 @@ def test_trimmed_history_is_a_gap_even_after_the_rule_is_gone(tmp_path):
                 assert "retention" in gaps(result)
                 assert {kind for kind, name in origins(result) if name in truth.told} <= {"unknown"}
                 assert all(exposures(result).get(name) != "read" for name in truth.told)
+
+
+@pytest.mark.parametrize("how", ["edit", "regeneration", "concurrent run"])
+def test_an_abandoned_answer_was_still_told(app, client, how):
+    app.put("faq/limit", "The limit is 1000 dollars.")
+    app.turn("bob", read=["faq/limit"], say="Up to 1000 dollars.")
+    app.turn("ada", "Hello")
+    config = {"configurable": {"thread_id": "ada", "user_id": "user-ada"}}
+    before_question = app.graph.get_state(config).config
+    app.turn("ada", "What is the limit?", read=["faq/limit"], say="It is 1000 dollars.")
+    before_answer = list(app.graph.get_state_history(config))[1].config
+
+    app._plan = {"say": "Please ask our staff."}
+    if how == "regeneration":
+        app.graph.invoke(None, before_answer)
+    elif how == "edit":
+        app.graph.invoke(
+            None, app.graph.update_state(before_answer, {"messages": ["I meant this"]})
+        )
+    else:  # Both runs began at the same checkpoint, and this one ended last.
+        app.graph.invoke({"messages": ["Are you there?"]}, before_question)
+    assert "1000" not in repr(
+        [item.text for item in app.graph.get_state(config).values["messages"]]
+    )
+
+    for start in ("ada", "bob"):
+        ada, _ = trace(client, "1000 dollars", thread=start).customers
+        assert (ada.user, ada.exposure) == ("user-ada", "told")
+        assert [answer.text for answer in ada.answers] == ["It is 1000 dollars."]

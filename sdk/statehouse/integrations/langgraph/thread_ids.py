@@ -3,6 +3,7 @@
 from typing import Final
 
 from statehouse._values.names import fit_name, hashed_name
+from statehouse.conversations.answer_tools import SETTINGS_AGENT
 
 _RESERVED_PREFIXES: Final = ("chat/", "claude/", "google-adk/", "openai-agents/", "store/")
 
@@ -10,6 +11,6 @@ _RESERVED_PREFIXES: Final = ("chat/", "claude/", "google-adk/", "openai-agents/"
 def thread_agent(thread_id: object) -> str:
     """Return the agent of a thread, which is normally its id. An agent id maps to itself."""
     name = str(thread_id)
-    if name.startswith(_RESERVED_PREFIXES):
+    if name.startswith(_RESERVED_PREFIXES) or name == SETTINGS_AGENT:
         return hashed_name(f"langgraph/{name}")
     return fit_name(name)

@@ -11,6 +11,7 @@ from typing import Any, Final
 from statehouse.conversations.content import as_dict, as_list, as_text, unreadable
 from statehouse.conversations.model import (
     EARLIER,
+    IMPORTED_ANSWERS,
     INPUT,
     UPDATE,
     Interrupt,
@@ -304,7 +305,7 @@ class StepBuilder:
         was_stopped = any(_status(task) != "completed" for task in transition.tasks)
         if child and not was_stopped and parent.source != "fork" and _was_resumed(parent, child):
             starts_run, started_at = True, None
-        for task in sorted(transition.tasks, key=lambda task: task.commit_ts):
+        for task in _in_running_order(transition.tasks):
             if task.id in attempted:
                 # The time of the resuming call is not stored, and waiting is not part of a run.
                 starts_run, started_at, attempted = True, None, set()
@@ -329,7 +330,7 @@ class StepBuilder:
         answers = () if task.id == _NULL_TASK_ID else task.answers
         if answers and task.ended_at is None:
             # Other savers keep a task's last question, but not always the answer to that one.
-            updates, answers = {"imported answers": list(answers)} | updates, ()
+            updates, answers = {IMPORTED_ANSWERS: list(answers)} | updates, ()
         if status == "completed" and child is not None:
             resume = self._resume_point(child.commit_ts, child, reruns=True)
         else:
@@ -575,6 +576,25 @@ def _fingerprint(message: Message, message_id: str | None = None) -> str:
     message_id = message.id if message_id is None else message_id
     content = message.text, message.reasoning, message.tool_calls, message.tool_call_id
     return repr((message_id, message.role, message.name, message.is_error, content))
+
+
+def _in_running_order(attempts: Sequence[Task]) -> list[Task]:
+    """Return the attempts of a checkpoint's tasks in the order in which they ran.
+
+    That is the order of their commits, except that an import copies one task after the other. If
+    two parallel tasks were interrupted, both first attempts still ran before either second one.
+    """
+    first_imported, repeated_imported, recorded = [], [], []
+    seen: set[str] = set()
+    for attempt in sorted(attempts, key=lambda task: task.commit_ts):
+        if attempt.ended_at is not None:
+            recorded.append(attempt)
+        elif attempt.id in seen:
+            repeated_imported.append(attempt)
+        else:
+            first_imported.append(attempt)
+        seen.add(attempt.id)
+    return first_imported + repeated_imported + recorded
 
 
 def _step_id(task: Task) -> str:
