@@ -85,7 +85,10 @@ async def memories_with_lost_link(client: Client, plan: Report) -> Gap:
             f"{len(lost_memories):,} memory item(s) name no user, and the {len(lost_threads):,}"
             " thread(s) that wrote them were erased, trimmed or stored elsewhere"
         ),
-        advice="Check a text that they would have, or add those of this customer as memories.",
+        advice=(
+            "Name those that are this customer's as memories to erase, or check a text that they"
+            " would have. The others can only be accepted."
+        ),
     )
 
 
