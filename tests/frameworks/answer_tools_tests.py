@@ -23,11 +23,12 @@ from statehouse.conversations.tool_outcomes import call_outcomes
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import InvalidRequestError, conversations, provenance
+from statehouse import InvalidRequestError, Statehouse, conversations, provenance
 from tests.frameworks.applications import email_assistant as assistant
 from tests.frameworks.applications._langgraph import ask
 from tests.frameworks.applications.email_assistant import ACCEPT, IGNORE, RULES, Email, serve
 from tests.helpers.console import Browser, get, running_console, submit, text_of
+from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
 MARKER = "365 days"
@@ -332,6 +333,26 @@ def test_forks_and_deletions(statehouse):
     for name, status in [("sent", "ran"), ("draft", "waiting"), ("approved", "ran")]:
         outcomes = call_outcomes(conversations.read(statehouse, name).steps)
         assert [outcome.status for outcome in outcomes] == [status]
+
+
+def test_retention_never_turns_a_rejected_call_into_an_answer(tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            outbox = []
+            serve_everyone(assistant.build(outbox, **persistence(client, answer_tools=TOOLS)))
+            client.retention.set(versions=1)
+        node.kill()
+        node.clock_offset_s = 2 * 24 * 3600
+        node.start()
+        with Statehouse(node.url) as client:
+            client.put("other", "key", 1)
+            eventually(lambda: not client.retention.preview(versions=1).versions)
+            trace = provenance.trace(client, MARKER, memory="assistant/rules")
+    assert trace.answer_tools == ("send_email",)
+    assert "retention" in [gap.reason for gap in trace.gaps]
+    assert told(trace) <= recipients(outbox)
+    assert {exposures(trace)[user] for user in recipients(outbox)} <= {"told", "unknown"}
 
 
 # -- The setting

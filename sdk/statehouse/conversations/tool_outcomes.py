@@ -206,7 +206,9 @@ class _CallTracker:
         for call in message.tool_calls:
             known = self._by_id.get(call.id)
             if known is None or not _is_same_call(known, call, message):
-                self._track(_TrackedCall(call, message, step))
+                tracked = self._track(_TrackedCall(call, message, step))
+                if step.name == EARLIER:  # A pause may be among the steps that are gone.
+                    tracked.review = "unclear"
             elif known.result is None:
                 known.call = call  # An edit of the message, before the tool has run.
             elif known.call != call and step.name == UPDATE:

@@ -5,6 +5,7 @@ from typing import Any
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from statehouse import AsyncStatehouse
+from statehouse.conversations.answer_tools import SETTINGS_AGENT
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts, Migration
 from statehouse.integrations.langgraph.exporter.comparison import Differences, compare
@@ -96,7 +97,8 @@ async def _export_threads(
             try:
                 thread = await SourceThread.read(client, agent_id, cipher_of(serde))
                 if thread is None:
-                    others += not agent_id.startswith(AGENTS)
+                    if not agent_id.startswith(AGENTS) and agent_id != SETTINGS_AGENT:
+                        others += 1
                     continue
                 has_javascript |= thread.is_javascript
                 target = target or open_saver(migration.database, serde)
