@@ -82,7 +82,8 @@ _NUMBER_PATTERNS: Final = {
 _INLINE_NUMBER: Final = re.compile(rb'\["msgpack","((?:c[a-f]|d[0-3])(?:[0-9a-f]{2}){1,8})"')
 """A LangGraph channel whose value is a number has it in its descriptor, as MessagePack in hex."""
 _UNUSUAL_JSON_NUMBER: Final = re.compile(
-    rb"[:,\[ ](-?(?:[0-9]{1,20}+(?:\.[0-9]{1,20}+)?[eE][-+]?[0-9]{1,3}|0\.0000[0-9]{1,20}))"
+    rb"([0-9](?<=[-:,\[ ].)"
+    rb"(?:[0-9]{0,20}+(?:\.[0-9]{1,20}+)?[eE][-+]?[0-9]{1,3}|\.0000[0-9]{1,20}))"
 )
 """Python shows the JSON numbers `1e3` and `0.00001` differently, as `1000.0` and `1e-05`."""
 
@@ -112,6 +113,11 @@ _MSGPACK_DURATION: Final = re.compile(rb"\xa9timedelta(\x93%b{3})" % _MSGPACK_IN
 _JSON_ARGUMENTS: Final = rb'\],[^\[\]]{0,32}"args": ?(\[-?[0-9]{1,9}(?:, ?[0-9]{1,6}){2}\])'
 _JSON_DATE: Final = re.compile(rb'"date"' + _JSON_ARGUMENTS)
 _JSON_DURATION: Final = re.compile(rb'"timedelta"' + _JSON_ARGUMENTS)
+
+
+def may_have_dates(data: bytes) -> bool:
+    """A quick test that rules out most data for `dates_in`."""
+    return b"date" in data or b"timedelta" in data
 
 
 def dates_in(data: bytes) -> Iterator[str]:

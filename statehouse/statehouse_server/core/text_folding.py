@@ -2,6 +2,7 @@
 
 import string
 import unicodedata
+from functools import lru_cache
 from typing import Final
 
 _LOWERCASE: Final = bytes(range(256)).lower()
@@ -24,62 +25,56 @@ _PLAIN_LETTERS: Final = {
 }
 """Letters that Unicode does not split into a plain letter and an accent."""
 
-SLICE_CHARS: Final = 128
+_SLICE_CHARS: Final = 256
 """How much is normalized at a time. Python sorts consecutive marks in quadratic time, and holds the
 GIL meanwhile: 64 KB of them would stop the whole node, its heartbeats included, for seconds."""
 _MARKS_MAX: Final = 30
 """No real text has more consecutive marks (Unicode Standard Annex #15, Stream-Safe Text Format)."""
-_CACHED_CHARACTERS_MAX: Final = 32_768
-
-
-class _Replacements(dict[int, str]):
-    """A table for `str.translate`, which works out each character when it first occurs."""
-
-    def __init__(self, *, ignore_punctuation: bool) -> None:
-        self._ignore_punctuation = ignore_punctuation
-
-    def __missing__(self, code: int) -> str:
-        character = chr(code)
-        is_accent = unicodedata.combining(character) and any(code in span for span in _ACCENTS)
-        is_ignored_punctuation = self._ignore_punctuation and _is_punctuation(character)
-        if is_accent or is_ignored_punctuation or character.isspace():
-            replacement = ""
-        else:
-            replacement = _PLAIN_LETTERS.get(character, character)
-        if len(self) >= _CACHED_CHARACTERS_MAX:
-            self.clear()
-        self[code] = replacement
-        return replacement
-
-
-_KEEPING_PUNCTUATION: Final = _Replacements(ignore_punctuation=False)
-_IGNORING_PUNCTUATION: Final = _Replacements(ignore_punctuation=True)
+_ASCII: Final = bytes(range(0x80))
+_REPLACED_SINGLY_MAX: Final = 16
+"""`str.replace` is much faster than `str.translate`, but makes one pass for each character."""
 
 
 def fold(text: str, *, ignore_punctuation: bool) -> bytes:
     """Returns a text without case, accents, whitespace and ligatures: `Zoë Li` is `zoeli`."""
     if not text.isascii():
-        replacements = _IGNORING_PUNCTUATION if ignore_punctuation else _KEEPING_PUNCTUATION
-        text = _fold_unicode(text, replacements)
+        text = _decomposed(text).casefold()
+        others = set(text.encode(errors="ignore").translate(None, _ASCII).decode())
+        replacements = {}
+        for character in others:
+            if character in _PLAIN_LETTERS:
+                replacements[character] = _PLAIN_LETTERS[character]
+            elif _is_ignored(character, ignore_punctuation):
+                replacements[character] = ""
+        if len(replacements) > _REPLACED_SINGLY_MAX:
+            text = text.translate(str.maketrans(replacements))
+        else:
+            for character, replacement in replacements.items():
+                text = text.replace(character, replacement)
     ignored = _IGNORED_WITH_PUNCTUATION if ignore_punctuation else _IGNORED
     return text.encode(errors="ignore").translate(_LOWERCASE, ignored)
 
 
-def _fold_unicode(text: str, replacements: _Replacements) -> str:
+def _decomposed(text: str) -> str:
+    """Returns the NFKD form, in which accents and the letters of ligatures stand apart."""
     slices = []
     start = 0
     while start < len(text):
-        end = start + SLICE_CHARS
+        end = start + _SLICE_CHARS
         # A letter stays with its marks, which are put in a standard order together.
         end_max = min(end + _MARKS_MAX, len(text))
         while end < end_max and unicodedata.combining(text[end]):
             end += 1
-        part = text[start:end]
-        if not part.isascii():
-            part = unicodedata.normalize("NFKD", part).casefold().translate(replacements)
-        slices.append(part)
+        slices.append(unicodedata.normalize("NFKD", text[start:end]))
         start = end
     return "".join(slices)
+
+
+@lru_cache(maxsize=8192)
+def _is_ignored(character: str, ignore_punctuation: bool) -> bool:
+    if unicodedata.combining(character):
+        return any(ord(character) in accents for accents in _ACCENTS)
+    return character.isspace() or (ignore_punctuation and _is_punctuation(character))
 
 
 def _is_punctuation(character: str) -> bool:

@@ -75,7 +75,8 @@ def has_unknown_type(key: str, data: bytes) -> Steps[bool]:
 
 # -- Fernet tokens
 
-_FERNET_TOKEN: Final = re.compile(rb"gAAAAA(?<![\w+/-]{10})[A-D][\w+/-]{90}")
+FERNET_START: Final = b"gAAAAA"
+_FERNET_TOKEN: Final = re.compile(FERNET_START + rb"(?<![\w+/-]{10})[A-D][\w+/-]{90}")
 """The version and timestamp of a token in base64, and its least length
 (https://github.com/fernet/spec). Up to three more base64 characters may precede it, which can be
 the length of a MessagePack string."""

@@ -102,11 +102,14 @@ class Permissions:
     def may_read(self, namespace: str, agent_id: str) -> bool:
         return self._may(READ, namespace, agent_id, self._readable)
 
-    def may_read_any_of(self, namespace: str) -> bool:
-        """Whether there may be anything to read in the namespace."""
-        return any(
-            READ in grant.verbs and grant.namespace in ("", namespace) for grant in self.grants
-        )
+    def may_read_any_of(self, namespace: str, prefix: str = "") -> bool:
+        """Whether there may be anything to read in the namespace, in agents with the prefix."""
+        for grant in self.grants:
+            if READ in grant.verbs and grant.namespace in ("", namespace):
+                is_within_prefix = grant.agents.startswith(prefix)
+                if is_within_prefix or grant.covers(READ, namespace, prefix, exact=False):
+                    return True
+        return False
 
     def may_write_any(self) -> bool:
         """Whether the user may write to at least one agent."""

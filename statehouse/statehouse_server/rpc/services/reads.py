@@ -11,9 +11,11 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 from statehouse_proto.v2 import common_pb2
 
+from statehouse_server.core import limits
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.backend import Backend, StateView
 from statehouse_server.rpc.backpressure import streaming
+from statehouse_server.rpc.backpressure.admission import Admission
 from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S, TURN_S, Pacer
 from statehouse_server.rpc.services import point_reads, point_resolution
 from statehouse_server.rpc.services.point_reads import is_stale
@@ -75,6 +77,8 @@ class Reads:
         self.backend = backend
         self.pacer = pacer
         self.now_us = now_us
+        self.text_searches = Admission(limits.RUNNING_SEARCHES_MAX)
+        """Each search holds a few copies of a value of up to 1 MB while it waits for its turn."""
         self._long_get_many_lock = asyncio.Lock()
         self._verifying: dict[Agent, asyncio.Future[None]] = {}
         """The verifications in progress, by agent."""
