@@ -24,7 +24,7 @@ from statehouse._forget.threads import ThreadSelector
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.filters import ThreadFilter
-from statehouse.conversations.model import IMPORT_REASON
+from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.conversations.overview import UNREADABLE
 from statehouse.errors import (
     AgentNotFoundError,
@@ -254,16 +254,22 @@ class _Examiner:
             return None
         (latest_commit,) = latest_commits
 
-        # An import is no activity: a thread from last year that was imported today is idle. The
-        # latest commit is tested first, so that an active thread's history need not be read.
-        if not _is_import(latest_commit):
+        # An import is no activity: a thread from last year that was imported today is idle. Nor is
+        # giving it a user. The latest commit is tested first, so that an active thread's history
+        # need not be read.
+        if _is_activity(latest_commit):
             return "active"
+        latest_import = None
         for commit in await self._commits_since_cutoff(agent_id):
-            if not _is_import(commit):
+            if _is_activity(commit):
                 return "active"
+            if commit.metadata.reason == IMPORT_REASON:
+                latest_import = commit
+        if latest_import is None:
+            return None
 
         # A thread is imported oldest first, so an active one looks idle until the rest follows.
-        imported_at = latest_commit.committed_at
+        imported_at = latest_import.committed_at
         if imported_at is None or self._now - imported_at < _IMPORT_PAUSE_MAX:
             return "importing"
         return None
@@ -339,8 +345,8 @@ def _has_pending_interrupt(conversation: Conversation) -> bool:
     return False
 
 
-def _is_import(commit: ReplayEvent) -> bool:
-    return commit.metadata.reason == IMPORT_REASON
+def _is_activity(commit: ReplayEvent) -> bool:
+    return commit.metadata.reason not in (IMPORT_REASON, ASSIGNMENT_REASON)
 
 
 def _descendants(dry_run: ErasureStatus) -> set[str]:

@@ -23,6 +23,7 @@ from statehouse.cli.main import run
 
 from statehouse import Statehouse, conversations, provenance
 from tests.frameworks import applications
+from tests.frameworks.databases import create_database
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
 
 OPENAI_MESSAGE = pydantic.TypeAdapter(ChatCompletionMessageParam)
@@ -31,10 +32,13 @@ OPENAI_MESSAGE = pydantic.TypeAdapter(ChatCompletionMessageParam)
 class Application:
     """An application that has run in a new namespace, and the readers of that namespace."""
 
-    def __init__(self, name, url, browser):
+    def __init__(self, name, url, browser, request):
         self.module = import_module(f"{applications.__name__}.{name}")
         self.url, self.browser, self.namespace = url, browser, f"{name}-{uuid4().hex}"
-        self.threads = self.call("run")
+        arguments = []
+        if "database" in inspect.signature(self.module.run).parameters:
+            arguments.append(create_database(request.getfixturevalue("postgres")))
+        self.threads = self.call("run", *arguments)
         assert self.threads
         assert all(thread.messages for thread in self.threads)
 
@@ -67,13 +71,13 @@ def browser(statehouse_server):
 
 @pytest.fixture(scope="module", params=applications.NAMES)
 def application(request, statehouse_server, browser):
-    return Application(request.param, statehouse_server.url, browser)
+    return Application(request.param, statehouse_server.url, browser, request)
 
 
 @pytest.fixture
-def own_application(application):
+def own_application(application, request):
     name = application.module.__name__.rpartition(".")[2]
-    return Application(name, application.url, application.browser)
+    return Application(name, application.url, application.browser, request)
 
 
 def words(text):
@@ -197,6 +201,20 @@ def test_a_trace_has_each_answer_once(application):
                 trace = provenance.trace(client, answer[:1000], thread=thread.agent_id)
             (found,) = (item for item in trace.threads if item.agent_id == thread.agent_id)
             assert [item.text for item in found.answers] == [x for x in answers if answer in x]
+
+
+def test_a_trace_names_exactly_the_customers_who_were_told(application):
+    if not hasattr(application.module, "TOLD"):
+        return
+    marker = application.module.MARKER
+    for thread in application.threads:
+        if thread.user in application.module.TOLD and marker in repr(thread.messages):
+            with application.client() as client:
+                trace = provenance.trace(client, marker, thread=thread.agent_id)
+            told = {row.user for row in trace.customers if row.exposure == "told"}
+            assert told == application.module.TOLD
+            return
+    pytest.fail("no customer was told the marker")
 
 
 def test_a_planted_fact_is_traced_to_another_thread_and_repaired(application, request):

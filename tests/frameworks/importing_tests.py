@@ -35,8 +35,10 @@ FIXTURES = Path(__file__).parents[1] / "data" / "langgraph"
 
 
 def run(source):
+    """Return the exit code and the output, except the warning that user_field_tests.py covers."""
     result = CliRunner().invoke(main, [str(source)])
-    return result.exit_code, result.output
+    lines = result.output.splitlines(keepends=True)
+    return result.exit_code, "".join(line for line in lines if "threads have no user" not in line)
 
 
 def agent(saver):

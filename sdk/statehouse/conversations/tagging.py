@@ -59,6 +59,8 @@ USER_ATTRIBUTE: Final = "user_attribute"
 
 The node protects a thread's users, and does not have the application's settings.
 """
+USER_FIELD: Final = "user_field"
+"""The fields of a LangGraph thread's state from which it has got a user."""
 OVERFLOW: Final = "overflow"
 """Marks a thread that has a pair which did not fit. It may then match any filter."""
 UNINDEXED: Final = "unindexed"
@@ -77,7 +79,8 @@ CONDITIONS_MAX: Final = 6
 """The most labels that one query of the index names. Any others are checked afterwards."""
 
 _OWN_NAMES: Final = frozenset(
-    {FRAMEWORK, STATUS, TAG, OVERFLOW, UNINDEXED, UNINDEXED_TAGS, UNORDERED, USER_ATTRIBUTE, LAYOUT}
+    {FRAMEWORK, STATUS, TAG, USER_ATTRIBUTE, USER_FIELD, LAYOUT}
+    | {OVERFLOW, UNINDEXED, UNINDEXED_TAGS, UNORDERED}
 )
 _LABEL_PAIRS_MAX: Final = ATTRIBUTES_MAX - 6
 """Leaves room for the framework, the status and the markers that one thread can have at once."""

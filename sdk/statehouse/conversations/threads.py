@@ -31,6 +31,7 @@ from statehouse.conversations.tagging import (
     Pair,
     ThreadStatus,
     as_label,
+    attribute_value,
     check_status,
     framework_in,
     merged_labels,
@@ -285,13 +286,15 @@ async def _read_all_labels(
     decoded = await decoder.labels(source)
     if decoded is None:
         return indexed
-    # The framework's own records may lack the user, as when the id is a UUID, which LangGraph
-    # leaves out of a checkpoint's metadata. The attributes have it.
-    metadata = {}
+    # The framework's metadata may lack a user that the attributes have, such as one that came from
+    # a graph's state.
+    metadata = dict(decoded.metadata)
     for name in user_metadata():
-        if name in indexed.metadata:
-            metadata[name] = indexed.metadata[name]
-    metadata.update(decoded.metadata)
+        decoded_ids = decoded.metadata.get(name, ())
+        known_ids = {attribute_value(user_id) for user_id in decoded_ids}
+        other_ids = [value for value in indexed.metadata.get(name, ()) if value not in known_ids]
+        if other_ids:
+            metadata[name] = (*decoded_ids, *other_ids)
     return replace(decoded, metadata=metadata)
 
 

@@ -15,7 +15,8 @@ from statehouse.errors import (
 from statehouse.models.events import Metadata, Read
 from statehouse.provenance.gaps import Gaps
 from statehouse.provenance.progress import StageProgress
-from statehouse.provenance.thread_history import read_generations, read_turn_users
+from statehouse.provenance.thread_history import read_generations
+from statehouse.provenance.turn_users import FieldHistory, read_field_history, read_turn_users
 from statehouse.provenance.turns import Agent, ThreadHistory, ThreadTurn
 from statehouse.provenance.versions import (
     application_reads,
@@ -68,6 +69,7 @@ class ThreadCache:
         self._history_by_turn: dict[ThreadTurn, ThreadHistory] = {}
         self._turn_by_commit: dict[tuple[Agent, int], ThreadTurn] = {}
         self._users_by_turn: dict[ThreadTurn, tuple[str, ...]] = {}
+        self._field_histories: dict[ThreadTurn, FieldHistory] = {}
         self._write_by_commit: dict[int, WriteContext] = {}
 
     def _client_for(self, namespace: str) -> Client:
@@ -119,7 +121,11 @@ class ThreadCache:
             return history.users
         if turn not in self._users_by_turn:
             client = self._client_for(turn.thread.namespace)
-            self._users_by_turn[turn] = await read_turn_users(client, turn)
+            if turn not in self._field_histories:
+                field_history = await read_field_history(client, history)
+                self._field_histories.update(dict.fromkeys(history.turns, field_history))
+            users = await read_turn_users(client, turn, self._field_histories[turn])
+            self._users_by_turn[turn] = users
         return self._users_by_turn[turn] or history.users
 
     # -- From turns to their writes

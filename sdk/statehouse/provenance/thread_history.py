@@ -7,14 +7,13 @@ from typing import NamedTuple
 from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.decoders import decoder_of, fits_any_layout
 from statehouse.conversations.generations import replay_generations
-from statehouse.conversations.model import Placeholder
+from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
 from statehouse.conversations.reading import decode_keys
 from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import Labels, attribute_value
+from statehouse.conversations.tagging import Labels
 from statehouse.conversations.threads import labels_at
 from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph.decoder.summary import labels_of_checkpoints
 from statehouse.integrations.langgraph.layout import THREAD_DELETED
 from statehouse.models.events import AttributesChange, ErasureChange, RemovalChange, ReplayEvent
 from statehouse.provenance.turns import Agent, ThreadHistory, ThreadTurn, split_into_turns
@@ -146,7 +145,7 @@ async def _last_identity(
         # A deletion also removes the attributes that name the user, so look before it.
         for event in reversed(events):
             writes_a_value = any(item.key and not item.deleted for item in event.operations)
-            if writes_a_value:
+            if writes_a_value or event.metadata.reason == ASSIGNMENT_REASON:
                 identity = await identify_thread(client, agent.agent_id, event.commit_ts)
                 break
     return identity or ThreadIdentity(thread_id=agent.agent_id, users=())
@@ -164,20 +163,3 @@ async def identify_thread(client: Client, agent_id: str, at: int) -> ThreadIdent
         return None
     users = users_of(labels.redacted().metadata)
     return ThreadIdentity(thread_id=thread_id, users=tuple(user.id for user in users))
-
-
-async def read_turn_users(client: Client, turn: ThreadTurn) -> tuple[str, ...]:
-    """Return the users that a turn's runs name, or else those that its thread had by then."""
-    agent_id = turn.thread.agent_id
-    if turn.checkpoints:
-        with suppress(NotFoundError, TrimmedError):
-            source = Source(client, agent_id, turn.checkpoints[-1].commit_ts)
-            labels = await labels_of_checkpoints(source, list(turn.checkpoints))
-            users = labels.redacted().users
-            if users:
-                return tuple(attribute_value(user.id) for user in users)
-    if turn.messages:
-        identity = await identify_thread(client, agent_id, turn.messages[-1].commit_ts)
-        if identity is not None:
-            return identity.users
-    return ()

@@ -4,12 +4,15 @@ Every public module here is a row of the table that applications_tests.py checks
 
     run(url, namespace) -> list[Thread]
         Serves a few customers, and returns the threads as the framework's own API reports them.
+        If it has a third parameter `database`, it gets the URL of a new PostgreSQL database.
     resume(url, namespace, thread, code) -> Thread
         Only if a thread has `pending` questions. Runs the code that the inbox printed, unchanged,
         and returns the thread as the framework then reports it.
     spread(url, namespace, text) -> tuple[Thread, Thread]
         Only if it records reads. A customer says the text in a new thread, which stores it, and
         another new thread reads that memory.
+    MARKER, TOLD
+        Optional. A text that `run` plants, and the ids of the customers who are told it.
 
 Each may be a coroutine function. `node_script` runs an application that is written in TypeScript.
 Give each message of a thread its own words, and write the answers with `markdown`.

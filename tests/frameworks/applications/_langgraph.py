@@ -5,10 +5,14 @@ import re
 from contextlib import contextmanager
 from uuid import uuid4
 
+from click.testing import CliRunner
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
+from langgraph.checkpoint.postgres import PostgresSaver
+from langgraph.store.postgres import PostgresStore
 from langgraph.types import Command
+from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from statehouse import Statehouse
@@ -58,6 +62,22 @@ def persistence(url, namespace, **saver_options):
         yield {"checkpointer": saver, "store": StatehouseStore(client)}
 
 
+@contextmanager
+def imported(url, namespace, database, *options):
+    """Yield the arguments that connect a graph to PostgreSQL, and import what it stored there."""
+    with (
+        PostgresSaver.from_conn_string(database) as saver,
+        PostgresStore.from_conn_string(database) as store,
+    ):
+        saver.setup()
+        store.setup()
+        yield {"checkpointer": saver, "store": store}
+    result = CliRunner().invoke(
+        import_command, [database, "--url", url, *options], env={"STATEHOUSE_NAMESPACE": namespace}
+    )
+    assert result.exit_code == 0, result.output
+
+
 def ask(graph, config, *questions, **options):
     for question in questions:
         graph.invoke({"messages": [{"role": "user", "content": question}]}, config, **options)
@@ -76,10 +96,10 @@ def messages_of(messages):
 
 def thread_of(graph, thread_id, **fields):
     state = graph.get_state({"configurable": {"thread_id": thread_id}})
+    fields.setdefault("user", state.metadata.get("user_id"))
     return Thread(
         thread_id,
         messages_of(state.values["messages"]),
-        user=state.metadata.get("user_id"),
         pending=[_question_of(item.value) for item in state.interrupts],
         **fields,
     )

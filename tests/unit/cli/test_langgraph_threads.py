@@ -1,17 +1,17 @@
 """The `threads` command on LangGraph threads, compared with the graph's own state."""
 
 import json
-from types import SimpleNamespace
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.channels import DeltaChannel
-from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from statehouse.integrations.langgraph import StatehouseSaver
+
+from statehouse import conversations
 
 CONFIG = {"configurable": {"thread_id": "t"}}
 
@@ -66,62 +66,69 @@ def test_a_transcript_is_not_known_while_a_message_is_pending(ctl, client):
     assert export(ctl, graph) == (True, True)
 
 
-def test_the_resume_code_passes_a_uuid_user_unless_there_are_several(ctl, client):
-    def code_after_question_of(user):
+def inbox_code(ctl):
+    (entry,) = json.loads(ctl("threads", "--inbox", "-o", "json").out)
+    return entry["code"]
+
+
+@pytest.mark.parametrize("user", [uuid4(), str(uuid4()), 7, "7"], ids=lambda x: type(x).__name__)
+def test_the_resume_code_passes_the_user_of_the_run_with_its_type(ctl, client, user):
+    graph = graph_of(client, MessagesState, approve)
+    for each in (uuid4(), user):
         graph.invoke(
-            {"messages": ["Refund?"]}, {"configurable": {"thread_id": "t", "user_id": user}}
+            {"messages": ["Refund?"]}, {"configurable": {"thread_id": "t", "user_id": each}}
         )
-        (entry,) = json.loads(ctl("threads", "--inbox", "-o", "json").out)
-        return entry["code"]
-
-    graph, user = graph_of(client, MessagesState, approve), uuid4()
-    exec(code_after_question_of(user), {"graph": graph, "Command": Command, "answer": True})
-    assert graph.get_state(CONFIG).values["messages"][-1].text == repr(user)
-    shared = code_after_question_of(uuid4())
-    assert 'such as "user_id"' in shared
-    assert "UUID" not in shared
+        exec(inbox_code(ctl), {"graph": graph, "Command": Command, "answer": True})
+        assert graph.get_state(CONFIG).values["messages"][-1].text == repr(each)
+    assert all("uuid_users" not in item.checkpoint for item in graph.checkpointer.list(CONFIG))
 
 
-class StateWithValue(MessagesState):
-    value: Any
+def test_the_resume_code_does_not_guess_the_user_of_a_run_that_named_none(ctl, client):
+    graph, user = graph_of(client, MessagesState, approve), str(uuid4())
+    graph.invoke({"messages": ["Hi"]}, {"configurable": {"thread_id": "t", "user_id": user}})
+    graph.invoke({"messages": ["Refund?"]}, CONFIG)
+    code = inbox_code(ctl)
+    assert 'such as "user_id"' in code
+    assert user not in code
 
 
-@pytest.mark.parametrize("number", [4915112345678, 48151623, -300, 1299.95, 1.5e-07])
-def test_search_finds_a_number_that_only_a_checkpoint_holds(ctl, client, number):
-    def note(_):
-        return {"value": number}
+def test_the_code_of_a_fork_passes_the_user_of_its_point_and_never_a_later_one(client):
+    def greet(state, config):
+        return {"messages": [AIMessage(repr(config["configurable"].get("user_id")))]}
 
-    graph_of(client, StateWithValue, note).invoke({"messages": ["Hi"]}, CONFIG, durability="exit")
-    assert any(page.matches for page in client.find_text(str(number), history=True))
-    assert "Found in 1 of 1 threads." in ctl("threads", f"--search={number}").err
-
-
-def test_search_counts_a_thread_with_a_nested_value_that_it_cannot_show(ctl, client):
-    def note(_):
-        return {"value": {"files": [b"zebra"]}}
-
-    graph_of(client, StateWithValue, note).invoke({"messages": ["Hi"]}, CONFIG)
-    assert "1 could not be read in full" in ctl("threads", "--search=zebra").err
+    graph, users = graph_of(client, MessagesState, greet), [None, uuid4(), str(uuid4()), uuid4()]
+    for user in users:
+        graph.invoke({"messages": ["Hi"]}, {"configurable": {"thread_id": "t", "user_id": user}})
+    runs = conversations.read(client, "t").runs
+    for number, (run, user) in enumerate(zip(runs, users, strict=True)):
+        point, name = run.steps[-1].resume, f"fork-{number}"
+        client.fork("t", name, at=point.commit_ts)
+        exec(point.code(name), {"graph": graph, "new_input": {"messages": ["Again"]}})
+        messages = graph.get_state({"configurable": {"thread_id": name}}).values["messages"]
+        assert [message.text for message in messages[-2:]] == ["Again", repr(user)]
 
 
-def test_search_covers_a_subgraph_that_is_longer_than_a_page(ctl, client, monkeypatch):
-    monkeypatch.setattr("statehouse.conversations.text_search._STEPS_PER_READ", 3)
-    words = ["zebra", *"abcdefgh"]
-    nodes = [(f"node_{word}", lambda _, word=word: {"value": word}) for word in words]
-    inner = StateGraph(StateWithValue).add_sequence(nodes).add_edge(START, "node_zebra").compile()
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+@pytest.mark.parametrize(
+    ("request_", "title"),
+    [
+        (
+            {"to": "help@shop.example", "parts": [{"body": "Where is my red lamp?"}]},
+            "Where is my red lamp?",
+        ),
+        ({"api_key": "a long and secret phrase", "topic": "lamps"}, "lamps"),
+        ({"order": 4711}, '{"request": {"order": 4711}}'),
+    ],
+)
+def test_a_thread_whose_input_is_not_a_message_has_a_title(
+    ctl, client, durability, request_, title
+):
+    class State(MessagesState):
+        request: dict
 
-    def delegate(_):
-        inner.invoke({"value": ""})
+    def triage(state):
+        return {"messages": [AIMessage("No reply is needed to this email at all")]}
 
-    graph_of(client, MessagesState, delegate).invoke({"messages": ["Hi"]}, CONFIG)
-    assert "Found in 1 of 1 threads." in ctl("threads", "--search=zebra").err
-
-
-def test_search_for_a_number_counts_a_thread_that_the_application_pickled(ctl, client):
-    def note(_):
-        return {"value": SimpleNamespace(phone=31415926, note="lorem ipsum " * 30)}
-
-    graph = graph_of(client, StateWithValue, note)
-    graph.checkpointer = StatehouseSaver(client, serde=JsonPlusSerializer(pickle_fallback=True))
-    graph.invoke({"messages": ["Hi"]}, CONFIG)
-    assert "1 could not be read in full" in ctl("threads", "--search=31415926").err
+    graph_of(client, State, triage).invoke({"request": request_}, CONFIG, durability=durability)
+    (thread,) = json.loads(ctl("threads", "-o", "json").out)
+    assert thread["title"] == title

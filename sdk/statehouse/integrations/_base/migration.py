@@ -47,6 +47,7 @@ class Migration:
     Attributes:
         database: The source or the target.
         url: The address of Statehouse, or None for the default.
+        user_field: For an import, the field of a LangGraph state that has the id of its user.
         note: Shows a message that is no failure.
         progress: Wraps items, and optionally their number, in a progress bar.
         unread: The tables that no integration has taken yet.
@@ -61,9 +62,12 @@ class Migration:
         show: Callable[[str, Counts], None],
         note: Callable[[str], None],
         url: str | None = None,
+        *,
+        user_field: str | None = None,
     ) -> None:
         self.database = database
         self.url = url
+        self.user_field = user_field
         self.note = note
         self.progress = progress
         self._show = show

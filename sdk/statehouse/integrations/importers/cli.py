@@ -36,7 +36,13 @@ _url_option = click.option(
 @click.command()
 @click.argument("source")
 @_url_option
-def main(source: str, url: str | None) -> None:
+@click.option(
+    "--user-field",
+    metavar="FIELD",
+    help="The field of a LangGraph state that has the id of a thread's user, such as customer_id"
+    " or customer.id. It also applies to threads that are already present.",
+)
+def main(source: str, url: str | None, user_field: str | None) -> None:
     """Copy an agent framework's data into Statehouse.
 
     SOURCE is a SQLite file or a postgresql:// URL that contains LangGraph threads, a LangGraph
@@ -45,7 +51,9 @@ def main(source: str, url: str | None) -> None:
     resume an interrupted import. The exit code is 1 if anything was skipped.
     """
     with _reported_errors("import"), _open(source) as database:
-        migration = Migration(database, _with_progress, partial(_show, "imported"), _note, url)
+        migration = Migration(
+            database, _with_progress, partial(_show, "imported"), _note, url, user_field=user_field
+        )
         for module in _migration_modules():
             import_module(module).run(migration)
     if not migration.results and not migration.skipped:

@@ -10,6 +10,7 @@ from statehouse.conversations.tagging import (
     STATUS,
     UNORDERED,
     USER_ATTRIBUTE,
+    USER_FIELD,
     Labels,
     attribute_value,
     sort_key_of,
@@ -21,6 +22,7 @@ from statehouse.integrations.langgraph.layout import (
     CHECKPOINTS,
     RUN_TAGS,
     STOPPED,
+    UUID_USERS,
     GraphKeys,
     time_of_id,
 )
@@ -48,7 +50,8 @@ async def retag(
     """Replace the attributes. A thread without checkpoints loses them, and is no longer listed.
 
     Any other keeps its users, since its state still has the messages of pruned checkpoints. Without
-    `keep_users`, it does so only if no checkpoint names a user. The history always has them all.
+    `keep_users`, it does so only if it has a user field, or no checkpoint names a user. The history
+    always has them all.
 
     Returns a commit_ts before which all versions of the attributes are obsolete. They may be erased
     only with `before_erasure`, which copies the users that they name.
@@ -115,13 +118,17 @@ async def _attributes(
     for record in records:
         graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, record.key)
         metadata.append(await metadata_of(client, codec, graph, record))
+        metadata.append(record.value.get(UUID_USERS, {}))
         tags += record.value.get(RUN_TAGS, ())
         times.append(time_of_id(checkpoint_id))
     own = {FRAMEWORK: [NAME]} | ({} if all(times) else {UNORDERED: ["true"]})
     if status := await summary.status(source):
         own[STATUS] = [status]
     sort_key = max(map(sort_key_of, filter(None, times)), default=None)
-    if keep_users or not Labels.of(metadata).users:
+    # Users that came from the state are not in the checkpoints' metadata, so they always stay.
+    if USER_FIELD in attributes:
+        own[USER_FIELD] = attributes[USER_FIELD]
+    if keep_users or USER_FIELD in attributes or not Labels.of(metadata).users:
         names = user_attributes(attributes)
         users = Labels.of_attributes({name: attributes.get(name, []) for name in names}).metadata
         metadata[:0] = [{name: user} for name in users for user in users[name]]

@@ -2,7 +2,8 @@
 
 Listings rely on three invariants:
 
-- The attributes have the indexed metadata and tags of every checkpoint, or have overflowed.
+- The attributes have the indexed metadata, the tags and the users of every checkpoint, or have
+  overflowed.
 - No checkpoint's id is more than `SORT_KEY_LAG_US_MAX` later than the sort key, unless the thread
   is `UNORDERED`. The lag lets quick steps leave the attributes alone.
 - If a task of the outer graph's latest checkpoint failed or was interrupted, `status` says so.
@@ -10,6 +11,7 @@ Listings rely on three invariants:
 The attributes may claim more than is true, because listings check the threads that they select.
 """
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -23,7 +25,6 @@ from statehouse.conversations.tagging import (
     STATUS,
     UNORDERED,
     Labels,
-    Pair,
     sort_key_of,
 )
 from statehouse.integrations.langgraph.layout import (
@@ -35,6 +36,9 @@ from statehouse.integrations.langgraph.layout import (
     stop_of,
     time_of_id,
 )
+from statehouse.integrations.langgraph.user_field import UserField, user_id_of
+
+_logger = logging.getLogger("statehouse")
 
 NAME: Final = "langgraph"
 SORT_KEY_LAG_US_MAX: Final = 10_000
@@ -49,14 +53,15 @@ def no_tag(tx: AsyncTransaction) -> None:
     """The `Tag` of a commit that leaves the attributes alone."""
 
 
+def uuid_users_in(config: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Return the ids of the users that a run names by a UUID, which its `metadata` lacks."""
+    given = {**config["configurable"], **(config.get("metadata") or {}), **metadata}
+    return {name: str(given[name]) for name in user_metadata() if isinstance(given.get(name), UUID)}
+
+
 def labels_of(graph: GraphKeys, config: Mapping[str, Any], metadata: Mapping[str, Any]) -> Labels:
     """Return the labels of a checkpoint. A subgraph's tags include LangGraph's own."""
-    # LangGraph leaves a UUID out of a checkpoint's metadata, even if it is the user's id.
-    given = {**config["configurable"], **(config.get("metadata") or {}), **metadata}
-    users = {
-        name: str(given[name]) for name in user_metadata() if isinstance(given.get(name), UUID)
-    }
-    return Labels.of([metadata, users], () if graph.ns else config.get("tags") or ())
+    return Labels.of([metadata], () if graph.ns else config.get("tags") or ())
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +69,16 @@ class _Tagged:
     """What a run has last stored in the attributes, and its graph's latest checkpoint."""
 
     checkpoint_id: str
-    pairs: list[Pair]
+    attributes: dict[str, list[str]]
     sort_key: int
 
 
 class Tagger:
     """Decides which commits of one saver update the attributes."""
 
-    def __init__(self) -> None:
+    def __init__(self, user_field: UserField | None = None) -> None:
+        self._user_field = user_field
+        self._has_warned_of_field = False
         self._tagged: dict[GraphKeys, _Tagged] = {}
         self._stopped: set[str] = set()
         """Threads whose status the next checkpoint may have to clear."""
@@ -82,6 +89,25 @@ class Tagger:
         if not graph.ns and any(write[1] in (ERROR, INTERRUPT) for write in pending_writes):
             self._note_stop(graph.thread)
 
+    def user_in(self, channel_values: Mapping[str, Any]) -> str | None:
+        """Return the id that the user field has in a checkpoint's values, if any."""
+        if self._user_field is None:
+            return None
+        value = self._user_field.value_in(channel_values.get(self._user_field.channel))
+        user_id = user_id_of(value)
+        is_empty = value is None or isinstance(value, str)
+        if user_id is None and not is_empty and not self._has_warned_of_field:
+            # Raising would lose the checkpoint, and stop the customer's conversation.
+            self._has_warned_of_field = True
+            _logger.warning(
+                "the user field %r has a value of type %s, so its thread gets no user from it."
+                " Name a field that has a string, an integer or a UUID, such as 'customer.id'."
+                " This is logged once",
+                self._user_field.path,
+                type(value).__name__,
+            )
+        return user_id
+
     async def for_checkpoint(
         self,
         client: AsyncStatehouse,
@@ -91,28 +117,34 @@ class Tagger:
         labels: Labels,
         *,
         is_parent_latest: bool,
+        state_user: str | None = None,
     ) -> Tag:
         """Return the update for one attempt to commit a checkpoint.
 
         `is_parent_latest` means that the commit fails if the graph has changed since the parent.
+        `state_user` is the id that the user field has in this checkpoint.
         """
-        pairs, time = labels.indexed_pairs(), time_of_id(checkpoint_id)
+        if self._user_field is not None and state_user is not None:
+            attributes = self._user_field.attributes_for(state_user, labels=labels)
+        else:
+            attributes = labels.attributes()
+        time = time_of_id(checkpoint_id)
         sort_key = sort_key_of(time) if time else None
         is_unknown = parent_id is not None and not is_parent_latest
         may_have_status = not graph.ns and (is_unknown or graph.thread in self._stopped)
         last = self._tagged.get(graph) if is_parent_latest else None
         if (
             last is not None
-            and (last.checkpoint_id, last.pairs) == (parent_id, pairs)
+            and (last.checkpoint_id, last.attributes) == (parent_id, attributes)
             and sort_key is not None
             and sort_key <= last.sort_key + SORT_KEY_LAG_US_MAX
             and not may_have_status
         ):
-            self._tagged[graph] = _Tagged(checkpoint_id, pairs, last.sort_key)
+            self._tagged[graph] = _Tagged(checkpoint_id, attributes, last.sort_key)
             return no_tag
         if len(self._tagged) >= _REMEMBERED_MAX:
             self._tagged.clear()
-        self._tagged[graph] = _Tagged(checkpoint_id, pairs, sort_key or 0)
+        self._tagged[graph] = _Tagged(checkpoint_id, attributes, sort_key or 0)
         own = {FRAMEWORK: [NAME]} | ({} if time else {UNORDERED: ["true"]})
         cleared_at = await self._resumed_at(client, graph, checkpoint_id) if may_have_status else 0
 
@@ -120,9 +152,7 @@ class Tagger:
             if cleared_at:
                 tx.require(graph.thread, STOPPED, unchanged_since=cleared_at)
             status: dict[str, list[str]] = {STATUS: []} if cleared_at else {}
-            tx.update_attributes(
-                graph.thread, set=own | status, add=labels.attributes(), sort_key=sort_key
-            )
+            tx.update_attributes(graph.thread, set=own | status, add=attributes, sort_key=sort_key)
 
         return tag
 

@@ -7,6 +7,7 @@ from datetime import datetime
 from itertools import groupby
 from typing import Any, Final
 from urllib.parse import unquote
+from uuid import UUID
 
 import msgspec
 
@@ -65,6 +66,7 @@ class _CheckpointRecord(msgspec.Struct):
     channel_versions: Any = None
     versions_seen: Any = None
     run_tags: Any = None
+    uuid_users: Any = None
     language: Any = None
     restored_seeds: Any = None
 
@@ -91,6 +93,8 @@ class Checkpoint:
     next_nodes: list[str] = field(default_factory=list)
     """The nodes that its edges start, once `GraphReader.load_next_nodes` has read them."""
     tags: list[Any] = field(default_factory=list)
+    uuid_users: dict[str, UUID] = field(default_factory=dict)
+    """The users that its run's config named by a UUID, which `metadata` lacks."""
     is_typescript: bool = False
     """Whether LangGraph.js wrote it."""
     restored_seeds: list[Any] = field(default_factory=list)
@@ -465,6 +469,9 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
             metadata=_metadata_of(record.metadata),
             format=record.v,
             tags=as_list(record.run_tags),
+            uuid_users={
+                name: UUID(as_text(text)) for name, text in as_dict(record.uuid_users).items()
+            },
             is_typescript=record.language == TYPESCRIPT,
             restored_seeds=as_list(record.restored_seeds),
         )

@@ -2,16 +2,17 @@
 
 LangGraph does not restore a run's config, so the code passes it again. A checkpoint has the scalars
 of `configurable` and `metadata` merged, and a node may read either, so the code sets both.
+
+The code names only a user that the checkpoint's own run named, with the type that it had there. The
+thread's attributes have ids as text, and may have those of other runs.
 """
 
 import json
 import math
-import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
 
-from statehouse.config import user_metadata
 from statehouse.conversations.content import as_dict, as_list
 from statehouse.conversations.credentials import REDACTED, is_credential
 from statehouse.conversations.model import Interrupt, Thread
@@ -21,7 +22,6 @@ _OWN_PREFIXES: Final = ("checkpoint_", "langgraph_", "lc_", "ls_", "__")
 """With `_OWN_NAMES`, the metadata that LangGraph and LangChain set for each run."""
 _TEXT_LENGTH_MAX: Final = 2000
 _QUESTION_LENGTH_MAX: Final = 80
-_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def code_of_fork(
@@ -33,7 +33,10 @@ def code_of_fork(
     is_typescript: bool,
 ) -> tuple[str, str]:
     """Return the code before and after the id of a forked thread."""
-    quoted_id, (values, _) = json.dumps(checkpoint_id), _run_values(metadata)
+    quoted_id, (values, _) = (
+        json.dumps(checkpoint_id),
+        _run_values(metadata, is_typescript=is_typescript),
+    )
     literal = json.dumps(values) if is_typescript else repr(values)
     fields = f", {literal[1:-1]}" if values else ""
     if is_typescript:
@@ -46,7 +49,8 @@ def code_of_fork(
     argument = "Command(resume=...)" if is_interrupted else argument
     fields += f', "checkpoint_id": {quoted_id}' if checkpoint_id else ""
     end = f'}}, "metadata": {literal}}})' if values else "}})"
-    return f'graph.invoke({argument}, {{"configurable": {{"thread_id": ', fields + end
+    start = f'{_imports_for(values)}graph.invoke({argument}, {{"configurable": {{"thread_id": '
+    return start, fields + end
 
 
 def code_of_resume(
@@ -54,16 +58,17 @@ def code_of_resume(
     metadata: Mapping[str, Any],
     questions: Sequence[Interrupt],
     *,
+    unknown_names: Sequence[str],
     is_typescript: bool,
 ) -> str:
     """Return the code that answers a thread's interrupts, or else retries its failed step.
 
     The answers are left to the caller, so that running the code unread approves nothing.
+    `unknown_names` are values that the run may need, although `metadata` does not have them.
     """
     literal = json.dumps if is_typescript else repr
-    values, omitted = _run_values(metadata)
-    users, ambiguous = ({}, []) if is_typescript else _uuid_users(thread, metadata)
-    values, omitted = values | users, omitted + ambiguous
+    values, omitted = _run_values(metadata, is_typescript=is_typescript)
+    omitted += unknown_names
     config: dict[str, Any] = {"configurable": {"thread_id": thread.thread_id, **values}}
     config |= {"metadata": values} if values else {}
     answer, comments = _answers(questions, is_typescript=is_typescript)
@@ -77,33 +82,25 @@ def code_of_resume(
         return "".join(f"// {comment}\n" for comment in comments) + call
     argument = f"Command(resume={answer})" if questions else "None"
     call = f"config = {literal(config)}\ngraph.invoke({argument}, config)  # or await graph.ainvoke"
-    if users:
-        comments.append("LangGraph does not store a run's UUIDs, so this passes the thread's user.")
-        call = f"from uuid import UUID\n{call}"
-    return "".join(f"# {comment}\n" for comment in comments) + call
+    return "".join(f"# {comment}\n" for comment in comments) + _imports_for(values) + call
 
 
-def _uuid_users(thread: Thread, metadata: Mapping[str, Any]) -> tuple[dict[str, UUID], list[str]]:
-    """Return the user ids that only the thread's attributes have, and the names with several."""
-    users, ambiguous = {}, []
-    for name in user_metadata():
-        ids = thread.metadata.get(name, ())
-        if name in metadata or not any(map(_UUID.fullmatch, ids)):
-            continue
-        if len(ids) == 1:
-            users[name] = UUID(ids[0])
-        else:
-            ambiguous.append(name)
-    return users, ambiguous
+def _imports_for(values: Mapping[str, Any]) -> str:
+    """Return the imports that the Python literals of some values need."""
+    if any(isinstance(value, UUID) for value in values.values()):
+        return "from uuid import UUID\n"
+    return ""
 
 
-def _run_values(metadata: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+def _run_values(
+    metadata: Mapping[str, Any], *, is_typescript: bool
+) -> tuple[dict[str, Any], list[str]]:
     """Return the application's values in a run's config, and the names of the unprintable ones."""
     values, omitted = {}, []
     for name, value in metadata.items():
         if name in _OWN_NAMES or name.startswith(_OWN_PREFIXES) or is_credential(name):
             continue
-        if _is_printable(value):
+        if _is_printable(value) or (isinstance(value, UUID) and not is_typescript):
             values[name] = value
         elif isinstance(value, str | int | float):
             omitted.append(name)

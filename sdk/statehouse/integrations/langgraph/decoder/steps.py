@@ -491,7 +491,7 @@ class StepBuilder:
         has_work = self._path or checkpoint.next_nodes or has_sends
         passes_checkpoint_id = reruns and has_work and not self._path
         code = code_of_fork(
-            checkpoint.metadata,
+            checkpoint.metadata | checkpoint.uuid_users,
             is_interrupted=status == "interrupted",
             has_work=bool(has_work or status == "failed"),
             checkpoint_id=checkpoint.id if passes_checkpoint_id else None,

@@ -36,7 +36,7 @@ async def labels(source: Source) -> Labels:
     for row in rows:
         graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, row.key)
         checkpoint = checkpoint_of(checkpoint_id, row)
-        metadata.append(await metadata_of(source, graph.ns, checkpoint))
+        metadata.append(await _labelled_metadata(source, graph.ns, checkpoint))
         tags += checkpoint.tags
     return Labels.of(metadata, tags)
 
@@ -50,7 +50,9 @@ async def past_labels(client: Client, agent_id: str) -> list[Labels]:
     for row in await readable_versions(client, agent_id, CHECKPOINTS):
         graph, checkpoint_id = GraphKeys.of_checkpoint(agent_id, row.key)
         checkpoint = checkpoint_of(checkpoint_id, row)
-        metadata = await metadata_of(Source(client, agent_id, row.commit_ts), graph.ns, checkpoint)
+        metadata = await _labelled_metadata(
+            Source(client, agent_id, row.commit_ts), graph.ns, checkpoint
+        )
         found.append((checkpoint_id, Labels.of([metadata], checkpoint.tags)))
     return [labels for _, labels in sorted(found, key=lambda item: item[0])]
 
@@ -61,8 +63,16 @@ async def labels_of_checkpoints(source: Source, versions: list[tuple[str, int]])
     for row in await source.versions([source.key(*version) for version in versions]):
         if not isinstance(row, Placeholder) and row.exists:
             graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, row.key)
-            metadata.append(await metadata_of(source, graph.ns, checkpoint_of(checkpoint_id, row)))
+            metadata.append(
+                await _labelled_metadata(source, graph.ns, checkpoint_of(checkpoint_id, row))
+            )
     return Labels.of(metadata)
+
+
+async def _labelled_metadata(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:
+    """Return a checkpoint's metadata together with the users that LangGraph left out of it."""
+    users = {name: str(user_id) for name, user_id in checkpoint.uuid_users.items()}
+    return await metadata_of(source, path, checkpoint) | users
 
 
 async def metadata_of(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:

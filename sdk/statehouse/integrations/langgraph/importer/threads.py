@@ -6,12 +6,15 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError
+from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StaleOwnerError
+from statehouse.conversations.content import as_dict
 from statehouse.conversations.model import IMPORT_REASON
-from statehouse.conversations.tagging import Labels
+from statehouse.conversations.tagging import FRAMEWORK, Labels
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph import writer
+from statehouse.integrations.langgraph.assignment import assign, examine
+from statehouse.integrations.langgraph.decoder.serialization import loads
 from statehouse.integrations.langgraph.importer.tables import SaverTables
 from statehouse.integrations.langgraph.importer.tasks import nodes_by_task
 from statehouse.integrations.langgraph.layout import (
@@ -20,6 +23,7 @@ from statehouse.integrations.langgraph.layout import (
     IMPORTED_NODE,
     INTERRUPT,
     RESTORED_SEEDS,
+    WHOLE_CHECKPOINT,
     GraphKeys,
     StoredWrite,
     quoted,
@@ -31,19 +35,25 @@ from statehouse.integrations.langgraph.reader import read_channels
 from statehouse.integrations.langgraph.records import RawCodec
 from statehouse.integrations.langgraph.tagging import Tagger
 from statehouse.integrations.langgraph.thread_ids import thread_agent
+from statehouse.integrations.langgraph.user_field import UserField, user_id_of
 
 _CODEC: Final = RawCodec()
 
 
 async def copy_thread(
-    client: AsyncStatehouse, source: SaverTables, thread: str, counts: Counts
+    client: AsyncStatehouse,
+    source: SaverTables,
+    thread: str,
+    counts: Counts,
+    user_field: UserField | None = None,
 ) -> None:
     """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
     ids = [
         (GraphKeys(thread, ns), checkpoint_id)
         for ns, checkpoint_id in source.checkpoint_ids(thread)
     ]
-    copier = _ThreadCopier(client, source, (await _was_continued(client, source, thread, ids)))
+    is_continued = await _was_continued(client, source, thread, ids)
+    copier = _ThreadCopier(client, source, is_continued, user_field)
     skipped = 0
     for graph, checkpoint_id in ids:
         try:
@@ -55,6 +65,25 @@ async def copy_thread(
             f"thread {thread}: it was continued in Statehouse, so {skipped} checkpoints were not"
             " copied"
         )
+    # An earlier import may have copied checkpoints without the field.
+    if user_field is not None and copier.has_found_checkpoints:
+        await _assign_users(client, thread, user_field, counts)
+
+
+async def _assign_users(
+    client: AsyncStatehouse, thread: str, user_field: UserField, counts: Counts
+) -> None:
+    assignment = await examine(client, thread_agent(thread), user_field)
+    try:
+        await assign(client, assignment, user_field, actor="langgraph")
+    except (ConflictError, StaleOwnerError):
+        counts.skipped.append(f"thread {thread}: it is in use, so its user was not assigned")
+
+
+async def lacks_user(client: AsyncStatehouse, thread: str) -> bool:
+    """Return whether a thread is listed in Statehouse, and has no user there."""
+    attributes = await client.get_attributes(thread_agent(thread))
+    return FRAMEWORK in attributes and not Labels.of_attributes(attributes).users
 
 
 async def _was_continued(
@@ -73,14 +102,26 @@ async def _was_continued(
 
 
 class _ThreadCopier:
-    """Copies the checkpoints of one thread, oldest first."""
+    """Copies the checkpoints of one thread, oldest first.
 
-    def __init__(self, client: AsyncStatehouse, source: SaverTables, is_continued: bool) -> None:
+    Attributes:
+        has_found_checkpoints: Whether Statehouse already had any of them.
+    """
+
+    def __init__(
+        self,
+        client: AsyncStatehouse,
+        source: SaverTables,
+        is_continued: bool,
+        user_field: UserField | None,
+    ) -> None:
+        self.has_found_checkpoints = False
+        self._user_field = user_field
         self._client = client
         self._source = source
         self._is_continued = is_continued
         self._states: dict[GraphKeys, writer.GraphState] = {}
-        self._tagger = Tagger()
+        self._tagger = Tagger(user_field)
 
     async def copy(self, graph: GraphKeys, checkpoint_id: str, counts: Counts) -> bool:
         """Copy a checkpoint and its writes. Return False if the thread must not be written.
@@ -91,6 +132,8 @@ class _ThreadCopier:
         checkpoint = self._source.checkpoint(graph, checkpoint_id)
         writes = self._source.writes(graph, checkpoint_id)
         is_missing = checkpoint is not None and not (await self._is_stored(graph, checkpoint))
+        if checkpoint is not None and not is_missing:
+            self.has_found_checkpoints = True
         existing_writes = await _stored_writes(self._client, graph, checkpoint_id)
         if self._is_continued:
             # Resuming a thread replaces its interrupts and errors, so only positions are compared.
@@ -139,6 +182,7 @@ class _ThreadCopier:
                 checkpoint.parent_id,
                 Labels.of([checkpoint.metadata]),
                 is_parent_latest=state is not None,
+                state_user=self._state_user(checkpoint),
             )
             with suppress(ConflictError):
                 _, self._states[graph] = await writer.put(
@@ -147,6 +191,21 @@ class _ThreadCopier:
                 break
         if not (await self._is_stored(graph, checkpoint)):
             raise ValueError("it was deleted during the import")
+
+    def _state_user(self, checkpoint: writer.Checkpoint) -> str | None:
+        """Return the id in the user field. Only its channel is decoded, and only as plain data."""
+        if self._user_field is None:
+            return None
+        channel = self._user_field.channel
+        values = checkpoint.content["channel_values"]
+        if WHOLE_CHECKPOINT in values:
+            whole = as_dict(loads(*values[WHOLE_CHECKPOINT]))
+            channel_value = as_dict(whole.get("channel_values")).get(channel)
+        elif channel in values:
+            channel_value = loads(*values[channel])
+        else:
+            return None
+        return user_id_of(self._user_field.value_in(channel_value))
 
     async def _put_writes(
         self, graph: GraphKeys, checkpoint_id: str, writes: list[StoredWrite], nodes: dict[str, str]

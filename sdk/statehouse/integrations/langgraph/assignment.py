@@ -1,0 +1,129 @@
+"""Gives stored threads the users that a field of their state names.
+
+`examine` reads what a thread would gain, and `assign` adds that to its attributes. No checkpoint
+is changed, and no user is ever removed. See `user_field` for the rule.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.model import ASSIGNMENT_REASON
+from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import Labels, attribute_value
+from statehouse.errors import ConflictError, TransactionAbortedError
+from statehouse.integrations.langgraph.decoder.users import read_state_users
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_DELETED
+from statehouse.integrations.langgraph.user_field import UserField, state_user_name
+from statehouse.limits import ATTRIBUTES_MAX
+
+_USERS_PER_COMMIT: Final = ATTRIBUTES_MAX // 2
+"""Few enough to fit, so that every user of a widely shared thread is in its attributes' history."""
+_ATTEMPTS_MAX: Final = 5
+_OLDEST_SORT_KEY: Final = 1
+"""A sort key never decreases, so this leaves the thread's last activity as it is."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Assignment:
+    """The users that one thread has, and those that it would gain.
+
+    Attributes:
+        agent_id: The thread's agent.
+        read_at: The commit at which it was examined.
+        current_users: The ids that it is listed with.
+        new_users: The further ids that the field has had, in the order of their first appearance.
+        is_complete: Whether the field could be read in all of its checkpoints.
+    """
+
+    agent_id: str
+    read_at: int
+    current_users: tuple[str, ...]
+    new_users: tuple[str, ...]
+    is_complete: bool
+
+
+@for_both_clients
+async def examine(client: Client, agent_id: str, field: UserField) -> Assignment:
+    """Return the users that a thread would gain. This writes nothing."""
+    head = await resolved(client.head())
+    source = Source(client=client, agent_id=agent_id, commit_ts=head.commit_ts)
+    state_users = await read_state_users(source, field, await _checkpoints_of(source))
+    attributes = await resolved(client.get_attributes(agent_id, at=source.commit_ts))
+    labels = Labels.of_attributes(attributes)
+    known_ids = labels.metadata.get(state_user_name(), ())
+
+    new_ids = []
+    for state_user in state_users:
+        if state_user.user_id is not None and attribute_value(state_user.user_id) not in known_ids:
+            new_ids.append(state_user.user_id)
+    return Assignment(
+        agent_id=agent_id,
+        read_at=source.commit_ts,
+        current_users=tuple(user.id for user in labels.users),
+        new_users=tuple(dict.fromkeys(new_ids)),
+        is_complete=all(state_user.is_readable for state_user in state_users),
+    )
+
+
+async def _checkpoints_of(source: Source) -> list[tuple[str, int]]:
+    """Return the key of each checkpoint that a thread has had, and a commit at which it existed.
+
+    Pruned checkpoints count, because the state still has the messages of their users.
+    """
+    commit_by_key: dict[str, int] = {}
+    for event in await source.events(CHECKPOINTS, since=None):
+        if event.metadata.reason == THREAD_DELETED:
+            commit_by_key.clear()  # They belong to an earlier thread with the same id.
+            continue
+        for operation in event.operations:
+            if operation.system_change is None and not operation.deleted:
+                commit_by_key[operation.key] = event.commit_ts
+    # Retention may have trimmed the events of checkpoints that still exist.
+    for key in await source.keys(CHECKPOINTS):
+        commit_by_key[key] = source.commit_ts
+    return list(commit_by_key.items())
+
+
+@for_both_clients
+async def assign(
+    client: Client, assignment: Assignment, field: UserField, *, actor: str
+) -> Assignment:
+    """Add the new users to a thread, and return what was added.
+
+    If the thread has changed since it was examined, it is examined again. It may have been erased,
+    and its id may be another customer's by now.
+
+    Raises:
+        ConflictError: The thread kept changing.
+        StaleOwnerError: Another client has claimed the thread.
+    """
+    attempts_left = _ATTEMPTS_MAX
+    while True:
+        try:
+            await _add_users(client, assignment, field, actor=actor)
+        except ConflictError:
+            attempts_left -= 1
+            if attempts_left == 0:
+                raise
+            assignment = await resolved(examine(client, assignment.agent_id, field))
+        else:
+            return assignment
+
+
+async def _add_users(
+    client: Client, assignment: Assignment, field: UserField, *, actor: str
+) -> None:
+    agent_id = assignment.agent_id
+    unchanged_since = assignment.read_at
+    for start in range(0, len(assignment.new_users), _USERS_PER_COMMIT):
+        user_ids = assignment.new_users[start : start + _USERS_PER_COMMIT]
+        tx = client.begin_transaction(actor=actor, reason=ASSIGNMENT_REASON)
+        tx.require(agent_id, unchanged_since=unchanged_since)
+        tx.update_attributes(
+            agent_id, add=field.attributes_for(*user_ids), sort_key=_OLDEST_SORT_KEY
+        )
+        try:
+            unchanged_since = await resolved(tx.commit())
+        except TransactionAbortedError as error:
+            raise error.cause or error from None  # The cause says which condition failed.

@@ -1,0 +1,394 @@
+"""A thread's user comes from a field of its state: in the saver, the importer and afterwards."""
+
+import json
+import logging
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import Enum
+from io import StringIO
+from pathlib import Path
+from typing import Any
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+from click.testing import CliRunner
+from langchain_core.messages import AIMessage
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.func import entrypoint
+from langgraph.graph import START, MessagesState, StateGraph
+from statehouse.cli.main import run
+from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations.tagging import attribute_value
+from statehouse.integrations.importers.cli import main as import_command
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, assignment
+from statehouse.integrations.langgraph.user_field import UserField
+
+from statehouse import (
+    AsyncStatehouse,
+    InvalidRequestError,
+    Statehouse,
+    _expiry,
+    conversations,
+    provenance,
+)
+from tests.frameworks.importing_tests import ReversingCipher
+
+MARKER = "the moon is cheese"
+SOME_UUID = UUID("0b9c2a1e-5d3f-4c7a-9e21-7f6a5b4c3d2e")
+
+
+class State(MessagesState):
+    customer: Any
+
+
+class Account(pydantic.BaseModel):
+    id: UUID
+
+
+@dataclass
+class Profile:
+    account: Account
+
+
+class Kiosk(Enum):
+    LOBBY = "lobby"
+
+
+@pytest.fixture
+def client(url, monkeypatch):
+    namespace = f"users-{uuid4().hex}"
+    monkeypatch.setenv("STATEHOUSE_URL", url)
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", namespace)
+    with Statehouse(url, namespace) as client:
+        yield client
+
+
+def reply(state, store):
+    question = state["messages"][-1].text
+    if question == "Any news?":
+        return {"messages": [AIMessage(store.get(("news",), "today").value["text"])]}
+    return {"messages": [AIMessage("Noted")]}
+
+
+def graph_of(saver, store=None, node=reply):
+    builder = StateGraph(State).add_node("reply", node).add_edge(START, "reply")
+    return builder.compile(checkpointer=saver, store=store)
+
+
+def config(thread_id, **values):
+    return {"configurable": {"thread_id": thread_id, **values}}
+
+
+def talk(graph, thread_id, *turns, **values):
+    """Run turns, each of which is the fields that it sets."""
+    for fields in turns:
+        graph.invoke({"messages": ["Hello"], **fields}, config(thread_id, **values))
+
+
+def users(client):
+    threads = conversations.find_threads(client)
+    return {thread.agent_id: sorted(user.id for user in thread.users) for thread in threads}
+
+
+def ctl(*arguments):
+    with redirect_stdout(StringIO()) as output:
+        code = run([*arguments, "-o", "json"])
+    return code, json.loads(output.getvalue() or "null")
+
+
+def assign(*options, field="customer"):
+    return ctl("threads", "--assign-users", field, *options)
+
+
+@pytest.fixture(params=["saver", "importer", "afterwards"])
+def record(request, client, tmp_path):
+    """Run a function that takes a saver, so that its threads get their users in each way."""
+
+    def record(field, function):
+        if request.param == "saver":
+            function(StatehouseSaver(client, user_field=field))
+        elif request.param == "afterwards":
+            function(StatehouseSaver(client))
+            assert assign("--yes", field=field)[0] == 0
+        else:
+            with SqliteSaver.from_conn_string(str(tmp_path / "source.db")) as official:
+                function(official)
+            arguments = [str(tmp_path / "source.db"), "--user-field", field]
+            assert CliRunner().invoke(import_command, arguments).exit_code == 0
+
+    return record
+
+
+def test_a_thread_has_every_id_that_the_field_has_had(client, record):
+    threads = {
+        "late": [{}, {}, {"customer": 7}],
+        "text": [{"customer": "7"}],
+        "uuid": [{"customer": SOME_UUID}],
+        "enum": [{"customer": Kiosk.LOBBY}],
+        "reset": [{"customer": 8}, {"customer": None}],
+        "changed": [{"customer": 8}, {"customer": 9}],
+        "never": [{}, {"customer": ""}, {"customer": False}, {"customer": [7]}],
+    }
+
+    def serve(saver):
+        for thread_id, turns in threads.items():
+            talk(graph_of(saver), thread_id, *turns)
+        talk(graph_of(saver), "config", {}, user_id="ada")
+        talk(graph_of(saver), "both", {"customer": 7}, user_id=7)
+
+    record("customer", serve)
+    assert users(client) == {
+        "late": ["7"],
+        "text": ["7"],
+        "uuid": [str(SOME_UUID)],
+        "enum": ["lobby"],
+        "reset": ["8"],
+        "changed": ["8", "9"],
+        "never": [],
+        "config": ["ada"],
+        "both": ["7"],
+    }
+    found = conversations.find_threads(client, metadata={"user_id": 7})
+    assert sorted(thread.agent_id for thread in found) == ["both", "late", "text"]
+    # The application gets its own values back, and LangGraph's metadata is not changed.
+    state = graph_of(StatehouseSaver(client)).get_state(config("uuid"))
+    assert state.values["customer"] == SOME_UUID
+    assert "user_id" not in state.metadata
+
+
+def test_a_nested_field_in_a_pydantic_state_and_in_a_subgraph(client, record):
+    class Typed(pydantic.BaseModel):
+        question: str
+        profile: Any = None
+
+    def log_in(state):
+        return {"profile": Profile(Account(id=SOME_UUID))}
+
+    def serve(saver):
+        typed = StateGraph(Typed).add_node(log_in).add_edge(START, "log_in")
+        typed.compile(checkpointer=saver).invoke({"question": "Hi"}, config("typed"))
+        inner = typed.compile()
+
+        def call_subgraph(state):
+            inner.invoke({"question": "Hi"})
+
+        talk(graph_of(saver, node=call_subgraph), "private", {})
+        plain = StateGraph(Typed).add_node("skip", lambda state: None).add_edge(START, "skip")
+        graph = plain.compile(checkpointer=saver)
+        graph.invoke({"question": "Hi", "profile": {"account": {"id": 5}}}, config("dict"))
+        graph.invoke({"question": "Hi", "profile": {"account": None}}, config("partial"))
+
+    record("profile.account.id", serve)
+    assert users(client) == {
+        "typed": [str(SOME_UUID)],
+        "private": [str(SOME_UUID)],
+        "dict": ["5"],
+        "partial": [],
+    }
+
+
+def test_what_an_entrypoint_saves(client, record):
+    def serve(saver):
+        @entrypoint(checkpointer=saver)
+        def workflow(question):
+            return {"customer": 7}
+
+        workflow.invoke("Hi", config("t"))
+
+    record("__previous__.customer", serve)
+    assert users(client) == {"t": ["7"]}
+
+
+def test_an_input_that_the_graph_does_not_accept_names_nobody(client, record):
+    def serve(saver):
+        builder = StateGraph(State, input_schema=MessagesState).add_node(reply)
+        talk(builder.add_edge(START, "reply").compile(checkpointer=saver), "t", {"customer": 7})
+
+    record("customer", serve)
+    assert users(client) == {"t": []}
+
+
+@pytest.mark.parametrize("is_assigned_afterwards", [False, True])
+def test_a_trace_names_the_customer_of_each_turn(client, is_assigned_afterwards):
+    saver = StatehouseSaver(client, user_field=None if is_assigned_afterwards else "customer")
+    graph = graph_of(saver, StatehouseStore(client))
+    graph.store.put(("news",), "today", {"text": MARKER})
+    news = {"messages": ["Any news?"]}
+    talk(graph, "late", news, {}, {"customer": "late"})
+    talk(graph, "deleted", news, {"customer": "deleted"})
+    talk(graph, "first", news, {"customer": "first"}, {"customer": "not told 1"})
+    talk(graph, "second", {"customer": "not told 2"}, {"customer": "second"} | news)
+    talk(
+        graph,
+        "between",
+        {"customer": "maybe 1"},
+        {"customer": None} | news,
+        {"customer": "maybe 2"},
+    )
+    if is_assigned_afterwards:
+        assert assign("--yes")[0] == 0
+    saver.delete_thread("deleted")
+    customers = provenance.trace(client, MARKER, thread="late").customers
+    assert {row.user for row in customers if row.exposure == "told"} == {
+        "late",
+        "deleted",
+        "first",
+        "second",
+    }
+    exposures = {row.user: row.exposure for row in customers}
+    assert (exposures["maybe 1"], exposures["maybe 2"]) == ("unknown", "unknown")
+
+
+def test_forget_erases_from_the_first_turn_with_forks_and_keeps_a_shared_thread(client, record):
+    def serve(saver):
+        talk(graph_of(saver), "late", {"messages": ["I live at 7 Elm Road"]}, {"customer": 7})
+        talk(graph_of(saver), "shared", {"customer": 7}, {"customer": 8})
+        talk(graph_of(saver), "other", {"customer": 70})
+
+    record("customer", serve)
+    first_answer = conversations.read(client, "late").runs[0].steps[-1]
+    client.fork("late", "early-fork", at=first_answer.resume.commit_ts)
+    client.fork("late", "late-fork")
+    assert (users(client)["early-fork"], users(client)["late-fork"]) == ([], ["7"])
+    code, _ = ctl("forget", "user_id=7", "--yes", "--reason", "request")
+    assert (code, users(client)) == (1, {"shared": ["7", "8"], "other": ["70"]})
+    pages = client.find_text(["Elm Road"], history=True)
+    assert [match for page in pages for match in page.matches] == []
+
+
+def test_a_memory_names_the_user_in_the_state_of_the_run_that_wrote_it(client):
+    def remember(state, store):
+        store.put(("notes",), state["messages"][-1].text, {"likes": "jazz"})
+
+    inner = StateGraph(MessagesState).add_node(remember).add_edge(START, "remember").compile()
+    saver, store = StatehouseSaver(client, user_field="customer"), StatehouseStore(client)
+    talk(graph_of(saver, store, remember), "a", {"messages": ["direct"], "customer": 7})
+    talk(graph_of(saver, store, inner), "b", {"messages": ["nested"], "customer": 7})
+    talk(graph_of(saver, store, remember), "c", {"messages": ["other"], "customer": 8})
+    for thread_id in "abc":
+        client.erase(thread_id, everything=True, remove=True)
+    _, report = ctl("forget", "user_id=7", "--dry-run")
+    assert sorted(item["name"] for item in report["proposed"]) == ["notes/direct", "notes/nested"]
+
+
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+async def test_the_asyncio_saver_with_encryption(client, url, durability):
+    serde = EncryptedSerializer(ReversingCipher())
+    options = {"namespace": client.namespace, "serde": serde, "user_field": "customer"}
+    async with StatehouseSaver(url, **options) as saver:
+        graph = graph_of(saver, node=lambda state: {"customer": "x" * 300})
+        await graph.ainvoke({"messages": ["Hi"]}, config("t"), durability=durability)
+    async with AsyncStatehouse(url, client.namespace) as reader:
+        attributes = await reader.get_attributes("t")
+    assert attributes["user_id"] == [attribute_value("x" * 300)]
+
+
+def test_users_survive_pruning_the_deletion_of_a_run_and_an_overflow(client):
+    saver = StatehouseSaver(client, user_field="customer")
+    graph, run_id = graph_of(saver), str(uuid4())
+    talk(graph, "t", {"customer": 7}, user_id="clerk")
+    graph.invoke({"messages": ["Oops"]}, config("t") | {"metadata": {"run_id": run_id}})
+    saver.delete_for_runs([run_id])
+    assert users(client) == {"t": ["7", "clerk"]}
+    talk(graph, "t", {"customer": None})
+    saver.prune(["t"])
+    assert users(client) == {"t": ["7", "clerk"]}
+    assert client.get_attributes("t")["user_field"] == ["customer"]
+    talk(graph, "t", {}, user_id="clerk", **{f"name{number}": number for number in range(40)})
+    (thread,) = conversations.find_threads(client, metadata={"user_id": 7, "name39": 39})
+    assert sorted(user.id for user in thread.users) == ["7", "clerk"]
+
+
+def test_a_bad_field_is_rejected_and_a_value_that_is_no_id_is_logged_once(client, caplog):
+    for field in ("", "customer.", 7, "x" * 300):
+        with pytest.raises(InvalidRequestError, match="user field"):
+            StatehouseSaver(client, user_field=field)
+    assert assign("--yes", field="a..b")[0] == 2
+    graph = graph_of(StatehouseSaver(client, user_field="customer"))
+    with caplog.at_level(logging.WARNING, "statehouse"):
+        talk(graph, "t", {"customer": {"id": "secret"}}, {})
+    (message,) = caplog.messages
+    assert "type dict" in message
+    assert "secret" not in message
+
+
+def test_the_importer_counts_threads_without_a_user_and_a_repeat_assigns_them(client, tmp_path):
+    source = str(tmp_path / "source.db")
+    with SqliteSaver.from_conn_string(source) as official:
+        talk(graph_of(official), "known", {}, {"customer": 7})
+        talk(graph_of(official), "continued", {"customer": 8})
+        talk(graph_of(official), "visitor", {})
+        talk(graph_of(official), "config", {}, user_id="ada")
+    result = CliRunner().invoke(import_command, [source])
+    assert result.exit_code == 0
+    assert "warning: 3 of 4 threads have no user" in result.stderr
+    assert "--user-field" in result.stderr
+    talk(graph_of(StatehouseSaver(client)), "continued", {})
+    result = CliRunner().invoke(import_command, [source, "--user-field", "customer"])
+    assert result.exit_code == 0
+    assert "warning: 1 of 4 threads have no user" in result.stderr
+    assert users(client) == {"known": ["7"], "continued": ["8"], "visitor": [], "config": ["ada"]}
+
+
+def test_the_preview_writes_nothing_and_says_what_it_could_not_read(client, capsys):
+    graph = graph_of(StatehouseSaver(client))
+    talk(graph, "known", {"customer": 7})
+    talk(graph, "pruned", {"customer": 8}, {"customer": 9})
+    graph.checkpointer.prune(["pruned"])
+    talk(graph, "visitor", {})
+    talk(graph, "config", {}, user_id="ada")
+    serde = EncryptedSerializer(ReversingCipher())
+    talk(graph_of(StatehouseSaver(client, serde=serde)), "encrypted", {"customer": 7})
+    head, listed = client.head().commit_ts, conversations.find_threads(client)
+
+    assert assign()[0] == 2  # There is no terminal to confirm on.
+    assert assign("--yes", "--thread", "known")[0] == 2
+    assert run(["threads", "--assign-users", "customer", "--dry-run"]) == 1
+    assert capsys.readouterr().out.splitlines()[:3] == [
+        "would assign a user to 2 threads",
+        "  pruned  user_id=8 user_id=9  (shared)",
+        "  known  user_id=7",
+    ]
+    _, preview = assign("--dry-run")
+    assert [preview[name] for name in ("unchanged", "without_user", "unreadable")] == [
+        ["config"],
+        ["visitor"],
+        ["encrypted"],
+    ]
+    assert client.head().commit_ts == head
+
+    cutoff = datetime.now(UTC)
+    assert assign("--yes") == (1, preview | {"dry_run": False})
+    assert assign("--yes")[1]["assigned"] == []
+    # An assignment is not activity.
+    after = conversations.find_threads(client)
+    assert [thread.last_activity for thread in after] == [thread.last_activity for thread in listed]
+    plan = _expiry.preview(client, cutoff, ThreadFilter(), lambda step: None)
+    assert (len(plan.threads), plan.spared) == (5, [])
+
+
+def test_a_thread_that_changed_after_the_preview_is_examined_again(client):
+    saver, field = StatehouseSaver(client), UserField("customer")
+    for thread_id in ("erased", "reused", "claimed"):
+        talk(graph_of(saver), thread_id, {"customer": 7})
+    previews = [assignment.examine(client, thread_id, field) for thread_id in ("erased", "reused")]
+    client.erase("erased", everything=True, remove=True)
+    saver.delete_thread("reused")
+    talk(graph_of(saver), "reused", {"customer": 8})
+    added = [assignment.assign(client, item, field, actor="test").new_users for item in previews]
+    assert added == [(), ("8",)]
+    assert client.get_attributes("erased") == {}
+    with saver.claim("claimed"):
+        code, report = assign("--yes")
+    assert (code, list(report["failed"])) == (1, ["claimed"])
+    assert users(client) == {"reused": ["8"], "claimed": []}
+
+
+def test_the_example_in_the_guide(client):
+    page = (Path(__file__).parents[2] / "docs/integrations/langgraph.md").read_text("utf-8")
+    section = page.partition("### A thread's user")[2]
+    exec(section.partition("```python\n")[2].partition("```")[0], {})
+    assert users(client) == {"visit-1": ["7"]}
