@@ -100,6 +100,21 @@ def test_each_user_has_their_own_permissions_and_name_on_every_replica(secure, r
     assert [(edit.user, edit.metadata.actor) for edit in edits] == [("clerk", "clerk")] * 2
 
 
+@pytest.mark.ci
+def test_a_trace_ends_when_its_users_role_is_narrowed(secure, replicas):
+    console, grant = replicas[0], Grant.on("default/salaries", "read")
+    cookie = log_in(console, secure.create_user("payroll", grant))
+    address = post(console, "/trace?id=salaries&key=k", cookie, text="fortune").headers["location"]
+    download = address.replace("/trace?", "/trace/download?as=json&")
+    with secure.client() as admin:
+        admin.auth.set_role("unrelated", [grant])
+        assert "a fortune" in str(console.request(download, cookie=cookie).body)
+        admin.auth.set_role("of-payroll", [Grant.on("default/shared", "read")])
+    for path in (address, download):
+        response = console.request(path, cookie=cookie)
+        assert (response.status, b"fortune" in response.body) == (404, False)
+
+
 def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(secure, replicas):
     console = replicas[0]
 
@@ -144,12 +159,6 @@ def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(s
     outcome = text_of(page(editor, address))
     assert f"Repaired {len(truth.memories) - 1} memories" in outcome
     assert "1 memory still has the text. faq/return-window" in outcome
-
-    with secure.client() as admin:
-        admin.auth.set_role("of-editor", [Grant.on(f"default/{thread}", "read")])
-    narrowed = page(editor, address)
-    assert ("head office" in narrowed, "You may not read all" in narrowed) == (False, True)
-    assert "outcome-of-repair verified" not in narrowed
 
 
 def test_revocation_ends_a_login_and_its_stream(secure, replicas):

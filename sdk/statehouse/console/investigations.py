@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, NotFoundError, StatehouseError, provenance
+from statehouse import AccessCheck, AsyncStatehouse, NotFoundError, StatehouseError, provenance
+from statehouse.console.permissions import read_access
 from statehouse.provenance import Remaining, RepairPlan, RepairResult, Trace
 
 LIFETIME_S: Final = 3600
@@ -154,6 +155,18 @@ class Investigations:
 
     def __init__(self) -> None:
         self._by_id: dict[str, Investigation] = {}
+        self._access: AccessCheck | None = None
+
+    async def drop_if_access_changed(self, client: AsyncStatehouse, *, has_leader: bool) -> None:
+        """Drop them all if the user or its roles have changed. Await this before `add` and `get`.
+
+        A trace holds what its user could read when it ran, and the node does not see it again.
+        """
+        access = await read_access(client, has_leader=has_leader)
+        if access != self._access:
+            self._access = access
+            for investigation_id in list(self._by_id):
+                self._drop(investigation_id)
 
     def add(self, investigation: Investigation) -> None:
         """Keep it for `LIFETIME_S`."""
@@ -167,9 +180,10 @@ class Investigations:
         found = self._by_id.get(investigation_id)
         if found is None or found.namespace != namespace:
             raise NotFoundError(
-                "This trace is not available: the console keeps a trace for an hour, and only for"
-                " the user who started it. Open the answer or the memory, and trace it again. If"
-                " this keeps happening, the load balancer must send each person to one replica."
+                "This trace is not available: the console keeps a trace for an hour, only for the"
+                " user who started it, and until their permissions change. Open the answer or the"
+                " memory, and trace it again. If this keeps happening, the load balancer must send"
+                " each person to one replica."
             )
         return found
 

@@ -22,6 +22,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from statehouse import AsyncStatehouse, NotAuthenticatedError, StatehouseError
 from statehouse.console import nodes
 from statehouse.console.auth import is_static, local_url
+from statehouse.console.permissions import read_access
 from statehouse.console.request_context import TEMPLATES, Console
 
 LendClient = Callable[[str], AbstractAsyncContextManager[tuple[AsyncStatehouse, dict[Any, Any]]]]
@@ -29,7 +30,6 @@ LendClient = Callable[[str], AbstractAsyncContextManager[tuple[AsyncStatehouse, 
 
 _FORM_BYTES_MAX: Final = 64 * 1024
 _FORM_TIMEOUT_S: Final = 10.0
-_LEADER_TIMEOUT_S: Final = 2.0
 _STATUS_AGE_MAX_S: Final = 5.0
 """Longer than an open page's polls take, so that its requests do not wait for one."""
 
@@ -45,7 +45,8 @@ class _Login:
     async def check(self, status_age_max_s: float) -> None:
         """Have a node check the token. Raises NotAuthenticatedError if it is not valid."""
         await self._poll(status_age_max_s)
-        user = await self._user()
+        has_leader = bool(self.console.nodes.leader)
+        user = (await read_access(self.console.client, has_leader=has_leader)).user
         if user != self.console.user:
             self.console = replace(self.console, user=user, actor=user)
 
@@ -59,19 +60,6 @@ class _Login:
                 self.console.end_streams()
             except StatehouseError:
                 pass  # No node responds, so none sends data either.
-
-    async def _user(self) -> str:
-        client = self.console.client
-        if self.console.nodes.leader:
-            try:
-                async with asyncio.timeout(_LEADER_TIMEOUT_S):
-                    return (await client.auth.check_access("read")).user
-            except NotAuthenticatedError:
-                raise
-            except (StatehouseError, TimeoutError):
-                pass
-        # Pages use stale reads too, and are needed most while there is no leader.
-        return (await client.with_options(stale=True).auth.check_access("read")).user
 
     async def _poll(self, age_max_s: float) -> None:
         if time.monotonic() < self._polled_s + age_max_s:

@@ -4,9 +4,30 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final
 
-from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse import (
+    AccessCheck,
+    AsyncStatehouse,
+    InvalidRequestError,
+    NotAuthenticatedError,
+    StatehouseError,
+)
 
 _VERBS: Final = ("write", "erase")
+_LEADER_TIMEOUT_S: Final = 2.0
+
+
+async def read_access(client: AsyncStatehouse, *, has_leader: bool) -> AccessCheck:
+    """Return who the user is and what it may read, by the latest rules if there is a leader."""
+    if has_leader:
+        try:
+            async with asyncio.timeout(_LEADER_TIMEOUT_S):
+                return await client.auth.check_access("read")
+        except NotAuthenticatedError:
+            raise
+        except (StatehouseError, TimeoutError):
+            pass
+    # Pages use stale reads too, and are needed most while there is no leader.
+    return await client.with_options(stale=True).auth.check_access("read")
 
 
 class Permissions:

@@ -247,8 +247,11 @@ class AccessCheck(Model):
         user: The user that was checked.
         allowed: Whether the user has the permission.
         roles: The roles that grant it.
+        changed_at: The last commit that changed the user, its tokens or one of its roles. It is 0
+            without access control, and from a node of 0.4.0.
     """
 
     user: str
     allowed: bool
     roles: tuple[str, ...]
+    changed_at: int = 0

@@ -186,9 +186,12 @@ class CheckAccessResponse(_message.Message):
     ALLOWED_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
     SERVED_AT_FIELD_NUMBER: _builtins.int
+    CHANGED_AT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     allowed: _builtins.bool
     served_at: _builtins.int
+    changed_at: _builtins.int
+    """The last commit that changed the user, or one of its roles. 0 if there is no such user."""
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The roles that grant the permission."""
@@ -200,10 +203,11 @@ class CheckAccessResponse(_message.Message):
         allowed: _builtins.bool = ...,
         roles: _abc.Iterable[_builtins.str] | None = ...,
         served_at: _builtins.int = ...,
+        changed_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "roles", b"roles", "served_at", b"served_at", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "changed_at", b"changed_at", "roles", b"roles", "served_at", b"served_at", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

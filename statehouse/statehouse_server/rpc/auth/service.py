@@ -53,10 +53,11 @@ class AccessService:
         exact = bool(request.agent_id)
         requirement = Requirement(request.verb, request.namespace, request.agent_id, exact)
         with await self._view(request) as view:
-            records = [entry for entry, _ in view.access_records()]
+            commits = [(entry, record.commit_ts) for entry, record in view.access_records()]
             response = access_pb2.CheckAccessResponse(user=name, served_at=view.commit_ts)
         if name != caller.user:
             caller.require([Requirement(ADMIN)])
+        records = [entry for entry, _ in commits]
         roles = dict(BUILT_IN)
         roles.update({role.name: role.grants for role in records if isinstance(role, Role)})
         users = [user for user in records if isinstance(user, User)]
@@ -69,6 +70,11 @@ class AccessService:
                 ]
                 response.roles.extend(granting_roles)
                 response.allowed = bool(granting_roles)
+                response.changed_at = max(
+                    commit_ts
+                    for entry, commit_ts in commits
+                    if entry is user or (isinstance(entry, Role) and entry.name in user.roles)
+                )
         return response
 
     async def _view(self, request: Any) -> StateView:
