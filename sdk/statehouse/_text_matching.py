@@ -18,7 +18,7 @@ import re
 import string
 import unicodedata
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Literal
 
 # -- Words
 
@@ -44,11 +44,30 @@ _PLAIN_LETTERS: Final = str.maketrans(
     {"\u0131": "i", "ø": "o", "ł": "l", "đ": "d", "ð": "d", "ħ": "h", "æ": "ae", "œ": "oe"}
 )
 """Letters that Unicode does not split into a plain letter and an accent. The node has the same."""
+_MANY_MARKS: Final = re.compile(r"(?:[^\w\x00-\u02ff]|[\uff9e\uff9f]){30}")
+"""Matches 30 characters in a row that may all be accents, or become accents when normalized."""
+
+
+def _in_form(form: Literal["NFC", "NFD", "NFKC", "NFKD"], text: str) -> str:
+    """Return a text in a Unicode normalization form, in linear time.
+
+    Python sorts the accents of a letter in quadratic time, and a hostile text can have a million on
+    one letter. So they are sorted 30 at a time, as in the Stream-Safe Text Format of UAX #15.
+    """
+    if text.isascii():
+        return text
+    pieces = []
+    start = 0
+    for marks in _MANY_MARKS.finditer(text):
+        pieces.append(unicodedata.normalize(form, text[start : marks.end()]))
+        start = marks.end()
+    pieces.append(unicodedata.normalize(form, text[start:]))
+    return "".join(pieces)
 
 
 def normalize(text: str) -> str:
     """Fold case and compatibility forms, such as full-width letters and ligatures."""
-    return unicodedata.normalize("NFKC", _NUL_OR_SURROGATE.sub(" ", text)).casefold()
+    return _in_form("NFKC", _NUL_OR_SURROGATE.sub(" ", text)).casefold()
 
 
 def words_in(text: str) -> frozenset[str]:
@@ -58,7 +77,7 @@ def words_in(text: str) -> frozenset[str]:
 
 def letters_and_digits(text: str) -> str:
     """Return a text without case, accents, spaces and punctuation: `Zoë-Lee 7` is `zoelee7`."""
-    folded = unicodedata.normalize("NFKD", text).casefold().translate(_PLAIN_LETTERS)
+    folded = _in_form("NFKD", text).casefold().translate(_PLAIN_LETTERS)
     return "".join(filter(str.isalnum, folded))
 
 
@@ -87,7 +106,7 @@ def as_read(text: str) -> str:
     """
     if "\\" in text:
         text = "\n".join(map(_without_json_escapes, text.split("\n")))
-    text = unicodedata.normalize("NFC", text)
+    text = _in_form("NFC", text)
     text = _INLINE_MARKS.sub("", text)
     text = _TABLE_RULE.sub("", text)
     text = _LINE_MARKS.sub("", text)
@@ -138,9 +157,11 @@ _ESCAPED_SPACE: Final = rf"{_BACKSLASHES}(?-i:[nrt]|u00[aA]0|u2009|u202[fF])"
 WORD_GAP: Final = re.compile(rf"({_EMPHASIS})(?:\s|{_ESCAPED_SPACE})+({_EMPHASIS})")
 """Matches what may stand between two words of a phrase. Its groups are the Markdown emphasis that
 closes before the space, as in `**30** days`, and that opens after it, as in `30 **days**`."""
+_SPACE: Final = rf"(?:\s|{_ESCAPED_SPACE})"
+_CHARACTER_AFTER_BACKSLASHES: Final = re.compile(r"(?=.)(\\*+)(.?)")
 _LOOKALIKES: Final = ("'\u2018\u2019", '"\u201c\u201d', "-\u2010\u2011\u2013\u2212")
 """Models write typographic apostrophes, quotes and hyphens where people type plain ones."""
-_ESCAPED_BY_BACKSLASH: Final = ('"', "/", "\\")
+_ESCAPED_BY_BACKSLASH: Final = ('"', "/")
 _INSIDE_NUMBER: Final = re.compile(r"(?<=\d)(?=[.,]\d)|(?<=\d[.,])(?=\d)")
 """Matches on either side of the separator in `2,100` or `100.50`."""
 _NEIGHBOR_CHARS: Final = 8
@@ -156,11 +177,8 @@ class Phrase:
 
     def __init__(self, text: str) -> None:
         # An accented letter is one character in NFC, and a letter followed by an accent in NFD.
-        forms = [text, unicodedata.normalize("NFC", text), unicodedata.normalize("NFD", text)]
-        choices = []
-        for form in dict.fromkeys(forms):
-            words = ["".join(map(_character_pattern, word)) for word in form.split()]
-            choices.append(WORD_GAP.pattern.join(words))
+        forms = [text, _in_form("NFC", text), _in_form("NFD", text)]
+        choices = [_phrase_pattern(form) for form in dict.fromkeys(forms)]
         # A lookahead consumes nothing, so a rejected match does not hide one that overlaps it. In
         # `11 1 1`, the phrase `1 1` first matches in the middle of `11`.
         self._pattern = re.compile(f"(?=(?P<phrase>{'|'.join(choices)}))", re.IGNORECASE)
@@ -175,13 +193,48 @@ class Phrase:
         return spans
 
 
+def _phrase_pattern(phrase: str) -> str:
+    """Return a pattern for the words of a phrase and the gaps between them.
+
+    A character or a word can often match in several ways, as `é` does as both `é` and `É`. If a
+    text then differs further on, trying every combination would take exponential time. So each is
+    an atomic group, `(?>...)`, which is never tried again once it has matched.
+    """
+    words = phrase.split()
+    parts = []
+    for index, word in enumerate(words):
+        gap = f"{_EMPHASIS}{_SPACE}+?{_EMPHASIS}" if index > 0 else ""
+        next_gap = f"(?={_EMPHASIS}{_SPACE})" if index < len(words) - 1 else ""
+        parts.append(f"(?>{gap}{_word_pattern(word)}{next_gap})")
+    return "".join(parts)
+
+
+def _word_pattern(word: str) -> str:
+    parts = []
+    # Backslashes share a group with the next character, whose escape may begin with some too.
+    for backslashes, character in _CHARACTER_AFTER_BACKSLASHES.findall(word):
+        pattern = _backslashes_pattern(len(backslashes))
+        if character:
+            pattern += _character_pattern(character)
+        is_plain = pattern == character
+        parts.append(pattern if is_plain or not character else f"(?>{pattern})")
+    return "".join(parts)
+
+
+def _backslashes_pattern(count: int) -> str:
+    """Return a pattern for consecutive backslashes, each as it is or escaped for JSON."""
+    if not count:
+        return ""
+    return rf"(?:(?:{_BACKSLASHES}(?-i:u)005c){{{count}}}|\\{{{count},{5 * count}}}?)"
+
+
 def _character_pattern(character: str) -> str:
     """Return a pattern for a character and its lookalikes, each as it is or escaped for JSON."""
     if character.isascii() and character.isalnum():
         return character
     choices = []
     # Both cases are listed, because IGNORECASE does not know that \u00c9 is the capital of \u00e9.
-    for form in dict.fromkeys([*_lookalikes_of(character), character.lower(), character.upper()]):
+    for form in _longest_first({*_lookalikes_of(character), character.lower(), character.upper()}):
         choices.append(re.escape(form))
         code_units = form.encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
         choices.append("".join(f"{_BACKSLASHES}(?-i:u){unit}" for unit in code_units))
@@ -253,7 +306,7 @@ def pieces_for_node(terms: Iterable[str]) -> list[str]:
     pieces = set()
     for term in terms:
         characters = []
-        for character in unicodedata.normalize("NFKD", term):
+        for character in _in_form("NFKD", term):
             is_cut = character in _JOINERS or character <= " " or unicodedata.combining(character)
             characters.append(" " if is_cut else character)
         for piece in "".join(characters).split():
@@ -290,7 +343,7 @@ def punctuation_may_vary(phrase: str) -> bool:
 
 def is_only_punctuation(text: str) -> bool:
     """Return whether `find_text(ignore_punctuation=True)` would have nothing to compare."""
-    return not _without_punctuation(unicodedata.normalize("NFKD", text))
+    return not _without_punctuation(_in_form("NFKD", text))
 
 
 def _without_punctuation(text: str) -> str:

@@ -9,8 +9,9 @@ from urllib.parse import quote
 
 from markupsafe import Markup, escape
 
-from statehouse import ABSENT, FieldChange, Metadata, Preview, ReplayEvent, json_diff
+from statehouse import ABSENT, FieldChange, Metadata, Preview, ReplayEvent
 from statehouse.conversations import Placeholder
+from statehouse.models.diff import first_changes
 
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000
@@ -137,8 +138,7 @@ def notable_size(value: Any) -> str:
 
 def fields(before: Any, after: Any, count: int = 12) -> tuple[tuple[FieldChange, ...], int]:
     """Return the first `count` changed fields, and the number of remaining ones."""
-    changes = json_diff(before, after)
-    return changes[:count], max(0, len(changes) - count)
+    return first_changes(before, after, count)
 
 
 def trace_link(template: str, metadata: Metadata, agent_id: str) -> str:

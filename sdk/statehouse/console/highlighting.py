@@ -1,19 +1,21 @@
 """Formats a value's text with a wording, or a change, marked. All text is escaped. No I/O."""
 
 import re
-from difflib import SequenceMatcher
+from collections import Counter
+from difflib import Match, SequenceMatcher
 from typing import Any, Final
 
 from markupsafe import Markup, escape
 
 from statehouse import ABSENT
+from statehouse.console import budget
 from statehouse.conversations import Placeholder
 from statehouse.conversations.causes import text_of
 from statehouse.conversations.wording import Wording
 
 _TOKEN: Final = re.compile(r"\w+|\W")
-_TOKENS_COMPARED_MAX: Final = 2000
-"""Comparing takes quadratic time, so a longer change is shown as one replacement."""
+_COMPARISONS_PER_STEP: Final = 16
+"""How many pairs of tokens are compared in the time of one step of a `budget`."""
 
 _Piece = tuple[str, str]
 """An HTML tag or "", and its text."""
@@ -47,12 +49,33 @@ def _common_length(old: list[str], new: list[str]) -> int:
     return next(differences, min(len(old), len(new)))
 
 
+class _CountingMatcher(SequenceMatcher[str]):
+    """Counts its work against the current budget. Repetitive texts can take cubic time."""
+
+    def __init__(self, old: list[str], new: list[str]) -> None:
+        budget.spend((len(old) + len(new)) / _COMPARISONS_PER_STEP)
+        super().__init__(str.isspace, old, new, autojunk=False)
+        # Each token is compared with all of its occurrences in the new text, except for spaces.
+        occurrences = Counter(token for token in new if not token.isspace())
+        self._comparisons = [1 + occurrences[token] for token in old]
+
+    def find_longest_match(
+        self, alo: int = 0, ahi: int | None = None, blo: int = 0, bhi: int | None = None
+    ) -> Match:
+        budget.spend(1 + sum(self._comparisons[alo:ahi]) / _COMPARISONS_PER_STEP)
+        return super().find_longest_match(alo, ahi, blo, bhi)
+
+
 def _changes(old: list[str], new: list[str]) -> list[_Piece]:
-    if max(len(old), len(new)) > _TOKENS_COMPARED_MAX:
-        return [("del", "".join(old)), ("ins", "".join(new))]
+    """Return the changes, or one replacement of the whole if finding them exceeds the budget."""
+    old_text, new_text = "".join(old), "".join(new)
+    try:
+        with budget.for_text(len(old_text) + len(new_text)):
+            opcodes = _CountingMatcher(old, new).get_opcodes()
+    except budget.OverBudgetError:
+        return [("del", old_text), ("ins", new_text)]
     pieces: list[_Piece] = []
-    matcher = SequenceMatcher(str.isspace, old, new, autojunk=False)
-    for kind, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+    for kind, old_start, old_end, new_start, new_end in opcodes:
         removed, added = "".join(old[old_start:old_end]), "".join(new[new_start:new_end])
         pieces += [("", added)] if kind == "equal" else [("del", removed), ("ins", added)]
     return pieces

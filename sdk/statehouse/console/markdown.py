@@ -9,7 +9,10 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 from markupsafe import Markup
 
+from statehouse._text_matching import as_read
+from statehouse.console import budget
 from statehouse.console.formatting import TEXT_LENGTH_MAX
+from statehouse.console.markdown_budget import CHARACTERS_PER_STEP, count_steps
 from statehouse.conversations import Message
 from statehouse.conversations.images import MARKER
 
@@ -22,21 +25,40 @@ _EXCERPT_SOURCE_LENGTH: Final = 2000
 # SVG is left out, because it can contain scripts and links.
 _EMBEDDED_IMAGE: Final = re.compile(r"data:image/(png|jpe?g|gif|webp);base64,[A-Za-z0-9+/=]+")
 _LINK: Final = Markup('<a href="{}" rel="noopener noreferrer nofollow" target="_blank">')
+_PLAIN_TEXT: Final = Markup(
+    '<p class="prose">{}</p><p class="muted">Shown as plain text: formatting it would take too'
+    " long.</p>"
+)
+_LINK_SOURCE: Final = re.compile(r"!?\[(?P<label>[^\[\]\n]*+)\]\([^()\s]*+\)")
 
 
 def markdown(text: str) -> Markup:
-    """Render CommonMark with tables, up to `TEXT_LENGTH_MAX` characters. HTML is shown as text."""
-    return Markup(_PARSER.render(text[:TEXT_LENGTH_MAX]))
+    """Render CommonMark with tables, up to `TEXT_LENGTH_MAX` characters. HTML is shown as text.
+
+    A text that exceeds its own or its page's budget of work is shown as it is, with a note.
+    """
+    text = text[:TEXT_LENGTH_MAX]
+    try:
+        with budget.for_text(len(text)):
+            budget.spend(len(text) / CHARACTERS_PER_STEP)
+            return Markup(_PARSER.render(text))
+    except budget.OverBudgetError:
+        return _PLAIN_TEXT.format(text)
 
 
 def excerpt(text: str) -> str:
-    """Return the start of a message as one line without Markdown's punctuation."""
-    pieces = []
-    for block in _PARSER.parse(text[:_EXCERPT_SOURCE_LENGTH]):
-        tokens = block.children or [block]
-        pieces += [" " if token.type.endswith("break") else token.content for token in tokens]
-        pieces.append(" · " if block.type in ("th_close", "td_close") else " ")
-    return " ".join("".join(pieces).split()).removesuffix(" ·")
+    """Return the start of a message as one line without Markdown's common punctuation.
+
+    A list shows many of these, so no parser is used.
+    """
+    lines = []
+    for line in _LINK_SOURCE.sub(r"\g<label>", text[:_EXCERPT_SOURCE_LENGTH]).split("\n"):
+        if not line.lstrip().startswith("|"):
+            lines.append(line)
+            continue
+        # A table's cells are separated by dots. Those of the line below its header have no text.
+        lines += [f"{cell} ·" for cell in line.split("|") if cell.strip(" \t\r:-")]
+    return as_read("\n".join(lines)).removesuffix(" ·")
 
 
 def without_image_markers(message: Message) -> str:
@@ -96,6 +118,7 @@ def _parser() -> MarkdownIt:
     parser = MarkdownIt("commonmark", {"html": False, "breaks": True})
     # A reference can repeat one long URL thousands of times.
     parser.enable(["table", "strikethrough"]).disable("reference")
+    count_steps(parser)
     for name, rule in {
         "image": _render_image,
         "link_open": _render_link_open,

@@ -5,6 +5,7 @@ callers show every memory, and call the order a guess.
 """
 
 import json
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
@@ -56,6 +57,9 @@ _READ_ERRORS: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
 
 _TEXT_FIELDS: Final = ("", "text", "content", "memory")
 """The names of fields that are not worth showing, because they only say that text follows."""
+
+_INHERITED_NAME_MAX: Final = 100
+"""Those fields repeat the name around them, so a long name is cut to this many characters."""
 
 _ELLIPSIS: Final = "..."
 
@@ -153,8 +157,12 @@ def _best_window(words: Sequence[_Span], text_length: int, width: int) -> _Span:
         starts.add(min(max(word.start - margin, 0), last_start))
     windows = [_Span(start, start + width) for start in sorted(starts)]
 
+    # The words are in order and do not overlap, so those in a window are consecutive.
+    word_starts = [word.start for word in words]
+    word_ends = [word.end for word in words]
+
     def word_count(window: _Span) -> int:
-        return len([word for word in words if window.contains(word)])
+        return max(bisect_right(word_ends, window.end) - bisect_left(word_starts, window.start), 0)
 
     return max(windows, key=word_count)
 
@@ -264,7 +272,7 @@ def _fields(value: Any, name: str) -> Iterator[str]:
     """
     if isinstance(value, dict) and value:
         for inner_name, inner_value in value.items():
-            shown_name = name if inner_name in _TEXT_FIELDS else inner_name
+            shown_name = name[:_INHERITED_NAME_MAX] if inner_name in _TEXT_FIELDS else inner_name
             yield from _fields(inner_value, shown_name)
         return
     if isinstance(value, list) and value:

@@ -46,7 +46,7 @@ def decoded(value: Any) -> Any:
 def plain(value: Any, convert: Callable[[Any], Any] | None = None, depth: int = 0) -> Any:
     """Return JSON-compatible data of bounded depth. `convert` unwraps values of other types."""
     if depth > DEPTH_MAX:
-        return Placeholder.of("unsupported", "nested too deeply")
+        return _flattened(value)
     match value:
         case None | str() | int():
             return value
@@ -61,6 +61,26 @@ def plain(value: Any, convert: Callable[[Any], Any] | None = None, depth: int = 
     if convert is None:
         return str(value)
     return plain(convert(value), convert, depth + 1)
+
+
+def _flattened(value: Any) -> Any:
+    """Return a placeholder for a structure, and then its texts, for searches and traces to find."""
+    if value is None or isinstance(value, str | int):
+        return value
+    texts = []
+    pending = [value]
+    while pending:
+        match pending.pop():
+            case str(text):
+                texts.append(text)
+            case int(number) | float(number) if not isinstance(number, bool):
+                texts.append(str(number))
+            case list(items) | tuple(items):
+                pending += reversed(items)
+            case dict(fields):
+                pending += reversed(fields.items())
+    placeholder = Placeholder.of("unsupported", "nested too deeply")
+    return [placeholder, *texts] if texts else placeholder
 
 
 def as_dict(value: Any) -> dict[str, Any]:

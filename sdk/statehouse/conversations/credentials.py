@@ -39,20 +39,30 @@ _LOOKUP_KEY: Final = re.compile(
 )
 """Matches the name of a key that only identifies something, in the same form."""
 
-_JSON_STRING: Final = re.compile(r'"(?P<text>(?:[^"\\]|\\.)*)"(?P<colon>\s*:)?')
-"""A string in JSON text. If a colon follows, it is the name of a field."""
+_JSON_STRING: Final = re.compile(r'"(?P<text>(?:[^"\\]|\\.)*+)(?:"(?P<colon>\s*:)?)?')
+"""A string in JSON text. If a colon follows, it is the name of a field. A string that is cut off
+matches too, or else the search would start again at each escaped quote in it."""
+
+_CACHED_NAME_LENGTH_MAX: Final = 256
+"""The cache keeps its names in memory, and an untrusted one can have any length."""
 
 _DEPTH_MAX: Final = 64
 """How deeply stored data is followed. It is untrusted, and must not overflow the stack."""
 
 
-@lru_cache(maxsize=4096)
 def is_credential(name: str) -> bool:
     """Return whether a name, in any case style, looks like that of a credential.
 
     Credentials are not indexed, so a later release must not reject a name that this one accepts:
     a filter on that name would use the index, and miss the threads that are already stored.
     """
+    if len(name) > _CACHED_NAME_LENGTH_MAX:
+        return _is_credential.__wrapped__(name)
+    return _is_credential(name)
+
+
+@lru_cache(maxsize=4096)
+def _is_credential(name: str) -> bool:
     # "OPENAI_API_KEY", "openaiApiKey" and "openai-api-key" all become "openai api key".
     words = " ".join(_WORD.findall(name)).lower()
     # A name that ends in "key" is a credential, unless it is a known kind of lookup key. Hiding a
@@ -85,7 +95,9 @@ def with_redacted_field(record: Any, field: str, *, depth: int = 0) -> Any:
     The field holds metadata, and may be at any depth. Other fields are the application's data, and
     are shown whatever their names.
     """
-    if isinstance(record, dict) and depth < _DEPTH_MAX:
+    if isinstance(record, dict):
+        if depth > _DEPTH_MAX:
+            return REDACTED  # It may contain the field.
         shown = {}
         for name, value in record.items():
             if name == field:

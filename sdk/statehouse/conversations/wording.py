@@ -5,6 +5,7 @@
 
 import json
 import re
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -19,7 +20,7 @@ from statehouse.conversations.model import Message
 from statehouse.errors import InvalidRequestError
 from statehouse.limits import SEARCH_TEXTS_MAX
 
-_JSON_STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*+"(?P<colon>\s*:)?')
+_JSON_STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?(?P<colon>\s*:)?')
 """Matches a string in a JSON document. It is a key if a colon follows."""
 
 
@@ -201,11 +202,11 @@ def _replace_in_json(
     does, it is left unchanged.
     """
     keys = [match for match in _JSON_STRING.finditer(document) if match["colon"]]
+    key_starts = [key.start() for key in keys]
     outside_keys = []
     for occurrence in occurrences:
-        is_in_key = any(
-            key.start() < occurrence.start and occurrence.end < key.end() for key in keys
-        )
+        earlier_keys = bisect_left(key_starts, occurrence.start)
+        is_in_key = earlier_keys > 0 and occurrence.end < keys[earlier_keys - 1].end()
         if not is_in_key:
             outside_keys.append(occurrence)
     escaped = {}

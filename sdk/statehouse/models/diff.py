@@ -5,6 +5,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
+from itertools import islice, starmap
 from typing import Any, Final, Literal
 
 from statehouse._values.codec import step_text
@@ -79,10 +80,22 @@ def json_diff(before: Any, after: Any) -> tuple[FieldChange, ...]:
     Returns:
         The changes that turn `before` into `after`, in field order.
     """
-    return tuple(
-        FieldChange(_path_text(steps), _kind(old, new), old, new, steps)
-        for steps, old, new in _differences(before, after)
-    )
+    return tuple(starmap(_field_change, _differences(before, after)))
+
+
+def first_changes(before: Any, after: Any, count: int) -> tuple[tuple[FieldChange, ...], int]:
+    """Return the first `count` changes of `json_diff`, and the number of the others.
+
+    The others get no path. All paths together can be far larger than the values, because each
+    repeats the names of the fields around it.
+    """
+    differences = _differences(before, after)
+    changes = tuple(starmap(_field_change, islice(differences, count)))
+    return changes, sum(1 for _ in differences)
+
+
+def _field_change(steps: tuple[str | int, ...], old: Any, new: Any) -> FieldChange:
+    return FieldChange(_path_text(steps), _kind(old, new), old, new, steps)
 
 
 def _path_text(steps: tuple[str | int, ...]) -> str:

@@ -101,7 +101,7 @@ def test_only_embedded_images_are_loaded():
     ],
 )
 def test_a_small_message_does_not_become_a_huge_page(text):
-    assert len(markdown(text)) < 3_000_000
+    assert len(markdown(text)) < 10 * len(text)
 
 
 def test_an_excerpt_separates_the_cells_of_a_table():

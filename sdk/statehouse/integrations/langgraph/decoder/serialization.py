@@ -148,8 +148,10 @@ def _from_json(fields: dict[str, Any]) -> Any:
                 return _object(class_name, arguments[0] if len(arguments) == 1 else arguments)
             named = as_dict(fields.get("kwargs"))
             if (name := class_name.removesuffix("Chunk")).endswith("Message"):
-                blocks = {"content": named["content_blocks"]} if "content_blocks" in named else {}
-                return {"type": name.removesuffix("Message").lower()} | blocks | named
+                # The blocks are moved, because a copy would double with each nested message.
+                if "content_blocks" in named and "content" not in named:
+                    named["content"] = named.pop("content_blocks")
+                return {"type": name.removesuffix("Message").lower()} | named
             return _object(class_name, named)
     return fields
 
