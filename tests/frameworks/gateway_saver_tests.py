@@ -144,13 +144,14 @@ def test_late_repeats_do_not_restore_an_erased_thread(gateway, db, prefix, sourc
     keys = [f"{prefix}{uuid4()}" for _ in calls]
 
     def send_all():
-        for (name, body), key in zip(calls, keys, strict=True):
-            assert gateway.request(name, body, idempotency_key=key).status == 200
+        pairs = zip(calls, keys, strict=True)
+        return [gateway.request(*call, idempotency_key=key).status for call, key in pairs]
 
-    send_all()
+    assert send_all() == [200, 200, 200]
     assert len(db.list_keys("t", prefix="langgraph/write/")) == 3
     gateway.call("langgraph/threads/delete", thread_id="t", erase=True)
-    send_all()
+    # The first is recognized by its key. The others have lost their parent.
+    assert send_all() == [200, 409, 409]
     assert db.list_agents() == ["other"]
 
 

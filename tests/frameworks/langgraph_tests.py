@@ -24,7 +24,13 @@ from langgraph.graph import END, START, StateGraph
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, deletion, reader
 from statehouse_server.node import retention
 
-from statehouse import AsyncStatehouse, InvalidRequestError, StaleOwnerError, Statehouse
+from statehouse import (
+    AsyncStatehouse,
+    InvalidRequestError,
+    StaleOwnerError,
+    Statehouse,
+    ThreadDeletedError,
+)
 from tests.helpers.served_node import run, serving
 
 THREAD = {"configurable": {"thread_id": "t"}}
@@ -429,7 +435,7 @@ def test_edits_without_new_versions_are_stored_and_other_channels_are_not(url, s
         assert document.version == 1
 
 
-def test_a_run_whose_thread_is_replaced_stores_its_own_state(saver):
+def test_a_run_whose_thread_is_replaced_leaves_the_replacement_alone(saver):
     class Approval(TypedDict):
         account: str
         approved: str
@@ -443,8 +449,9 @@ def test_a_run_whose_thread_is_replaced_stores_its_own_state(saver):
     graph = StateGraph(Approval).add_node(approve).add_edge(START, "approve")
     paused = graph.compile(checkpointer=other, interrupt_before=["approve"])
     paused.invoke({"account": "Bob"}, {"configurable": {"thread_id": "draft"}}, durability="sync")
-    graph.compile(checkpointer=saver).invoke({"account": "Ada"}, THREAD, durability="sync")
-    assert paused.get_state(THREAD).values == {"account": "Ada", "approved": "for Ada"}
+    with pytest.raises(ThreadDeletedError):
+        graph.compile(checkpointer=saver).invoke({"account": "Ada"}, THREAD, durability="sync")
+    assert paused.get_state(THREAD).values == {"account": "Bob"}
 
 
 def test_empty_run_id_deletes_nothing(saver):

@@ -20,6 +20,7 @@ from statehouse._transport.failure import FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
+from statehouse_server.core.codec import Head
 from statehouse_server.rpc.services.state import submission
 
 from statehouse import errors
@@ -326,8 +327,9 @@ class User:
         node = world.nodes[name]
         request = step.request
         if step.name == "Commit":
-            # Only the quotas of a restricted caller need a backend.
-            request = submission(state.CommitRequest.FromString(request), backend=None)
+            # With this head, every commit goes to the log, where its result is checked.
+            backend = SimpleNamespace(head=Head)
+            request = submission(state.CommitRequest.FromString(request), backend)
         self._resume_later(step.limit_s, status_codes.timed_out(step.address))
         if name in world.network.hidden:
             world.cover("user call dropped")

@@ -9,6 +9,7 @@ from statehouse import AsyncStatehouse, AsyncTransaction, StateResult
 from statehouse.gateway.call import Body, Count, Name
 from statehouse.gateway.errors import GatewayError
 from statehouse.integrations._base.bridge import location_of
+from statehouse.integrations._base.fence import Fence, Position
 
 
 class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -51,6 +52,24 @@ class RangeReceipt(Body):
     reverse: bool
     served_at: Count
     cluster_id: str = ""
+
+
+class ThreadPosition(Body):
+    """Where a run is in its thread. Pass the latest one unchanged to each write of that run.
+
+    The write fails with the reason `ThreadDeleted` if the thread, or the key `parent` in it, was
+    deleted, erased or expired after the commit `since`.
+    """
+
+    since: Count
+    parent: str = ""
+
+    @classmethod
+    def of(cls, position: Position | None) -> Self | None:
+        return None if position is None else cls(position.since, position.parent)
+
+    def fence(self, namespace: str, agent_id: str) -> Fence:
+        return Fence(namespace, agent_id, Position(self.since, self.parent))
 
 
 class _Issued(Protocol):

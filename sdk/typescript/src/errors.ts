@@ -32,6 +32,11 @@ export class ConflictError extends StatehouseError {
   override name = "ConflictError";
 }
 
+/** A run's thread was deleted, erased or expired after the run had read it. Do not retry. */
+export class ThreadDeletedError extends StatehouseError {
+  override name = "ThreadDeletedError";
+}
+
 /** The request is invalid. Retrying will not help. */
 export class InvalidRequestError extends StatehouseError {
   override name = "InvalidRequestError";
@@ -89,6 +94,7 @@ export function invalidRequest(message: string): InvalidRequestError {
 const CLASS_BY_REASON: Record<string, typeof StatehouseError> = {
   Conflict: ConflictError,
   InvalidValue: InvalidValueError,
+  ThreadDeleted: ThreadDeletedError,
   // A watch's errors have no status.
   Connection: UnavailableError,
   DeadlineExceeded: UnavailableError,

@@ -15,6 +15,7 @@ export {
   OutcomeUnknownError,
   PermissionDeniedError,
   StatehouseError,
+  ThreadDeletedError,
   UnavailableError,
   type Written,
 } from "./errors.js";

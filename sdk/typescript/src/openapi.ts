@@ -359,8 +359,9 @@ export interface paths {
         /**
          * Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
          * @description If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
-         *     all channels in `values`. After any other error, send `tasks` to `put_writes`. Only an
-         *     `Idempotency-Key` keeps a late repeat from restoring a thread that was deleted meanwhile.
+         *     all channels in `values`. The reason `ThreadDeleted` means that the parent is gone, or the
+         *     thread was deleted after `position`: end the run. After any other error, send `tasks` to
+         *     `put_writes`.
          */
         post: operations["langgraph_checkpoints_put"];
         delete?: never;
@@ -1995,11 +1996,14 @@ export interface components {
         /**
          * CheckpointGetResponse
          * @description `checkpoint` and `etag` are null if there is none. `langgraph/store/batch` needs `saver`.
+         *
+         *     A run begins at the `position` of its first call.
          */
         CheckpointGetResponse: {
             checkpoint: components["schemas"]["StoredCheckpoint"] | null;
             etag: string | null;
             saver: components["schemas"]["SaverLocation"];
+            position: components["schemas"]["ThreadPosition"] | null;
         };
         /**
          * StoredCheckpoint
@@ -2046,6 +2050,18 @@ export interface components {
         SaverLocation: {
             cluster_id: string;
             namespace: string;
+        };
+        /**
+         * ThreadPosition
+         * @description Where a run is in its thread. Pass the latest one unchanged to each write of that run.
+         *
+         *     The write fails with the reason `ThreadDeleted` if the thread, or the key `parent` in it, was
+         *     deleted, erased or expired after the commit `since`.
+         */
+        ThreadPosition: {
+            since: number;
+            /** @default  */
+            parent?: string;
         };
         /**
          * CheckpointListRequest
@@ -2113,6 +2129,8 @@ export interface components {
             /** @default [] */
             run_tags?: string[];
             inputs?: components["schemas"]["StepInputs"];
+            /** @default null */
+            position?: components["schemas"]["ThreadPosition"] | null;
             thread_id: string;
             /** @default  */
             checkpoint_ns?: string;
@@ -2176,10 +2194,13 @@ export interface components {
         /**
          * CheckpointPutResponse
          * @description Unless `has_stored_tasks`, send each task to `put_writes`, which reports what is wrong.
+         *
+         *     If the request had a `position`, and was for the run's outermost graph, this one replaces it.
          */
         CheckpointPutResponse: {
             etag: string;
             has_stored_tasks: boolean;
+            position: components["schemas"]["ThreadPosition"] | null;
         };
         /**
          * PutWritesRequest
@@ -2192,6 +2213,8 @@ export interface components {
             checkpoint_id: string;
             task: components["schemas"]["TaskResult"];
             inputs?: components["schemas"]["StepInputs"];
+            /** @default null */
+            position?: components["schemas"]["ThreadPosition"] | null;
         };
         /**
          * Done
@@ -2342,7 +2365,7 @@ export interface components {
          *
          *     `path` is the task's `checkpoint_ns`. `checkpoints` has the checkpoint id of its graph and of
          *     each enclosing one, by `checkpoint_ns`. If it `has_returned`, the caller is background work, and
-         *     its writes record the `reads` that it has made.
+         *     its writes record the `reads` that it has made. `position` is its run's.
          */
         StoreTask: {
             saver: components["schemas"]["SaverLocation"];
@@ -2355,6 +2378,8 @@ export interface components {
             has_returned?: boolean;
             /** @default [] */
             reads?: components["schemas"]["Receipt"][];
+            /** @default null */
+            position?: components["schemas"]["ThreadPosition"] | null;
         };
         /**
          * StoreIndex

@@ -13,6 +13,7 @@ from statehouse._shared.extras import requires_extra
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.calls.langgraph_inputs import SaverLocation, StepInputs
 from statehouse.gateway.fields import Limit
+from statehouse.gateway.receipts import ThreadPosition
 from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations.langgraph.layout import JAVASCRIPT_KINDS, RECORD_FIELDS, Serialized
 from statehouse.integrations.langgraph.raw_values import (
@@ -23,6 +24,7 @@ from statehouse.integrations.langgraph.raw_values import (
     RawValue,
     TaskWrites,
 )
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 
 if TYPE_CHECKING:
     from langchain_core.runnables import RunnableConfig
@@ -118,20 +120,26 @@ class StoredCheckpoint(msgspec.Struct):
 
 
 class CheckpointGetResponse(msgspec.Struct):
-    """`checkpoint` and `etag` are null if there is none. `langgraph/store/batch` needs `saver`."""
+    """`checkpoint` and `etag` are null if there is none. `langgraph/store/batch` needs `saver`.
+
+    A run begins at the `position` of its first call.
+    """
 
     checkpoint: StoredCheckpoint | None
     etag: str | None
     saver: SaverLocation
+    position: ThreadPosition | None
 
 
 async def get(caller: Caller, request: CheckpointAddress) -> CheckpointGetResponse:
     """Read a LangGraph.js checkpoint, by default the latest."""
-    loaded = await _saver(caller).load(request.config())
+    saver = _saver(caller).for_run(None)
+    loaded = await saver.load(request.config())
     location = SaverLocation(*location_of(caller.client))
+    position = ThreadPosition.of(saver.position)
     if loaded is None:
-        return CheckpointGetResponse(None, None, location)
-    return CheckpointGetResponse(StoredCheckpoint.of(loaded[0]), loaded[1], location)
+        return CheckpointGetResponse(None, None, location, position)
+    return CheckpointGetResponse(StoredCheckpoint.of(loaded[0]), loaded[1], location, position)
 
 
 class CheckpointListRequest(Body):
@@ -204,6 +212,7 @@ class CheckpointPutRequest(CheckpointAddress):
     run_metadata: dict[str, str | int | float | bool] = msgspec.field(default_factory=dict)
     run_tags: list[str] = msgspec.field(default_factory=list)
     inputs: StepInputs = msgspec.field(default_factory=StepInputs)
+    position: ThreadPosition | None = None
 
     def changes(self) -> Changes:
         changes: dict[str, RawValue | Appended | None] = dict.fromkeys(self.unchanged)
@@ -218,10 +227,14 @@ class CheckpointPutRequest(CheckpointAddress):
 
 
 class CheckpointPutResponse(msgspec.Struct):
-    """Unless `has_stored_tasks`, send each task to `put_writes`, which reports what is wrong."""
+    """Unless `has_stored_tasks`, send each task to `put_writes`, which reports what is wrong.
+
+    If the request had a `position`, and was for the run's outermost graph, this one replaces it.
+    """
 
     etag: str
     has_stored_tasks: bool
+    position: ThreadPosition | None
 
 
 class _Fields(msgspec.Struct):
@@ -243,8 +256,9 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
     """Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
 
     If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
-    all channels in `values`. After any other error, send `tasks` to `put_writes`. Only an
-    `Idempotency-Key` keeps a late repeat from restoring a thread that was deleted meanwhile.
+    all channels in `values`. The reason `ThreadDeleted` means that the parent is gone, or the
+    thread was deleted after `position`: end the run. After any other error, send `tasks` to
+    `put_writes`.
     """
     metadata = _parse(request.metadata, dict[str, Any], "metadata")
     _convert(metadata, _Metadata, "metadata")
@@ -257,14 +271,14 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
         raise InvalidRequestError("`tasks` and `parent_etag` need the parent's `checkpoint_id`")
     config = request.config()
     config["metadata"], config["tags"] = request.run_metadata, request.run_tags
-    saver, tasks = _saver(caller), [task.raw() for task in request.tasks]
+    saver = _saver_of_run(caller, request.thread_id, request.position)
+    tasks = [task.raw() for task in request.tasks]
     inputs = await request.inputs.in_thread(caller.client, request.thread_id)
     values = await saver.resolve(config, request.changes(), request.parent_etag)
-    return CheckpointPutResponse(
-        *await saver.store(
-            config, request.fields, metadata, values, tasks, inputs, caller.idempotency_key
-        )
+    etag, has_stored_tasks = await saver.store(
+        config, request.fields, metadata, values, tasks, inputs, caller.idempotency_key
     )
+    return CheckpointPutResponse(etag, has_stored_tasks, ThreadPosition.of(saver.position))
 
 
 class PutWritesRequest(CheckpointAddress, kw_only=True):
@@ -273,6 +287,7 @@ class PutWritesRequest(CheckpointAddress, kw_only=True):
     checkpoint_id: Name
     task: TaskResult
     inputs: StepInputs = msgspec.field(default_factory=StepInputs)
+    position: ThreadPosition | None = None
 
 
 class Done(msgspec.Struct):
@@ -287,7 +302,8 @@ async def put_writes(caller: Caller, request: PutWritesRequest) -> Done:
     """
     task = request.task.raw()
     inputs = await request.inputs.in_thread(caller.client, request.thread_id)
-    await _saver(caller).store_writes(request.config(), task, inputs, caller.idempotency_key)
+    saver = _saver_of_run(caller, request.thread_id, request.position)
+    await saver.store_writes(request.config(), task, inputs, caller.idempotency_key)
     return Done()
 
 
@@ -347,6 +363,12 @@ def _saver_class() -> "type[RawSaver]":
 
 def _saver(caller: Caller) -> "RawSaver":
     return caller.cached(_saver_class())
+
+
+def _saver_of_run(caller: Caller, thread_id: str, position: ThreadPosition | None) -> "RawSaver":
+    if position is None:
+        return _saver(caller)
+    return _saver(caller).for_run(position.fence(caller.client.namespace, thread_agent(thread_id)))
 
 
 def _raw_items(items: list[str]) -> list[Serialized]:

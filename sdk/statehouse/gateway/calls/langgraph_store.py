@@ -14,7 +14,7 @@ from statehouse._shared.extras import requires_extra
 from statehouse._values.codec import parse_json
 from statehouse.gateway.call import Body, Call, Caller, Name
 from statehouse.gateway.calls.langgraph_inputs import Reads, SaverLocation, receipts_of
-from statehouse.gateway.receipts import Receipt
+from statehouse.gateway.receipts import Receipt, ThreadPosition
 from statehouse.integrations._base.bridge import Location
 from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.step_inputs import Task
@@ -101,7 +101,7 @@ class StoreTask(Body):
 
     `path` is the task's `checkpoint_ns`. `checkpoints` has the checkpoint id of its graph and of
     each enclosing one, by `checkpoint_ns`. If it `has_returned`, the caller is background work, and
-    its writes record the `reads` that it has made.
+    its writes record the `reads` that it has made. `position` is its run's.
     """
 
     saver: SaverLocation
@@ -110,6 +110,7 @@ class StoreTask(Body):
     checkpoints: Annotated[dict[str, Name], Meta(min_length=1, max_length=100)]
     has_returned: bool = False
     reads: Reads = msgspec.field(default_factory=list)
+    position: ThreadPosition | None = None
 
 
 class StoreStep(Body):
@@ -253,7 +254,9 @@ def _remote_task(step: StoreStep) -> "RemoteTask | None":
     graph = GraphKeys(step.thread_id, max(given.checkpoints, key=len))
     task = Task(graph, given.id, given.path, given.checkpoints, False, given.has_returned)
     reads = [(read.namespace, read.agent_id, read.record(), read.rank) for read in given.reads]
-    return RemoteTask(task, Location(given.saver.cluster_id, given.saver.namespace), reads)
+    saver = Location(given.saver.cluster_id, given.saver.namespace)
+    fence = given.position.fence(saver.namespace, graph.thread) if given.position else None
+    return RemoteTask(task, saver, reads, fence)
 
 
 def _result(operation: StoreOperation, result: Any) -> StoreResult:

@@ -7,7 +7,7 @@ waits out a small offset, like Spanner's commit wait (Corbett et al., 2012), and
 would still be lost is rejected.
 """
 
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from langgraph.checkpoint.base import id as ids
 
@@ -27,30 +27,43 @@ async def wait_for_clock(client: AsyncStatehouse, latest_id: str) -> None:
         await sleep(client, ahead_s)
 
 
-async def check_order(
-    client: AsyncStatehouse,
-    graph: GraphKeys,
-    checkpoint_id: str,
-    parent_id: str | None,
-    *,
-    is_parent_latest: bool,
-) -> StateResult | None:
-    """Reject a new checkpoint that would be lost behind its parent or behind a later clock's.
+def precedes(checkpoint_id: str, parent_id: str) -> bool:
+    """Return whether a checkpoint's id was generated before its parent's."""
+    are_times = _ticks_of(checkpoint_id) is not None and _ticks_of(parent_id) is not None
+    return are_times and checkpoint_id < parent_id
 
-    Returns the record of the checkpoint that stays the latest, if that is another one.
-    """
-    if not parent_id or _ticks_of(checkpoint_id) is None:
-        return None
-    precedes_parent = checkpoint_id < parent_id and _ticks_of(parent_id) is not None
-    if is_parent_latest and not precedes_parent:
-        return None
+
+class Surroundings(NamedTuple):
+    """The records of a new checkpoint, of its parent, and of the graph's latest, if it has any."""
+
+    own: StateResult
+    parent: StateResult
+    latest: list[Any]
+
+
+async def read_surroundings(
+    client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str, parent_id: str
+) -> Surroundings:
+    """Read them from one snapshot."""
     own, parent, latest = await client.read(
         Get(graph.thread, graph.checkpoint(checkpoint_id)),
         Get(graph.thread, graph.checkpoint(parent_id)),
         Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
     )
-    if own.exists or not latest:
+    return Surroundings(own, parent, latest)
+
+
+def check_order(
+    graph: GraphKeys, checkpoint_id: str, parent_id: str, surroundings: Surroundings
+) -> StateResult | None:
+    """Reject a new checkpoint that would be lost behind its parent or behind a later clock's.
+
+    Returns the record of the checkpoint that stays the latest, if that is another one.
+    """
+    own, parent, latest = surroundings
+    if _ticks_of(checkpoint_id) is None or own.exists or not latest:
         return None
+    precedes_parent = precedes(checkpoint_id, parent_id)
     latest_id = latest[0].value["id"]
     ahead_s = _ahead_s(latest_id)
     # A later id that is not ahead of this clock is that of a concurrent run, which may win.

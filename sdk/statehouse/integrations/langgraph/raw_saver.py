@@ -32,9 +32,11 @@ from statehouse._values.retry_key import RetryKey
 from statehouse.conversations.content import as_dict
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import to_bytes
+from statehouse.integrations._base.fence import Fence, Position
 from statehouse.integrations.langgraph import deletion, reasons
 from statehouse.integrations.langgraph.cache import GraphCache
 from statehouse.integrations.langgraph.decoder import serialization
+from statehouse.integrations.langgraph.fences import RemoteFences
 from statehouse.integrations.langgraph.group_commit import (
     CheckpointCommit,
     TaskResult,
@@ -148,6 +150,18 @@ class RawSaver(StatehouseSaver):
 
     def _task_inputs(self, config: Config, graph: GraphKeys, task_id: str) -> Inputs:
         return cast("Inputs", config.get(_INPUTS, NO_INPUTS))
+
+    def for_run(self, fence: Fence | None) -> Self:
+        """Return a saver for one request of a run. Only a load may be without a fence."""
+        saver = copy.copy(self)
+        saver.run_fences = RemoteFences(fence)
+        return saver
+
+    @property
+    def position(self) -> Position | None:
+        """For a saver from `for_run`: where its load or its checkpoint has left the run."""
+        fences = self.run_fences
+        return fences.fence.position if isinstance(fences, RemoteFences) and fences.fence else None
 
     # -- Reading --------------------------------------------------------------------------------
 

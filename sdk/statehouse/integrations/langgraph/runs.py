@@ -23,6 +23,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 
 from statehouse.integrations._base.bridge import Location
+from statehouse.integrations._base.fence import Fence
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 RUNS_MAX: Final = 50_000
@@ -63,7 +64,8 @@ class Run:
         caller: The config of the code that started it.
         group: If not empty, its siblings in the same group run in parallel with it.
         inherited: How many of its parent's reads it knows. None means all.
-        checkpoints: By thread, the latest checkpoint when it first used the store.
+        checkpoints: By thread, the latest checkpoint when it first used the store, and the fence
+            of its writes since.
         on_unrecorded: Called if the outermost run ends, and nothing has recorded a read.
         reads: Its own reads and those of its finished children, in order.
         has_written: Whether it or a descendant has written to the store.
@@ -74,7 +76,7 @@ class Run:
     caller: Config
     group: str = ""
     inherited: int | None = None
-    checkpoints: dict[tuple[Location, str], str] = field(default_factory=dict)
+    checkpoints: dict[tuple[Location, str], tuple[str, Fence | None]] = field(default_factory=dict)
     on_unrecorded: Callable[[], None] | None = None
     reads: dict[Version, _Read] = field(default_factory=dict)
     has_written: bool = False

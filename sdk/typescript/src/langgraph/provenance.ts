@@ -13,6 +13,7 @@ import type { Schemas } from "../transport.js";
 
 type Receipt = Schemas["Receipt"];
 type Link = Schemas["ThreadLink"];
+type Position = Schemas["ThreadPosition"];
 type Location = Schemas["SaverLocation"];
 
 /** The provenance of one commit of a thread. */
@@ -103,9 +104,11 @@ export class Run {
   readonly #completedTasks = new Set<string>();
   readonly #latestCheckpoints = new Map<string, string>();
 
+  /** @param position Sent with each write, which then fails if the thread was deleted since. */
   constructor(
     readonly threadId: string,
     readonly saver: Location,
+    public position: Position | null,
   ) {}
 
   /** Whether a task's result is stored, so that the caller is work that it left running. */
@@ -124,8 +127,9 @@ export class Run {
     // The task's commit must link to its checkpoint even if it does not wait for this call.
     if (!has_returned) this.#pendingOf(task);
     const reads = (has_returned && this.#backgroundReads.get(id)?.list()) || [];
-    const { saver } = this;
-    return { saver, id, path, checkpoints: Object.fromEntries(checkpoints), has_returned, reads };
+    const { saver, position } = this;
+    const ids = Object.fromEntries(checkpoints);
+    return { saver, id, path, checkpoints: ids, has_returned, reads, position };
   }
 
   /** Note what a task has read from the store, and the commits of its writes. */
@@ -237,6 +241,7 @@ export function runOf({ configurable, metadata }: RunnableConfig): Run | undefin
 export function beginRun(
   saver: object,
   location: Location,
+  position: Position | null,
   config: RunnableConfig,
 ): Run | undefined {
   savers.add(saver);
@@ -244,7 +249,8 @@ export function beginRun(
   // Only a running graph has a stream writer. Any other config belongs to the application.
   if (!configurable || !("writer" in config)) return undefined;
   const isNested = "__pregel_read" in configurable;
-  const run = (isNested && runOf(config)) || new Run(String(configurable.thread_id), location);
+  const threadId = String(configurable.thread_id);
+  const run = (isNested && runOf(config)) || new Run(threadId, location, position);
   Object.assign(configurable, { [RUN]: run });
   // To replay from a subgraph's checkpoint, LangGraph passes us a copy of `configurable`.
   if (!isNested && configurable.checkpoint_map)

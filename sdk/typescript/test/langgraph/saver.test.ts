@@ -19,7 +19,7 @@ import {
 } from "@langchain/langgraph";
 import { emptyCheckpoint, type SerializerProtocol } from "@langchain/langgraph-checkpoint";
 import { afterAll, beforeAll, describe, expect, test, vi } from "vitest";
-import type { ClientOptions } from "../../src/index.js";
+import { type ClientOptions, ThreadDeletedError } from "../../src/index.js";
 import { type SaverOptions, StatehouseSaver } from "../../src/langgraph/index.js";
 import {
   connect,
@@ -244,7 +244,7 @@ test("a message that is changed in place is stored", async () => {
   expect(await textsOf(checkpointer)).toEqual(["[redacted]", "North.", "Thanks"]);
 });
 
-test("a checkpoint whose parent was deleted meanwhile is sent whole", async () => {
+test("a checkpoint whose parent was deleted meanwhile is rejected", async () => {
   const checkpointer = newSaver();
   const graph = new StateGraph(MessagesAnnotation)
     .addNode("answer", async () => {
@@ -254,9 +254,10 @@ test("a checkpoint whose parent was deleted meanwhile is sent whole", async () =
     .addEdge(START, "answer")
     .compile({ checkpointer });
 
-  await graph.invoke({ messages: ["Water?"] }, { ...THREAD, durability: "sync" });
+  const run = graph.invoke({ messages: ["Water?"] }, { ...THREAD, durability: "sync" });
 
-  expect(await textsOf(checkpointer)).toEqual(["Water?", "North."]);
+  await expect(run).rejects.toThrow(ThreadDeletedError);
+  expect(await checkpointer.getTuple(THREAD)).toBeUndefined();
 });
 
 test("a task's result is stored although the checkpoint that took it is rejected", async () => {

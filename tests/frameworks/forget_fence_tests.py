@@ -1,0 +1,247 @@
+"""A run whose thread is deleted, erased or expired writes nothing more, and other runs go on."""
+
+import asyncio
+from contextvars import Context, copy_context
+from functools import partial
+from pathlib import Path
+from typing import Annotated, TypedDict
+from uuid import uuid4
+
+import pytest
+from langchain_core.messages import AIMessage
+from langchain_core.runnables import RunnableLambda
+from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+
+from statehouse import Grant, Statehouse, ThreadDeletedError
+from tests.frameworks.conversation_data import CHANNELS
+from tests.helpers import markdown
+from tests.helpers.secure_cluster import SecureCluster
+
+DURABILITIES = ["sync", "async", "exit"]
+SECRET = "ada@example.com"
+REMOVALS = {
+    "forget": lambda client, name: client.erase(name, everything=True, remove=True, timeout=0),
+    "erase": lambda client, name: client.erase(name, everything=True, timeout=0),
+    "delete": lambda client, name: StatehouseSaver(client).delete_thread(name),
+}
+
+
+@pytest.fixture
+def client(url):
+    with Statehouse(url, namespace=uuid4().hex) as client:
+        yield client
+
+
+class Bot:
+    """Calls `meanwhile` in its first node. Then it copies the conversation wherever it can."""
+
+    def __init__(self, client, channel="list", thread_id="t", store_client=None):
+        self.client, self.thread, self.meanwhile = client, str(thread_id), None
+        self.config = {"configurable": {"thread_id": thread_id}}
+        self.saver, self.store = StatehouseSaver(client), StatehouseStore(store_client or client)
+
+        class State(TypedDict):
+            messages: Annotated[list, CHANNELS[channel]]
+
+        def think(state):
+            action, self.meanwhile = self.meanwhile, None
+            if action:
+                action()
+            return {"messages": [("ai", f"You said {state['messages'][0].text}")]}
+
+        def remember(state, store):
+            store.put(("memories",), "first", {"text": state["messages"][0].text})
+
+        inner = StateGraph(State).add_node(remember).add_edge(START, "remember").compile()
+
+        def delegate(state):
+            inner.invoke(state)
+
+        def both(state):
+            update = think(state)
+            delegate(state)
+            return update
+
+        self.graphs = {}
+        for name, nodes in {"steps": [think, delegate], "one step": [both]}.items():
+            builder = StateGraph(State).add_sequence(nodes).add_edge(START, nodes[0].__name__)
+            self.graphs[name] = builder.compile(self.saver, store=self.store)
+
+    def say(self, text, durability="sync", shape="steps", is_async=False):
+        graph, arguments = self.graphs[shape], ({"messages": [text]}, self.config)
+        if is_async:
+            return asyncio.run(graph.ainvoke(*arguments, durability=durability))
+        return graph.invoke(*arguments, durability=durability)
+
+    def texts(self):
+        state = self.graphs["steps"].get_state(self.config)
+        return [message.text for message in state.values.get("messages", [])]
+
+    def remove(self, how="forget"):
+        REMOVALS[how](self.client, self.thread)
+        self.removed_at = self.client.head().commit_ts
+
+    def later_commits(self):
+        return [event.to_dict() for event in self.client.replay(start_ts=self.removed_at + 1)]
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize(
+    ("channel", "how", "shape", "is_async"),
+    [
+        ("list", "forget", "steps", False),
+        ("list", "forget", "one step", True),
+        ("list", "erase", "one step", False),
+        ("list", "delete", "steps", True),
+        ("delta", "forget", "steps", True),
+        ("delta", "delete", "steps", False),
+        ("transcript", "forget", "steps", False),
+    ],
+)
+def test_a_run_writes_nothing_after_its_thread(client, durability, channel, how, shape, is_async):
+    bot = Bot(client, channel)
+    bot.say(SECRET)
+    bot.meanwhile = partial(bot.remove, how)
+    with pytest.raises(ThreadDeletedError, match="Nothing was written"):
+        bot.say("Delete my data", durability, shape, is_async)
+    assert bot.later_commits() == []
+    bot.say("Hello", durability, shape, is_async)
+    assert bot.texts() == ["Hello", "You said Hello"]
+
+
+@pytest.mark.parametrize("how", REMOVALS)
+def test_the_first_run_of_a_thread_is_fenced(client, how):
+    bot = Bot(client)
+    bot.meanwhile = partial(bot.remove, how)
+    with pytest.raises(ThreadDeletedError):
+        bot.say(SECRET, shape="one step")
+    assert bot.later_commits() == []
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("thread_id", ["t", 7])
+def test_a_new_conversation_does_not_let_the_old_run_back_in(client, durability, thread_id):
+    bot = Bot(client, thread_id=thread_id)
+    bot.say(SECRET)
+
+    def start_again():
+        bot.remove()
+        Context().run(bot.say, "Hello")
+
+    bot.meanwhile = start_again
+    with pytest.raises(ThreadDeletedError):
+        bot.say("Delete my data", durability, "one step")
+    assert bot.texts() == ["Hello", "You said Hello"]
+    assert bot.store.get(("memories",), "first").value == {"text": "Hello"}
+    pages = client.find_text(SECRET, history=True, agent_ids=[bot.thread])
+    assert [match for page in pages for match in page.matches] == []
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("action", ["prune", "erasing prune", "copy", "other thread"])
+def test_other_operations_do_not_stop_a_run(client, durability, action):
+    bot = Bot(client)
+    bot.say("Hello")
+    if action == "other thread":
+        bot.saver.copy_thread("t", "other")
+    bot.meanwhile = {
+        "prune": lambda: StatehouseSaver(client).prune(["t"]),
+        "erasing prune": lambda: StatehouseSaver(client, erase_on_delete=True).prune(["t"]),
+        "copy": lambda: bot.saver.copy_thread("t", "other"),
+        "other thread": lambda: REMOVALS["forget"](client, "other"),
+    }[action]
+    bot.say("More", durability)
+    assert bot.texts() == ["Hello", "You said Hello", "More", "You said Hello"]
+
+
+@pytest.mark.parametrize("how", REMOVALS)
+def test_calls_outside_a_run_need_their_parent(client, how):
+    saver = StatehouseSaver(client)
+    config = {"configurable": {"thread_id": "t", "checkpoint_ns": ""}}
+    parent = saver.put(config, empty_checkpoint(), {}, {})
+    REMOVALS[how](client, "t")
+    for writer in (saver, StatehouseSaver(client)):
+        with pytest.raises(ThreadDeletedError):
+            writer.put(parent, empty_checkpoint(), {}, {})
+        with pytest.raises(ThreadDeletedError):
+            writer.put_writes(parent, [("messages", SECRET)], "task")
+    # A task's result may arrive before its checkpoint.
+    first = empty_checkpoint()
+    early = {"configurable": config["configurable"] | {"checkpoint_id": first["id"]}}
+    saver.put_writes(early, [("messages", "Hello")], "task")
+    saver.put(config, first, {}, {})
+    assert saver.get_tuple(config).pending_writes == [("task", "messages", "Hello")]
+
+
+def test_background_work_survives_a_prune_but_not_an_erasure(client):
+    bot, contexts = Bot(client), []
+    bot.meanwhile = lambda: contexts.append(copy_context())
+    bot.say(SECRET)
+    bot.say("More")
+    bot.saver.prune(["t"])
+    contexts[0].run(bot.store.put, ("memories",), "late", {"text": SECRET})
+    bot.remove()
+    with pytest.raises(ThreadDeletedError):
+        contexts[0].run(bot.store.put, ("memories",), "later", {"text": SECRET})
+    contexts[0].run(bot.store.delete, ("memories",), "late")
+    assert [item.key for item in bot.store.search(("memories",))] == ["first"]
+
+
+def test_an_extraction_after_the_turn_is_fenced_from_its_first_read(client):
+    bot = Bot(client)
+    bot.say(SECRET)
+
+    def extract(text):
+        bot.store.search(("memories",))
+        bot.remove()
+        bot.store.put(("memories",), "late", {"text": text})
+
+    with pytest.raises(ThreadDeletedError):
+        RunnableLambda(extract).invoke(SECRET, bot.config)
+    assert bot.later_commits() == []
+
+
+def test_a_store_that_may_not_read_threads_writes_and_warns(tmp_path, caplog):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        cluster.create_user("ada", Grant.on("default/store/*", "read", "write"))
+        with cluster.client() as admin, cluster.client("ada") as ada:
+            bot = Bot(admin, store_client=ada)
+            bot.say("Hello")
+            assert bot.store.get(("memories",), "first").value == {"text": "Hello"}
+    assert "may not read the thread" in caplog.text
+
+
+@pytest.mark.usefixtures("commands")
+@pytest.mark.parametrize("has_gap", [False, True])
+def test_the_documented_tool_deletes_its_own_users_data(client, url, monkeypatch, has_gap):
+    monkeypatch.setenv("STATEHOUSE_URL", url)
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
+    page = Path(__file__).parents[2] / "docs/integrations/langgraph.md"
+    snippets = markdown.snippets(page.name, page.read_text("utf-8"))
+    recipe = {"__name__": __name__}
+    exec(next(item.code for item in snippets if "def delete_my_data" in item.code), recipe)
+
+    def model(state, store, runtime):
+        last = state["messages"][-1].text
+        store.put(("memories", runtime.context.user_id), "note", {"text": last})
+        calls = [{"name": "delete_my_data", "args": {}, "id": "1"}] if "Delete" in last else []
+        return {"messages": [AIMessage(f"You said {state['messages'][0].text}", tool_calls=calls)]}
+
+    builder = StateGraph(MessagesState).add_node(model).add_edge(START, "model")
+    builder.add_node("tools", ToolNode([recipe["delete_my_data"]])).add_edge("tools", "model")
+    builder.add_conditional_edges("model", tools_condition)
+    graph = builder.compile(StatehouseSaver(client), store=StatehouseStore(client))
+    answer = partial(recipe["answer"], graph)
+    answer("u1", "old", SECRET)
+    answer("u2", "other", "bo@example.com")
+    if has_gap:
+        Bot(client, thread_id="no-user").say("Hello")
+
+    reply = answer("u1", "new", f"Delete the data of {SECRET}")
+    assert (reply == "Your data is deleted.") != has_gap
+    pages = client.find_text([SECRET, "bo@example.com"], history=True)
+    assert {text for page in pages for match in page.matches for text in match.texts} == {1}
+    assert answer("u1", "new", "Hello") == "You said Hello"
