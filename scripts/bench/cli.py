@@ -35,6 +35,7 @@ SECTIONS: Final = {
     "watches": "the CPU time of 5,000 idle watches",
     "history": "current reads, historical reads and replay",
     "chat": "storage size and console load time of a long chat",
+    "chat_history": "a page of the chat history of a thread of 1,000 turns, and of a short one",
     "threads": "the console's thread list, inbox and text search among 10,000 threads",
     "scan": "the CPU time of a text search without a hit, compared with an older commit",
     "expiry": "the disk space that remains after 10,000 threads have expired",
@@ -48,7 +49,15 @@ SECTIONS: Final = {
     "tenants": "tenant isolation: the effect of an abusive user on another user",
     "search": "recall and cost of search; needs the LoCoMo data set",
 }
-OPTIONAL: Final = ("capacity", "interference", "overload", "tenants", "search", "poisoning")
+OPTIONAL: Final = (
+    "capacity",
+    "interference",
+    "overload",
+    "tenants",
+    "search",
+    "poisoning",
+    "chat_history",
+)
 
 
 def _parser() -> argparse.ArgumentParser:

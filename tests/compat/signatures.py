@@ -12,6 +12,9 @@ from typing import Unpack, get_args, get_origin
 
 MODULES = ("statehouse", "statehouse.integrations.chat", "statehouse.integrations.langgraph")
 
+STABLE_CONVERSATIONS = ("ChatHistory", "HistoryGap", "HistoryMessage", "ToolCall", "chat_history")
+"""The stable names in `statehouse.conversations`, which is otherwise provisional."""
+
 _PROVISIONAL_FEATURES = {
     "activity": "Statehouse.activity Activity ActivityLog RecentAgent RecentAgents RecentRun "
     "RecentRuns",
@@ -48,6 +51,9 @@ def describe() -> Iterator[str]:
     for module in map(import_module, MODULES):
         for name in filter(_is_stable, module.__all__):
             yield from describe_object(f"python {module.__name__}.{name}", getattr(module, name))
+    module = import_module("statehouse.conversations")
+    for name in STABLE_CONVERSATIONS:
+        yield from describe_object(f"python {module.__name__}.{name}", getattr(module, name))
 
 
 def describe_object(name, value) -> Iterator[str]:

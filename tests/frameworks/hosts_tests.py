@@ -18,9 +18,11 @@ from uuid import uuid4
 import httpx
 import pytest
 from celery import Celery
+from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.testing.processes import free_base_port, is_listening
 
 from statehouse import AsyncStatehouse, Statehouse, conversations
+from tests.frameworks.conversation_data import chat
 from tests.helpers import markdown
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
@@ -286,5 +288,20 @@ def test_the_fastapi_guide_serves_one_thread_from_three_workers(client, tmp_path
         assert post("messages", text="refund").json() == {"waiting": {"approve": "refund"}}
         decisions = threads.map(lambda _: post("decision", is_approved=True).status_code, range(3))
         assert sorted(decisions) == [200, 409, 409]
+
+        client.put("no-thread", "secret", 1)
+        chat(StatehouseSaver(client), "no-user", turns=1)
+        with httpx.Client(base_url=f"http://127.0.0.1:{port}/users", trust_env=False) as users:
+            users.timeout = 120
+            assert users.post("bob/threads/t2/messages", json={"text": "hi"}).is_success
+            assert [thread["id"] for thread in users.get("bob/threads").json()] == ["t2"]
+            page = users.get("bob/threads/t2/messages").json()
+            assert [message["text"] for message in page["messages"]] == ["hi", "You said: hi"]
+            body = {"text": "hi", "is_approved": True}
+            for route in ("messages", "stream", "decision"):
+                assert users.post(f"bob/threads/t1/{route}", json=body).status_code == 404
+            for thread in ("t1", "no-thread", "no-user", "missing"):
+                assert users.get(f"bob/threads/{thread}/messages").status_code == 404
+            assert len(users.get("ada/threads/t1/messages").json()["messages"]) == 14
     messages = conversations.read(client, "t1").messages
     assert (len(messages), messages[-1].text) == (14, "Refunded.")

@@ -111,7 +111,7 @@ async def test_stop_cancels_the_node_and_frees_the_thread(guide, slow_node, has_
 
 async def test_stop_releases_a_claim_inside_the_responses_generator(guide, slow_node):
     async def chunks(request):
-        async with guide["bot_for"](request, "t1") as bot:
+        async with guide["bot_for"](request, "ada", "t1") as bot:
             config = guide["config_for"]("ada", "t1")
             async for chunk, _ in bot.astream(
                 {"messages": ["hang"]}, config, stream_mode="messages"

@@ -15,13 +15,17 @@ data names. A value that cannot be decoded becomes a `Placeholder`.
 from statehouse.conversations.answer_tools import set_answer_tools
 from statehouse.conversations.attribution import impact, written_by
 from statehouse.conversations.decoders import Decoder, is_framework_key
+from statehouse.conversations.history import chat_history
 from statehouse.conversations.model import (
     AbandonedBranch,
     AgentCommit,
+    ChatHistory,
     Conversation,
     ConversationDiff,
     ConversationRun,
     DecodedCommit,
+    HistoryGap,
+    HistoryMessage,
     Interrupt,
     Message,
     Placeholder,
@@ -41,12 +45,15 @@ from statehouse.conversations.users import User
 __all__ = [
     "AbandonedBranch",
     "AgentCommit",
+    "ChatHistory",
     "Conversation",
     "ConversationDiff",
     "ConversationRun",
     "DecodedCommit",
     "Decoder",
     "Entry",
+    "HistoryGap",
+    "HistoryMessage",
     "Interrupt",
     "Message",
     "Placeholder",
@@ -58,6 +65,7 @@ __all__ = [
     "TokenUsage",
     "ToolCall",
     "User",
+    "chat_history",
     "decode_commits",
     "find_threads",
     "impact",

@@ -41,11 +41,13 @@ class Decoder(ABC):
             step. If this is false, a replay shows the keys that they wrote.
         turns_overlap: Whether the steps of concurrent turns interleave, so that only their
             `run_id` tells them apart.
+        records_approvals: Whether its steps show which tool calls were approved and ran.
     """
 
     framework: str
     hides_bookkeeping: bool = True
     turns_overlap: bool = False
+    records_approvals: bool = False
 
     @abstractmethod
     def owns(self, agent_id: str, key: str) -> bool:
@@ -80,6 +82,28 @@ class Decoder(ABC):
     ) -> Conversation:
         """Like `read`, and fill in `abandoned`. Each abandoned step must be on exactly one page."""
         return await self.read(source, paths, path, limit, before)
+
+    async def read_history(
+        self,
+        source: Source,
+        limit: int,
+        before: str | None,
+        *,
+        with_abandoned: bool,
+        with_subgraphs: bool,
+    ) -> Conversation:
+        """Read a page of the main conversation for `chat_history`, which uses only its steps.
+
+        They must have every message that was added, and may lack those that were removed. The cost
+        should not depend on the conversation's length. Subgraphs are needed only `with_subgraphs`.
+        """
+        if with_abandoned:
+            return await self.read_with_abandoned(source, [""], "", limit, before)
+        return await self.read(source, [""], "", limit, before)
+
+    def carries_input(self, step: Step) -> bool:
+        """Return whether a step's messages in the user's role are known to come from outside."""
+        return True
 
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return, by name, the values that the framework would load but `read` leaves out."""

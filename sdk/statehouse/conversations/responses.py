@@ -89,6 +89,7 @@ def _call_of(item: dict[str, Any], kind: str) -> Message:
         role="assistant",
         text=as_text(result),
         tool_calls=(tool_call(_call_id_of(item), name, arguments),),
+        is_internal=result is not None,
         is_error=bool(item.get("error")) or item.get("status") == "failed",
     )
 

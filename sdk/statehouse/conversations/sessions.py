@@ -44,6 +44,12 @@ class Entry(NamedTuple):
     row: StateResult
     item: Any
 
+    @classmethod
+    def unreadable(cls, key: str, commit_ts: int, placeholder: Placeholder) -> "Entry":
+        """Return the entry for an item whose row cannot be read."""
+        row = StateResult(value=None, version=0, commit_ts=commit_ts, exists=False, key=key)
+        return cls(row=row, item=placeholder)
+
 
 class EntryPage(NamedTuple):
     """The entries of one page of the current branch.
@@ -258,8 +264,7 @@ class SessionDecoder(Decoder):
         if is_deletion:
             (row,) = await source.get([source.key(key, at=commit_ts - 1)])
         if isinstance(row, Placeholder):
-            missing = StateResult(value=None, version=0, commit_ts=commit_ts, exists=False, key=key)
-            entry = Entry(row=missing, item=row)
+            entry = Entry.unreadable(key, commit_ts, row)
         else:
             entry = Entry(row=replace(row, commit_ts=commit_ts), item=read_value(row))
 

@@ -217,6 +217,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/{namespace}/history/chat": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Read what a thread's user wrote and was shown, including what was summarized since. */
+        post: operations["history_chat"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/{namespace}/agents/list": {
         parameters: {
             query?: never;
@@ -1259,6 +1276,8 @@ export interface components {
          *             They are untrusted, and loading a remote one tells its host that the message was read.
          *         artifact: What a tool returned besides `text`, which the model does not see. It is JSON
          *             unless the tool returned a string.
+         *         is_internal: Whether the user neither wrote nor saw its text: it stands where a summary of
+         *             earlier messages does, or it is the result of a provider's own tool.
          */
         Message: {
             /** @enum {unknown} */
@@ -1289,6 +1308,8 @@ export interface components {
             images?: string[];
             /** @default  */
             artifact?: string;
+            /** @default false */
+            is_internal?: boolean;
         };
         /**
          * ToolCall
@@ -1663,6 +1684,82 @@ export interface components {
             before?: string | null;
             /** @default true */
             with_abandoned?: boolean;
+        };
+        /**
+         * ChatHistoryRequest
+         * @description `limit` counts messages. For the previous page, pass `earlier` as `before`.
+         */
+        ChatHistoryRequest: {
+            agent_id: string;
+            /**
+             * @description The size of a page.
+             * @default 50
+             */
+            limit?: number;
+            /** @default null */
+            before?: string | null;
+            /** @default false */
+            with_abandoned?: boolean;
+        };
+        /**
+         * ChatHistory
+         * @description One page of what a thread's user wrote and was shown.
+         *
+         *     Attributes:
+         *         messages: The messages, oldest first.
+         *         gaps: Where messages may be missing from this page.
+         *         earlier: The value for `before` that reads the previous page, or None on the first page.
+         */
+        ChatHistory: {
+            messages: components["schemas"]["HistoryMessage"][];
+            gaps: components["schemas"]["HistoryGap"][];
+            earlier: string | null;
+        };
+        /**
+         * HistoryMessage
+         * @description A message that a user wrote or was shown.
+         *
+         *     Attributes:
+         *         id: The framework's id for it, or else one that is derived from where it is stored. An
+         *             edited question has the same id as its original if the application reused that.
+         *         role: `user` or `assistant`.
+         *         text: The text. Other content is named in brackets, such as `[image]`. For a `tool_call`,
+         *             its arguments as JSON.
+         *         created_at: When it was written, in UTC. None if only the state still has the message.
+         *         commit_ts: The commit that stored it.
+         *         images: The URL of each `[image]` in the text. They are untrusted.
+         *         tool_call: The call, if the assistant answered through one of the answer tools.
+         *         is_abandoned: Whether the thread did not continue from it, as after a regeneration.
+         */
+        HistoryMessage: {
+            id: string;
+            /** @enum {unknown} */
+            role: "assistant" | "user";
+            text: string;
+            created_at: string | null;
+            commit_ts: number;
+            /** @default [] */
+            images?: string[];
+            /** @default null */
+            tool_call?: components["schemas"]["ToolCall"] | null;
+            /** @default false */
+            is_abandoned?: boolean;
+        };
+        /**
+         * HistoryGap
+         * @description A place in a chat history at which messages may be missing.
+         *
+         *     Attributes:
+         *         reason: `trimmed` by retention or pruning, `erased`, or not readable because `encrypted`,
+         *             `malformed` or `unsupported`. `unconfirmed` is a tool call that may have reached the
+         *             user. Later releases may add reasons.
+         *         before: The id of the page's message that follows it, or None if none does.
+         */
+        HistoryGap: {
+            /** @enum {unknown} */
+            reason: "encrypted" | "erased" | "malformed" | "trimmed" | "unconfirmed" | "unsupported";
+            /** @default null */
+            before?: string | null;
         };
         /**
          * ListAgentsRequest
@@ -2915,6 +3012,34 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Conversation"];
+                };
+            };
+            default: components["responses"]["Error"];
+        };
+    };
+    history_chat: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Such as "default". */
+                namespace: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ChatHistoryRequest"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ChatHistory"];
                 };
             };
             default: components["responses"]["Error"];

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Final
 
 from statehouse._values.names import NAMES, is_shortened
 from statehouse.conversations.approvals import pending_in, requests_in, responses_in
+from statehouse.conversations.clients import each
 from statehouse.conversations.content import as_dict, as_text
 from statehouse.conversations.formats import messages_of
 from statehouse.conversations.model import (
@@ -17,6 +18,7 @@ from statehouse.conversations.model import (
     Conversation,
     Interrupt,
     Message,
+    Placeholder,
     ResumePoint,
     Step,
     Thread,
@@ -30,9 +32,16 @@ from statehouse.conversations.sessions import (
     read_value,
 )
 from statehouse.conversations.source import Source
-from statehouse.errors import TrimmedError
+from statehouse.errors import InvalidRequestError, TrimmedError
 from statehouse.integrations.chat.deleted import DeletedItem, deleted_items
-from statehouse.integrations.chat.layout import FRAMEWORK, HAS_WRITES, ITEMS, Details, batch_of
+from statehouse.integrations.chat.layout import (
+    COMPACTED,
+    FRAMEWORK,
+    HAS_WRITES,
+    ITEMS,
+    Details,
+    batch_of,
+)
 from statehouse.models.events import Metadata, ReplayEvent
 
 _LOOKBACK_ITEMS: Final = (2, 16, 256)
@@ -145,6 +154,48 @@ class ChatDecoder(SessionDecoder):
         )
         return _branches_of(deleted, page.entries)
 
+    async def read_history(
+        self,
+        source: Source,
+        limit: int,
+        before: str | None,
+        *,
+        with_abandoned: bool,
+        with_subgraphs: bool,
+    ) -> Conversation:
+        """Add the messages that were deleted in order to shorten the chat.
+
+        A compaction replaces messages with a shorter form of them. So a page ends at one, and the
+        previous page is read from the chat as it was just before it. The cursor of such a page is
+        `<the compaction's commit_ts>@<key>`.
+        """
+        compaction, _, before_key = (before or "").rpartition("@")
+        try:
+            if compaction:
+                source = await _before_compaction(source, compaction)
+            entries, earlier = await self.page(source, "", limit, before_key or None)
+        except TrimmedError:
+            lost = Entry.unreadable(ITEMS, 0, Placeholder.of("trimmed"))
+            page = EntryPage([lost], earlier=None, before=None, limit=limit)
+            return await self.conversation_of(source, "", page)
+
+        page = EntryPage(entries, earlier=earlier, before=before_key or None, limit=limit)
+        events = await _events_of(source, page)
+        deleted = await deleted_items(source, events, entries, after=earlier, before=page.before)
+        if earlier and compaction:
+            earlier = f"{compaction}@{earlier}"
+        compactions = [event.commit_ts for event in events if event.metadata.reason == COMPACTED]
+        if compactions:
+            earlier = f"{compactions[-1]}@"
+            entries = [entry for entry in entries if entry.row.commit_ts > compactions[-1]]
+            deleted = [item for item in deleted if item.entry.row.commit_ts > compactions[-1]]
+
+        entries = entries + [item.entry for item in deleted if not item.is_abandoned]
+        entries.sort(key=lambda entry: entry.row.key)
+        branches = _branches_of(deleted, entries) if with_abandoned else []
+        page = page._replace(entries=entries, earlier=earlier)
+        return await self.conversation_of(source, "", page, branches)
+
     async def combine(self, source: Source, pairs: Sequence[_Decoded]) -> list[Step]:
         steps: list[Step] = []
         run_ids = await _run_ids(source, [step.commit_ts for _, step in pairs])
@@ -173,6 +224,23 @@ class ChatDecoder(SessionDecoder):
     def name_results(self, steps: list[Step]) -> list[Step]:
         """`combine` has named all those whose call is certain."""
         return steps
+
+
+async def _before_compaction(source: Source, commit: str) -> Source:
+    """Return a chat as it was before the compaction that a cursor names.
+
+    The cursor is untrusted, and an earlier commit may belong to a deleted chat with the same id.
+    A replay up to now has only the current chat's commits, so the commit must be among those.
+    """
+    is_number = commit.isdecimal() and len(commit) <= len(str(source.commit_ts))
+    if is_number and 1 < int(commit) <= source.commit_ts:
+        events = source.client.replay(
+            source.agent_id, int(commit), source.commit_ts, prefix=ITEMS, limit=1, preview_bytes=0
+        )
+        for event in [event async for event in each(events)]:
+            if event.commit_ts == int(commit) and event.metadata.reason == COMPACTED:
+                return replace(source, commit_ts=event.commit_ts - 1)
+    raise InvalidRequestError("the cursor is not of this chat; read its latest page again")
 
 
 async def _events_of(source: Source, page: EntryPage) -> list[ReplayEvent]:

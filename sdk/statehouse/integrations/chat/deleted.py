@@ -16,10 +16,10 @@ from statehouse.models.events import ReplayEvent
 
 @dataclass(frozen=True, slots=True)
 class DeletedItem:
-    """A message that was deleted, and can still be read.
+    """A message that was deleted.
 
     Attributes:
-        entry: The message, as it was written.
+        entry: The message as it was written, or a placeholder if retention has removed it.
         deleted_at: The commit that deleted it.
         is_abandoned: Whether the chat went back to before it. Otherwise it was dropped from the
             start or the middle, as in order to shorten the prompt.
@@ -48,7 +48,7 @@ async def deleted_items(
 ) -> list[DeletedItem]:
     """Return the deleted messages between two keys, in order.
 
-    Those that were erased, trimmed or replaced by a compaction are left out.
+    Those that were erased, or replaced by a compaction, are left out.
 
     Args:
         source: The chat.
@@ -80,10 +80,16 @@ async def deleted_items(
     rows = await source.versions([source.key(key, at=lifetimes[key].written_at) for key in keys])
     items = []
     for key, version in zip(keys, rows, strict=True):
-        deleted_at = lifetimes[key].deleted_at
-        if deleted_at is not None and not isinstance(version, Placeholder) and version.exists:
+        lifetime = lifetimes[key]
+        if lifetime.deleted_at is None:
+            continue
+        if not isinstance(version, Placeholder):
             entry = Entry(version, read_value(version))
-            items.append(DeletedItem(entry, deleted_at, is_abandoned=key in abandoned))
+        elif version.reason == "trimmed":
+            entry = Entry.unreadable(key, lifetime.written_at, version)
+        else:
+            continue
+        items.append(DeletedItem(entry, lifetime.deleted_at, is_abandoned=key in abandoned))
     return items
 
 

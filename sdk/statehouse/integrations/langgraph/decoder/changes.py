@@ -30,6 +30,8 @@ _REMOVE_ALL: Final = "__remove_all__"
 _ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
 """How the header of a msgpack array begins, in hex."""
 _OPENING_CHUNKS: Final = 4
+_FIRST_LOOKBACK: Final = 64
+"""How many checkpoints to search at first for the start of a delta channel's value."""
 
 Edge = tuple[Checkpoint | None, Checkpoint]
 """A checkpoint's parent, and the checkpoint."""
@@ -46,11 +48,21 @@ class Change:
 
 
 class MessageChannel:
-    """The channel that holds a graph's messages. `decode` converts each one."""
+    """The channel that holds a graph's messages. `decode` converts each one.
+
+    With `additions_only`, a change of a `DeltaChannel` may lack the messages that it removed, and
+    the ids that a snapshot gave to the others. Finding those takes the whole list.
+    """
 
     def __init__(
-        self, reader: GraphReader, name: str, decode: Callable[[Any], Message] = message_of
+        self,
+        reader: GraphReader,
+        name: str,
+        decode: Callable[[Any], Message] = message_of,
+        *,
+        additions_only: bool = False,
     ) -> None:
+        self._additions_only = additions_only
         self.name = name
         self._reader = reader
         self._decode = decode
@@ -60,9 +72,10 @@ class MessageChannel:
 
     async def changes(self, edges: Sequence[Edge]) -> list[Change]:
         """Return the change between each checkpoint and its parent."""
-        changed_checkpoints = [
-            item for edge in edges if self._has_changed(*edge) for item in edge if item
-        ]
+        changed_checkpoints = []
+        for parent, child in edges:
+            if self._has_changed(parent, child) and not await self._skips_snapshots(parent, child):
+                changed_checkpoints += [item for item in (parent, child) if item]
         await self._reader.chunks(
             [
                 (key, checkpoint.commit_ts)
@@ -117,6 +130,10 @@ class MessageChannel:
         return self.name in checkpoint.restored_seeds
 
     async def _change(self, parent: Checkpoint | None, child: Checkpoint) -> Change:
+        if parent is not None and await self._skips_snapshots(parent, child):
+            appended = await self._delta_change(parent)
+            if appended is not None:
+                return appended
         if placeholder := child.loss or await self._trimmed_placeholder(child):
             return Change([], [unreadable(placeholder, child.id)], is_reset=True)
         if parent is not None and (parent.loss or await self._trimmed_placeholder(parent)):
@@ -124,7 +141,9 @@ class MessageChannel:
         change = None
         if parent is not None:
             if self.name in child.deltas:
-                change = await self._delta_change(parent)
+                # `update_state` mostly edits a message, which may be from before the first edge.
+                if child.source != "update":
+                    change = await self._delta_change(parent)
             elif self._is_array(parent) and self._is_array(child):
                 change = await self._chunk_change(parent, child)
             elif self.name != PREVIOUS:
@@ -255,18 +274,55 @@ class MessageChannel:
         (tasks,) = await self._reader.tasks([parent])
         writes = [value for task in tasks for value in task.values(self.name)]
         items = [item for value in writes for item in written_items(value)]
-        if any(overwrite_of(value) is not None for value in writes) or any(map(is_removal, items)):
+        if self._is_cleared_by(tasks):
             return None
-        messages = [self._decode(item) for item in items]
+        if any(map(is_removal, items)) and not self._additions_only:
+            return None
+        messages = [self._decode(item) for item in items if not is_removal(item)]
         ids = [message.id for message in messages if message.id]
         is_new = self._known_ids.isdisjoint(ids) and len(set(ids)) == len(ids)
         return Change([], messages) if is_new else None
+
+    async def _skips_snapshots(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
+        """Return whether to take a change from the writes, even if either end is a snapshot."""
+        if not self._additions_only or parent is None or parent.loss or child.source != "loop":
+            return False
+        if self.name in child.deltas:
+            return True
+        # With `durability="exit"`, the writes of a run that ends in a snapshot are not stored.
+        (tasks,) = await self._reader.tasks([parent])
+        return self.name in parent.deltas and child.step == parent.step + 1 and bool(tasks)
+
+    def _is_cleared_by(self, tasks: Sequence[Task]) -> bool:
+        """Return whether some tasks replace the whole list."""
+        for task in tasks:
+            if any(overwrite_of(value) is not None for value in task.values(self.name)):
+                return True
+            for item in task.messages(self.name):
+                if is_removal(item) and self._decode(item).id == _REMOVE_ALL:
+                    return True
+        return False
+
+    async def _since_last_clear(self, checkpoint: Checkpoint) -> list[list[Task]] | None:
+        """Return the tasks from the last that replaced the list, if no snapshot follows that."""
+        count = _FIRST_LOOKBACK
+        while True:
+            chain = await self._reader.ancestry(checkpoint, count)
+            tasks = await self._reader.tasks(chain[:-1])
+            for index in reversed(range(len(tasks))):
+                if self._is_cleared_by(tasks[index]):
+                    return tasks[index:]
+                if self.name not in chain[index].deltas:
+                    return None
+            if len(chain) < count:
+                return None
+            count *= 4
 
     async def since_snapshot(
         self, checkpoint: Checkpoint
     ) -> tuple[Checkpoint | None, list[Checkpoint]]:
         """Return the checkpoint with the last snapshot, if any, and the chain from there on."""
-        count = 64
+        count = _FIRST_LOOKBACK
         while True:
             chain = await self._reader.ancestry(checkpoint, count)
             snapshots = [index for index, item in enumerate(chain) if self.name not in item.deltas]
@@ -280,6 +336,13 @@ class MessageChannel:
 
     async def _rebuild(self, checkpoint: Checkpoint) -> list[Message]:
         """Apply the writes since the last snapshot as `add_messages` would."""
+        # A thread that is summarized regularly need not be read back to its last snapshot.
+        recent = await self._since_last_clear(checkpoint) if self._additions_only else None
+        if recent is not None:
+            kept: dict[Any, Message] = {}
+            for tasks in recent:
+                self._apply_writes(kept, tasks)
+            return list(kept.values())
         seed, chain = await self.since_snapshot(checkpoint)
         messages = await self.messages(seed)
         if chain[0].loss:

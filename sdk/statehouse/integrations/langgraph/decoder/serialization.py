@@ -217,6 +217,8 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
         tool_calls=tuple(_tool_call(call) for call in map(as_dict, calls)),
         tool_call_id=as_text(fields.get("tool_call_id")),
         is_error=fields.get("status") == "error",
+        # LangChain's SummarizationMiddleware writes its summary in the user's role.
+        is_internal=extras.get("lc_source") == "summarization",
         reasoning=reasoning_of(content) or as_text(extras.get("reasoning_content")),
         model=as_text(response.get("model_name") or response.get("model")),
         usage=usage_of(

@@ -401,7 +401,12 @@ class StepBuilder:
         writer = authors.sole_writer or steps[-1].id
         added, removed = defaultdict(list), defaultdict(list)
         inputs = list(transition.input.messages if transition.input else ())
-        for message in new:
+        is_whole_run = child.source == "loop" and not transition.tasks
+        if is_parent_unreadable or (is_whole_run and _replaces_all(old, new)):
+            summaries = _leading_summary(new)
+        else:
+            summaries = _summary_positions(old, new)
+        for position, message in enumerate(new):
             # A message that was written without an id gets one in a DeltaChannel's next snapshot.
             matches = old_by_fingerprint.get(_fingerprint(message)) or old_by_fingerprint.get(
                 _fingerprint(message, "")
@@ -414,6 +419,8 @@ class StepBuilder:
                     replace(message, commit_ts=source.commit_ts, step_id=source.step_id)
                 )
                 continue
+            if position in summaries:
+                message = replace(message, is_internal=True)
             is_earlier = is_parent_unreadable and not _is_unreadable(message)
             step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
             added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
@@ -437,9 +444,12 @@ class StepBuilder:
         inputs = list(transition.input.messages if transition.input else ())
         for index, step in enumerate(steps):
             change = transition.pending[step.id]
+            new = list(change.new)
+            for position in _summary_positions(change.old, new):
+                new[position] = replace(new[position], is_internal=True)
             added = [
                 replace(message, commit_ts=step.commit_ts, step_id=step.id)
-                for message in _difference(change.new, change.old)
+                for message in _difference(new, change.old)
                 if not _pop_same(inputs, message)
             ]
             removed = _difference(change.old, change.new)
@@ -536,6 +546,46 @@ def pending_messages(
         result = [edits.pop(message.id, message) for message in result]
         result += [message for message in step.messages if not message.id or message.id in edits]
     return tuple(result)
+
+
+def _summary_positions(old: Sequence[Message], new: Sequence[Message]) -> set[int]:
+    """Return which messages of a new list stand in for removed ones.
+
+    The rule: the change removes messages, and puts a new one before one that it keeps. Whatever
+    is really said goes to the end of the list. For example, if q1 a1 q2 becomes S q2 a2, then S is
+    a summary and a2 is not.
+    """
+    old_ids = {message.id for message in old if message.id}
+    new_ids = {message.id for message in new}
+    if old_ids.issubset(new_ids):
+        return set()
+    positions: set[int] = set()
+    candidates: list[int] = []
+    for position, message in enumerate(new):
+        if message.id in old_ids:
+            positions.update(candidates)
+            candidates.clear()
+        else:
+            candidates.append(position)
+    return positions
+
+
+def _replaces_all(old: Sequence[Message], new: Sequence[Message]) -> bool:
+    old_ids = {message.id for message in old if message.id}
+    return bool(old_ids) and old_ids.isdisjoint(message.id for message in new)
+
+
+def _leading_summary(messages: Sequence[Message]) -> set[int]:
+    """Return the position of the summary, if any, in a list that has no older one to compare with.
+
+    That is so if retention has removed the older list, or if a run with `durability="exit"` has
+    replaced all of it. The rule: a summary comes first, so the first message is taken for one if a
+    question directly follows it. For example, that holds for S in S q2 a2, but not for q1 in q1 a1.
+    """
+    positions = [index for index, message in enumerate(messages) if message.role != "system"]
+    if len(positions) >= 2 and messages[positions[1]].role == "user":
+        return {positions[0]}
+    return set()
 
 
 def _difference(messages: Sequence[Message], others: Sequence[Message]) -> list[Message]:

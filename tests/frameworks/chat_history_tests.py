@@ -1,0 +1,365 @@
+"""`chat_history` returns what the test itself sent to a graph and received from it."""
+
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime
+from itertools import count
+from uuid import uuid4
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware, SummarizationMiddleware
+from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.messages import (
+    AIMessage,
+    HumanMessage,
+    RemoveMessage,
+    SystemMessage,
+    ToolMessage,
+)
+from langchain_core.tools import tool
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.types import Command, interrupt
+from statehouse._session import read_limit
+from statehouse.conversations.answer_tools import set_answer_tools
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.openai_agents import StatehouseSession
+
+from statehouse import AsyncStatehouse, Grant, Statehouse, conversations
+from tests.frameworks.abandoned_turns_tests import ask, before_last_answer, numbering_bot
+from tests.frameworks.conversation_data import CHANNELS, ReversingCipher, config, state_of
+from tests.frameworks.importing_tests import run as import_database
+from tests.helpers.chat_history import all_pages, history_of, shown
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.waiting import eventually
+
+THREAD = config("t")
+
+
+class Model(GenericFakeChatModel):
+    def bind_tools(self, tools, **options):
+        return self
+
+
+def summarizing_bot(saver, channel="list", summary_type=HumanMessage):
+    """Before each third answer, it replaces all but the question with a summary."""
+
+    def summarize(state):
+        if len(state["messages"]) < 5:
+            return None
+        summary = summary_type("summary", id=str(uuid4()))
+        return {"messages": [RemoveMessage(REMOVE_ALL_MESSAGES), summary, state["messages"][-1]]}
+
+    def reply(state):
+        text = f"re:{state['messages'][-1].text}"
+        return {"messages": [AIMessage(text, id=str(uuid4()))]}
+
+    graph = StateGraph(state_of(channel)).add_sequence([summarize, reply])
+    return graph.add_edge(START, "summarize").compile(checkpointer=saver)
+
+
+def talk(graph, turns, thread="t", first=0, **options):
+    """Return the texts that were sent and received."""
+    texts = []
+    for number in range(first, first + turns):
+        question = HumanMessage(f"q{number}", id=f"q{number}")
+        state = graph.invoke({"messages": [question]}, config(thread), **options)
+        texts += [question.text, state["messages"][-1].text]
+    return texts
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize(
+    ("channel", "summary_type"), [("list", HumanMessage), ("list", AIMessage), ("delta", AIMessage)]
+)
+def test_summarized_messages_stay_and_summaries_do_not_appear(
+    statehouse, channel, summary_type, durability
+):
+    graph = summarizing_bot(StatehouseSaver(statehouse), channel, summary_type)
+    started_at = datetime.now(UTC)
+    texts = talk(graph, 12, durability=durability)
+    assert "q0" not in [message.text for message in graph.get_state(THREAD).values["messages"]]
+    assert history_of(statehouse, "t") == " ".join(texts)
+
+    messages = conversations.chat_history(statehouse, "t").messages
+    assert [message.role for message in messages] == ["user", "assistant"] * 12
+    assert [message.id for message in messages[::2]] == texts[::2]
+    assert messages[-1].id == graph.get_state(THREAD).values["messages"][-1].id
+    times = [started_at, *(message.created_at for message in messages), datetime.now(UTC)]
+    assert times == sorted(times)
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_langchains_summarization_middleware(statehouse, durability):
+    @tool
+    def look_up() -> str:
+        """Look something up."""
+        return "secret result"
+
+    def replies():
+        for number in count():
+            yield AIMessage("", tool_calls=[{"name": "look_up", "args": {}, "id": f"c{number}"}])
+            yield AIMessage(f"a{number}")
+
+    summarizer = Model(messages=(AIMessage("summary") for _ in count()))
+    graph = create_agent(
+        Model(messages=replies()),
+        [look_up],
+        system_prompt="secret prompt",
+        middleware=[
+            SummarizationMiddleware(summarizer, trigger=("messages", 6), keep=("messages", 3))
+        ],
+        checkpointer=StatehouseSaver(statehouse),
+    )
+    texts = talk(graph, 5, durability=durability)
+    assert "summary" in graph.get_state(THREAD).values["messages"][0].text
+    assert history_of(statehouse, "t") == " ".join(texts)
+
+
+def test_an_imported_thread_has_its_messages_and_their_times(statehouse, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "old.db", check_same_thread=False)) as database:
+        texts = talk(summarizing_bot(SqliteSaver(database)), 7)
+    ended_at = datetime.now(UTC)
+    import_database(tmp_path / "old.db")
+    messages = conversations.chat_history(statehouse, "t").messages
+    assert max(message.created_at for message in messages) < ended_at
+    texts += talk(summarizing_bot(StatehouseSaver(statehouse)), 3, first=7)
+    assert history_of(statehouse, "t") == " ".join(texts)
+
+
+@pytest.mark.parametrize("channel", CHANNELS)
+def test_abandoned_turns_appear_only_on_request(statehouse, channel):
+    graph = numbering_bot(StatehouseSaver(statehouse), channel)
+    first = ask(graph, "q1")
+    ask(graph, "q2")
+    ask(graph, "q3", first)
+    graph.invoke(None, before_last_answer(graph))
+    assert history_of(statehouse, "t") == "q1 a1 q3 a4"
+    assert history_of(statehouse, "t", with_abandoned=True) == "q1 a1 (q2) (a2) q3 (a3) a4"
+
+
+def test_an_edited_question_replaces_its_original_but_a_later_repair_changes_nothing(statehouse):
+    graph = numbering_bot(StatehouseSaver(statehouse))
+    ask(graph, "typo")
+    edit = {"messages": [HumanMessage("q1", id="typo")]}
+    answer = graph.invoke(None, graph.update_state(before_last_answer(graph), edit))["messages"][-1]
+    graph.update_state(THREAD, {"messages": [AIMessage("repaired", id=answer.id)]})
+    graph.update_state(THREAD, {"messages": [AIMessage("operator")]})
+    ask(graph, "q2")
+    assert history_of(statehouse, "t") == "q1 a2 operator q2 a3"
+    assert history_of(statehouse, "t", with_abandoned=True) == "(typo) (a1) q1 a2 operator q2 a3"
+
+
+def test_what_nodes_write_for_the_model_is_left_out(statehouse):
+    def prepare(state):
+        masked = HumanMessage("card-****", id=state["messages"][-1].id)
+        return {"messages": [masked, SystemMessage("rules"), HumanMessage("Now be polite.")]}
+
+    def draft(state):
+        return {"messages": [AIMessage("rude", id="answer")]}
+
+    def guard(state):
+        return {"messages": [AIMessage("polite", id="answer")]}
+
+    builder = StateGraph(MessagesState).add_sequence([prepare, draft, guard])
+    graph = builder.add_edge(START, "prepare").compile(checkpointer=StatehouseSaver(statehouse))
+    assert graph.invoke({"messages": ["card-4242"]}, THREAD)["messages"][-1].text == "polite"
+    assert history_of(statehouse, "t") == "card-4242 polite"
+
+
+def test_a_node_may_turn_the_input_or_an_answer_into_the_users_message(statehouse):
+    class State(MessagesState):
+        question: str
+
+    def reply(state):
+        return {"messages": [AIMessage(f"re:{state['messages'][-1].text}")]}
+
+    builder = StateGraph(State).add_node(reply)
+    builder.add_node("begin", lambda state: {"messages": [HumanMessage(state["question"])]})
+    builder.add_node("listen", lambda state: {"messages": [HumanMessage(interrupt("more?"))]})
+    builder.add_edge(START, "begin").add_edge("begin", "reply")
+    builder.add_edge("reply", "listen").add_edge("listen", "reply")
+    graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
+    texts = ["q0", graph.invoke({"question": "q0"}, THREAD)["messages"][-1].text]
+    for number in range(1, 12):
+        state = graph.invoke(Command(resume=f"q{number}"), THREAD)
+        texts += [f"q{number}", state["messages"][-1].text]
+    assert history_of(statehouse, "t") == " ".join(texts)
+
+
+def test_a_client_that_resends_trimmed_messages_does_not_repeat_them(statehouse):
+    graph, sent = summarizing_bot(StatehouseSaver(statehouse)), []
+    for number in range(6):
+        sent.append(HumanMessage(f"q{number}", id=f"q{number}"))
+        sent.append(graph.invoke({"messages": sent}, THREAD)["messages"][-1])
+    assert history_of(statehouse, "t") == " ".join(message.text for message in sent)
+
+
+def test_pages_stay_in_place_while_the_thread_goes_on(statehouse):
+    pages_during_run = []
+
+    def read_history(state):
+        pages_during_run.append(conversations.chat_history(statehouse, "t", limit=3))
+
+    graph = numbering_bot(StatehouseSaver(statehouse), before_answer=read_history)
+    texts = talk(graph, 14, durability="sync")
+    page = pages_during_run[3]
+    assert shown([page]) == "q2 a3 q3"
+    earlier = conversations.chat_history(statehouse, "t", before=page.earlier)
+    assert (shown([earlier]), earlier.earlier) == (" ".join(texts[:4]), None)
+
+
+@pytest.mark.parametrize("is_subgraph", [False, True])
+def test_the_calls_of_an_answer_tool_appear_once_they_ran(statehouse, is_subgraph):
+    sent = []
+
+    @tool
+    def send_email(body: str) -> str:
+        """Send an email."""
+        sent.append(body)
+        return "sent"
+
+    def replies():
+        for number in count():
+            call = {"name": "send_email", "args": {"body": f"draft{number}"}, "id": f"c{number}"}
+            yield AIMessage("", tool_calls=[call])
+            yield AIMessage("")
+
+    review = HumanInTheLoopMiddleware({"send_email": True})
+    graph = create_agent(Model(messages=replies()), [send_email], middleware=[review])
+    if is_subgraph:
+        graph = StateGraph(MessagesState).add_node("a", graph).add_edge(START, "a").compile()
+    graph = graph.copy({"checkpointer": StatehouseSaver(statehouse)})
+    edit = {"type": "edit", "edited_action": {"name": "send_email", "args": {"body": "edited"}}}
+    for number, decision in enumerate([{"type": "approve"}, {"type": "reject"}, edit, None]):
+        graph.invoke({"messages": [f"q{number}"]}, THREAD)
+        if decision:
+            graph.invoke(Command(resume={"decisions": [decision]}), THREAD)
+    assert sent == ["draft0", "edited"]
+    assert history_of(statehouse, "t") == "q0 q1 q2 q3"
+    set_answer_tools(statehouse, ["send_email"])
+    assert history_of(statehouse, "t") == 'q0 {"body": "draft0"} q1 q2 {"body": "edited"} q3'
+    assert conversations.chat_history(statehouse, "t").messages[1].tool_call.name == "send_email"
+
+
+def test_a_caller_who_may_not_read_the_answer_tools_gets_a_gap(tmp_path):
+    call = {"name": "send_email", "args": {"body": "draft"}, "id": "c"}
+
+    def reply(state):
+        return {"messages": [AIMessage("", tool_calls=[call]), ToolMessage("", tool_call_id="c")]}
+
+    with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
+        builder = StateGraph(MessagesState).add_node(reply).add_edge(START, "reply")
+        builder.compile(checkpointer=StatehouseSaver(admin)).invoke({"messages": ["q"]}, THREAD)
+        set_answer_tools(admin, ["send_email"])
+        assert history_of(admin, "t") == 'q {"body": "draft"}'
+        cluster.create_user("web", Grant.on("default/t", "read"))
+        with cluster.client("web") as web:
+            assert history_of(web, "t") == "q <unconfirmed>"
+
+
+@pytest.mark.parametrize(("channel", "erases"), [("list", False), ("list", True), ("delta", False)])
+def test_a_pruned_thread_says_where_it_was_cut(statehouse, channel, erases):
+    saver = StatehouseSaver(statehouse, erase_on_delete=erases)
+    graph = summarizing_bot(saver, channel)
+    texts = talk(graph, 8)
+    saver.prune(["t"], strategy="keep_latest")
+    texts += talk(graph, 2, first=8)
+    gap, *kept = history_of(statehouse, "t").split()
+    assert gap == ("<erased>" if erases else "<trimmed>")
+    assert 6 <= len(kept) < len(texts)
+    assert kept == texts[-len(kept) :]
+
+
+def test_retention_leaves_the_state_and_a_gap(tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            texts = talk(summarizing_bot(StatehouseSaver(client)), 8)
+            client.retention.set(versions=1)
+        node.kill()
+        node.clock_offset_s = 2 * 24 * 3600
+        node.start()
+        with Statehouse(node.url) as client:
+            client.put("other", "key", 1)
+            eventually(lambda: not client.retention.preview(versions=1).versions)
+            graph = summarizing_bot(StatehouseSaver(client))
+            state = [message.text for message in graph.get_state(THREAD).values["messages"]]
+            assert state[0] == "summary"
+            later = talk(graph, 3, first=8)
+            gap, *kept = history_of(client, "t").split()
+            assert (gap, kept[-len(later) :]) == ("<trimmed>", later)
+            assert kept == state[1:] + later
+            assert texts[0] not in kept
+            assert conversations.chat_history(client, "t").messages[0].created_at is None
+
+
+def test_an_encrypted_thread_is_a_gap_and_not_an_empty_history(statehouse):
+    saver = StatehouseSaver(statehouse, serde=EncryptedSerializer(ReversingCipher()))
+    talk(numbering_bot(saver), 3)
+    pages = all_pages(statehouse, "t", limit=2)
+    assert set(shown(pages).split()) == {"<encrypted>"}
+
+
+async def test_an_openai_session_keeps_what_was_compacted(url, statehouse):
+    async with AsyncStatehouse(url, namespace=statehouse.namespace) as client:
+        session, texts = StatehouseSession("s", client), []
+        for number in range(9):
+            question = {"role": "user", "content": f"q{number}"}
+            search = {"type": "file_search_call", "id": "f", "results": ["secret"]}
+            await session.add_items(
+                [question, search, {"role": "assistant", "content": f"a{number}"}]
+            )
+            texts += [f"q{number}", f"a{number}"]
+            if number % 4 == 3:
+                summary = {"type": "compaction", "encrypted_content": "x"}
+                assert await session._atomic_replace_items([question, summary])
+        assert len(await session.get_items()) == 5
+        for limit in (1, 3, 50):
+            seen, before = [], None
+            while not seen or before:
+                page = await conversations.chat_history(
+                    client, "openai-agents/s", limit=limit, before=before, with_abandoned=True
+                )
+                seen, before = [page, *seen], page.earlier
+            assert shown(seen) == " ".join(texts)
+
+
+def bytes_read(client, thread, before=None):
+    with read_limit.limited_reads(10**9, ""):
+        page = conversations.chat_history(client, thread, limit=10, before=before)
+        assert len(page.messages) == 10
+        return read_limit._limit.get().read_bytes, page.earlier
+
+
+@pytest.mark.parametrize("kind", [*CHANNELS, "imported"])
+def test_a_page_of_a_long_thread_reads_as_much_as_one_of_a_short_thread(
+    statehouse, tmp_path, monkeypatch, kind
+):
+    def reply(state):
+        return {"messages": [AIMessage("x" * 4000, id=str(uuid4()))]}
+
+    with closing(sqlite3.connect(tmp_path / "old.db", check_same_thread=False)) as database:
+        saver = SqliteSaver(database) if kind == "imported" else StatehouseSaver(statehouse)
+        builder = StateGraph(state_of("list" if kind == "imported" else kind)).add_node(reply)
+        graph = builder.add_edge(START, "reply").compile(checkpointer=saver)
+        talk(graph, 20, "short")
+        talk(graph, 80, "long")
+    if kind == "imported":
+        import_database(tmp_path / "old.db")
+
+    requests = []
+    read = Statehouse.read
+    monkeypatch.setattr(Statehouse, "read", lambda *a, **k: requests.append(1) or read(*a, **k))
+    short_bytes, cursor = bytes_read(statehouse, "short")
+    short_bytes = max(short_bytes, bytes_read(statehouse, "short", cursor)[0])
+    short_requests, cursor = len(requests), None
+    for _ in range(12):
+        requests.clear()
+        long_bytes, cursor = bytes_read(statehouse, "long", cursor)
+        assert long_bytes < 1.6 * short_bytes
+        assert 0 < len(requests) <= short_requests
