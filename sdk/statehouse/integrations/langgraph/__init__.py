@@ -11,12 +11,14 @@ if TYPE_CHECKING:
         acorrect_threads,
         correct_threads,
     )
+    from statehouse.integrations.langgraph.judge import ModelJudge
     from statehouse.integrations.langgraph.saver import StatehouseSaver
     from statehouse.integrations.langgraph.store import StatehouseStore
 else:
     __getattr__ = lazy_exports(
         __name__,
         "langgraph",
+        ModelJudge="judge",
         StatehouseSaver="saver",
         StatehouseStore="store",
         ThreadCorrection="correction",
@@ -26,6 +28,7 @@ else:
 
 __all__ = [
     "LostValueError",
+    "ModelJudge",
     "StatehouseSaver",
     "StatehouseStore",
     "ThreadCorrection",

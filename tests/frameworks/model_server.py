@@ -1,0 +1,56 @@
+"""A local server with the APIs of OpenAI, Anthropic and Google, which plays a model that judges."""
+
+import json
+from collections.abc import Callable
+
+from tests.frameworks.provider import RESPONSE_BUILDERS, Handler, Provider
+
+NO = json.dumps({"answer": "no"})
+
+
+def yes(*quotations: str) -> str:
+    return json.dumps({"answer": "yes", "quotations": quotations})
+
+
+class ModelServer(Provider):
+    """Calls `reply` with the text of each request.
+
+    It returns the model's words, a whole response as a dict, or an HTTP status to fail with.
+    """
+
+    def __init__(self, reply: Callable[[str], str | dict | int] = lambda text: NO) -> None:
+        super().__init__()
+        self.RequestHandlerClass = _JudgingHandler
+        self.reply = reply
+        self.texts: list[str] = []
+        self.environment = {
+            "OPENAI_BASE_URL": self.url,
+            "OPENAI_API_KEY": "test",
+            "ANTHROPIC_BASE_URL": self.url,
+            "ANTHROPIC_API_KEY": "test",
+            "GOOGLE_GEMINI_BASE_URL": self.url,
+            "GOOGLE_API_KEY": "test",
+        }
+        """The variables that point LangChain's models at this server."""
+
+    def serve_forever(self, poll_interval: float = 0.01) -> None:
+        super().serve_forever(poll_interval)
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+class _JudgingHandler(Handler):
+    server: ModelServer
+
+    def do_POST(self) -> None:
+        body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        self.server.requests.append((self.path, dict(self.headers), body))
+        text = json.loads(self.prompt(body))["text"]
+        self.server.texts.append(text)
+        reply = self.server.reply(text)
+        if isinstance(reply, int):
+            return self.send(reply, json.dumps({"error": {"message": "refused", "code": reply}}))
+        response = RESPONSE_BUILDERS[self.kind](reply) if isinstance(reply, str) else reply
+        self.send(200, json.dumps(response))
