@@ -41,7 +41,7 @@ def admin(secure):
 def https(secure):
     certs = secure.directory / "certs"
     node = certs / secure.nodes[0].name
-    options = ["--credentials", certs / "admin.toml", "--mcp"]
+    options = ["--credentials", certs / "admin.toml", "--mcp", "--access-log"]
     options += ["--tls-cert", node / "node.crt", "--tls-key", node / "node.key"]
     token = secure.credentials()["token"]
     address = secure.nodes[0].client_address

@@ -47,12 +47,9 @@ class SecureCluster:
 
     def start(self, node, *flags):
         peers = ",".join(f"{peer.name}={peer.peer_address}" for peer in self.nodes)
-        tls_flags = [
-            "--certs-dir",
-            str(self.directory / "certs" / node.name),
-            "--client-auth",
-            self._clients,
-        ]
+        tls_flags = ["--certs-dir", str(self.directory / "certs" / node.name)]
+        if self._clients != "both":  # The guides rely on this default, so the tests do too.
+            tls_flags += ["--client-auth", self._clients]
         node.start([*(flags or ("--peers", peers)), *tls_flags, *self._flags])
 
     def restart(self, node, clients):

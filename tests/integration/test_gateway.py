@@ -9,7 +9,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import msgspec
 import pytest
@@ -68,7 +68,7 @@ def client(directory, gateway):
         yield client
 
 
-def test_the_log_and_the_metrics_have_every_request_but_nothing_that_was_sent(directory, capfd):
+def test_the_log_and_the_metrics_have_every_request_but_no_content(directory, capfd):
     metrics = Gateway(f"http://127.0.0.1:{free_base_port(1)}")
     options = "--console", "--access-log", "--metrics-listen", urlsplit(metrics.url).netloc
     with running_gateway(directory, *options) as gateway:
@@ -78,7 +78,7 @@ def test_the_log_and_the_metrics_have_every_request_but_nothing_that_was_sent(di
         assert gateway.request("watch?unknown=ada-lovelace").status == 400
         assert gateway.request("ada-lovelace").status == 404
         assert gateway._replace(token="ada-lovelace").request("commit", {}).status == 401
-        gateway._replace(namespace="ada-lovelace").put("ada-lovelace", "key", "ada-lovelace")
+        gateway.put("scout", "key", "ada-lovelace", reason="ada-lovelace")
         scraped = metrics.request("/metrics").body.decode()
     log = "".join(capfd.readouterr())
     for secret in ("ada-lovelace", gateway.token, gateway.console_url.partition("token=")[2]):
@@ -95,6 +95,29 @@ def test_the_log_and_the_metrics_have_every_request_but_nothing_that_was_sent(di
     }
     for (server, route, status), count in logged.items():
         assert f'{{route="{route}",server="{server}",status="{status}"}} {count}.0' in scraped
+
+
+def test_the_log_has_the_ids_that_were_opened_and_no_id_forges_a_line(directory, capfd):
+    forged = '"}]}\n{"user": "eve"}\r\x1b[2J\u2028'
+    with running_gateway(directory, "--console", "--access-log") as gateway:
+        browser = Browser(gateway.console_url)
+        browser.get("/agent?id=ticket-7")
+        browser.get(f"/key?{urlencode({'ns': 'eu', 'id': 'store/faq', 'key': forged})}")
+        gateway.request("state/get", {"agent_id": forged, "key": "k"})
+        gateway.request("chats/read", {"chat_id": "c1"})
+        gateway.request("state/get_many", {"agent_id": "a", "keys": ["🙂" * 300] * 100})
+        gateway._replace(token="wrong").request("history/diff", {"agent_id": "unauthenticated"})
+    log = capfd.readouterr().err
+    assert log.isascii()
+    assert max(map(len, log.splitlines())) < 16 * 1024
+    lines = {line["route"]: line for line in map(json.loads, log.splitlines())}
+    assert lines["/agent"]["ids"] == [{"agent_id": "ticket-7"}]
+    assert lines["/key"]["ids"] == [{"agent_id": "store/faq", "key": forged}]
+    assert (lines["/key"]["namespace"], lines["/agent"]["namespace"]) == ("eu", "default")
+    assert lines["state/get"]["ids"] == [{"agent_id": forged, "key": "k"}]
+    assert lines["chats/read"]["ids"] == [{"chat_id": "c1"}]
+    assert len(lines["state/get_many"]["ids"]) + lines["state/get_many"]["ids_omitted"] == 100
+    assert "ids" not in lines["history/diff"]
 
 
 @pytest.mark.essential

@@ -18,6 +18,7 @@ from statehouse import (
     OverloadedError,
     PermissionDeniedError,
 )
+from statehouse._transport.token_screen import TokenScreen
 from statehouse.gateway.call import Caller
 from statehouse.gateway.errors import cause_of
 
@@ -25,7 +26,7 @@ TOKENS_MAX: Final = 128
 NAMESPACES_MAX: Final = 64
 """For each token."""
 LOGINS_MAX: Final = 16
-"""New tokens that are checked at once. Each check opens a connection."""
+"""New tokens, past the screen, that are checked at once. Each check opens a connection."""
 LOGINS_WAITING_MAX: Final = 1024
 RECHECK_S: Final = 10.0
 
@@ -61,12 +62,15 @@ class Callers:
         connect: Callable[[str], AsyncStatehouse],
         own_token: str | None,
         *,
+        screen: TokenScreen | None = None,
         stale: bool = False,
     ) -> None:
         """`connect` creates a token's client. `own_token` is set if the database has no users.
 
+        `screen` sees each new token first, and is closed with this object.
         With `stale`, a node without a leader may check the tokens.
         """
+        self._screen = screen
         self._stale = stale
         self._connect = connect
         self._own_token = own_token
@@ -78,6 +82,8 @@ class Callers:
     async def acquire(self, authorization: str) -> Login:
         """Return the login for an `Authorization` header. Pass it to `release` afterwards."""
         token = self._token_in(authorization)
+        if self._screen is not None and token not in self._logins:
+            await self._screen.check(token)
         while (login := self._logins.get(token)) is None:
             await asyncio.shield(self._pending.get(token) or self._start_login(token))
         self._logins.move_to_end(token)
@@ -107,6 +113,8 @@ class Callers:
         while self._logins:
             self._dereference(self._logins.popitem()[1])
         await asyncio.gather(*self._pending.values(), *self._closing, return_exceptions=True)
+        if self._screen is not None:
+            await self._screen.close()
 
     def _token_in(self, authorization: str) -> str:
         scheme, _, token = authorization.partition(" ")

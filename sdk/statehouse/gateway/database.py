@@ -15,6 +15,7 @@ from statehouse import (
     config,
 )
 from statehouse._transport import probes
+from statehouse._transport.token_screen import TokenScreen
 from statehouse.gateway.callers import Callers, is_token
 
 if TYPE_CHECKING:
@@ -84,7 +85,8 @@ class Database:
         self, namespace: str, warn: Callable[[str], None]
     ) -> AsyncIterator["LendClient"]:
         """Open the cache of the clients of the console's users."""
-        callers = Callers(partial(self.console_client, namespace), None, stale=True)
+        screen = TokenScreen(self._cluster)
+        callers = Callers(partial(self.console_client, namespace), None, screen=screen, stale=True)
         try:
             await self._probe(warn)
             yield partial(_lend_client, callers, namespace)
@@ -94,7 +96,8 @@ class Database:
     @asynccontextmanager
     async def callers(self, warn: Callable[[str], None]) -> AsyncIterator[Callers]:
         """Open the cache of the callers' clients."""
-        callers = Callers(self._connect, self._own_token())
+        screen = TokenScreen(self._cluster) if self.has_users else None
+        callers = Callers(self._connect, self._own_token(), screen=screen)
         try:
             if self.has_users:
                 await self._probe(warn)

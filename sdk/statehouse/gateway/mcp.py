@@ -11,6 +11,7 @@ from mcp.server.transport_security import TransportSecuritySettings
 from starlette.types import Message
 
 from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse._shared.logged_ids import ids_in_query
 from statehouse.gateway.api import Exchange, McpHandler
 from statehouse.gateway.call import Caller
 from statehouse.integrations.mcp_server import cli
@@ -54,13 +55,15 @@ async def mcp_handler(namespace: str, *, read_only: bool) -> AsyncIterator[McpHa
         if "idempotency-key" in exchange.headers:
             raise InvalidRequestError("MCP's tools cannot honor an Idempotency-Key; omit it")
         query = dict(parse_qsl(exchange.scope["query_string"].decode("latin-1")))
-        memories = caller_in(query.get("namespace", namespace)).cached(_memories)
+        query = {"namespace": namespace, "agent": "memory"} | query
+        exchange.scope["state"]["named"] = query["namespace"], ids_in_query(query)
+        memories = caller_in(query["namespace"]).cached(_memories)
         unread: list[Message] = [{"type": "http.request", "body": body}]
 
         async def receive() -> Message:
             return unread.pop() if unread else await exchange.receive()
 
-        token = _memory.set(memories(query.get("agent", "memory")))
+        token = _memory.set(memories(query["agent"]))
         try:
             await app(exchange.scope, receive, exchange.send)
         finally:

@@ -1,7 +1,8 @@
 """The metrics and the access log of the gateway and the console.
 
-Both hold only what the server chose: the name of a route, and that of an authenticated user. Paths,
-queries, headers and bodies can hold tokens and personal data, and are never read here.
+Metrics hold only the name of a route, which the server chose. The log adds an authenticated user
+and the ids that its request names. Paths, queries, headers and bodies can hold tokens and personal
+data, and are never read here.
 """
 
 import json
@@ -25,6 +26,7 @@ from prometheus_client import (
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from statehouse import InvalidRequestError, __version__
+from statehouse._shared.logged_ids import log_fields
 
 HEALTH_ROUTE: Final = "/v1/health"
 QUEUED_LINES_MAX: Final = 10_000
@@ -118,13 +120,17 @@ class AccessLog:
     def _write(self) -> None:
         while (entry := self._entries.get()) is not None:
             try:
+                # JSON in ASCII escapes every line break and control character of an id.
                 os.write(self._descriptor, json.dumps(entry).encode() + b"\n")
             except OSError:
                 self._dropped.inc()
 
 
 class Monitor:
-    """Observes applications, which set `route` and `user` in a request's `scope["state"]`."""
+    """Observes applications, which set `route` and `user` in a request's `scope["state"]`.
+
+    For an authenticated request they also set `named`: its namespace, and an iterable of its ids.
+    """
 
     def __init__(self, metrics: Metrics, log: AccessLog | None) -> None:
         self._metrics, self._log = metrics, log
@@ -168,6 +174,7 @@ class Monitor:
         self._metrics.requests.labels(server, route, status).inc()
         self._metrics.duration.labels(server, route).observe(duration_s)
         if self._log is not None and not (is_probe and status == 200):
+            named = scope["state"].get("named")
             self._log.add(
                 server=server,
                 client=scope["client"][0] if scope.get("client") else None,
@@ -176,6 +183,7 @@ class Monitor:
                 route=route,
                 status=status,
                 duration_ms=round(duration_s * 1000, 1),
+                **(log_fields(*named) if named else {}),
             )
 
 

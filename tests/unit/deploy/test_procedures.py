@@ -33,6 +33,24 @@ def guide(lead_in: str) -> str:
     return markdown.snippets(lead_in, text_after(lead_in))[0].code
 
 
+def disaster_recovery() -> list[str]:
+    """Return the steps of recovery.md, with the production guide's files and hosts."""
+    text = text_after("# Disaster recovery\n").partition("\n## ")[0]
+    restore = re.search(r"^\$ sudo -E -u statehouse (.*)", text, re.MULTILINE)[1]
+    restore = restore.replace("s3://backups/prod", "/var/lib/statehouse")
+    restarts = re.findall(r"`(systemctl restart [^`]*)`", text)
+    return [
+        'for node in $nodes; do on $node "systemctl stop statehoused"; done',
+        'for node in $nodes; do on $node "cd /var/lib/statehouse; mv data lost"; done',
+        # The stand-in for SSH has no sudo.
+        f'on n1 "{restore.replace("tuesday", "newest")}; chown -R statehouse /var/lib/statehouse"',
+        'for node in $nodes; do on $node "systemctl start statehoused"; done',
+        "for node in n2 n3; do statehousectl cluster add $node:51051; done",
+        "statehousectl verify",
+        *(f'on web "{restart}"' for restart in restarts),
+    ]
+
+
 @pytest.fixture
 def run(tmp_path):
     """A function that runs shell commands in a directory with a copy of deploy/."""
@@ -156,6 +174,7 @@ def test_production_guide(run):
         guide("**Replace a node**"),
         "team works; team stops; team lost_nothing",
         guide("**Take a backup now.**"),
-        guide("**Restore the newest backup**"),
+        guide("**If all disks are lost**"),
+        *disaster_recovery(),
         "team lost_nothing; team is_monitored",
     )
