@@ -157,6 +157,21 @@ def test_other_operations_do_not_stop_a_run(client, durability, action):
     assert bot.texts() == ["Hello", "You said Hello", "More", "You said Hello"]
 
 
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("thread_id", ["t", 7])
+def test_the_fence_costs_a_turn_no_read_and_no_retry(client, monkeypatch, durability, thread_id):
+    bot = Bot(client, thread_id=thread_id)
+    bot.say("Before")
+    bot.remove()
+    # Every read for a fence goes through `fence_at`, and every rejection through `check`.
+    monkeypatch.setattr("statehouse.integrations.langgraph.saver.fence_at", None)
+    monkeypatch.setattr("statehouse.integrations.langgraph.fences.fence_at", None)
+    monkeypatch.setattr("statehouse.integrations._base.fence.Fence.check", None)
+    for is_async in (False, True):
+        bot.say("Hello", durability, is_async=is_async)
+    assert len(bot.texts()) == 4
+
+
 @pytest.mark.parametrize("how", REMOVALS)
 def test_calls_outside_a_run_need_their_parent(client, how):
     saver = StatehouseSaver(client)

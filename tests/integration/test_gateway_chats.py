@@ -90,6 +90,7 @@ def test_half_an_emoji_survives_and_pages_join_up(gateway, statehouse):
     statehouse.delete(chat.agent_id, keys[0])
     at = last["served_at"]
     first = gateway.call("chats/read", chat_id=chat_id, before=last["earlier"], at=at)
+    assert (first.pop("position"), last["position"]["parent"]) == (None, last["keys"][-1])
     assert (first, last["keys"]) == (
         {"messages": [HI], "keys": keys[:1], "earlier": None, "served_at": at}
         | {"metadata": {"name": ["\\ud83d"]}},

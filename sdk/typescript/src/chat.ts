@@ -2,7 +2,7 @@
 import { clientOf, type Statehouse } from "./client.js";
 import { invalidRequest } from "./errors.js";
 import { checkedLimit, PAGE_SIZE } from "./listing.js";
-import { type ChatCommit, ChatStep, type StepOptions } from "./step.js";
+import { type Bookmark, type ChatCommit, ChatStep, type StepOptions } from "./step.js";
 import type { CallOptions, ClientOptions, Target } from "./transport.js";
 import { ChatTurn, type TurnOptions } from "./turn.js";
 
@@ -50,6 +50,7 @@ export class Chat<Message extends object = Record<string, unknown>> {
   readonly client: Statehouse;
   readonly #options: ChatOptions;
   readonly #ownsClient: boolean;
+  readonly #bookmark: Bookmark = { position: null };
 
   constructor(id: string, target: Statehouse | Target, options: ChatOptions = {}) {
     if (typeof id !== "string" || !id) {
@@ -82,6 +83,7 @@ export class Chat<Message extends object = Record<string, unknown>> {
       const limit = Math.min(count - keys.length, PAGE_SIZE);
       const request = { chat_id: this.id, limit, before, at };
       const page = await this.client.transport.call("chats/read", request, options);
+      if (before === undefined) this.#bookmark.position = page.position;
       messages.unshift(...(page.messages as Message[]));
       keys.unshift(...page.keys);
       [before, at, metadata] = [page.earlier ?? undefined, page.served_at, page.metadata];
@@ -104,7 +106,7 @@ export class Chat<Message extends object = Record<string, unknown>> {
   /** Begin a step: messages, with what was read and written to produce them, in one commit. */
   step(options: StepOptions = {}): ChatStep<Message> {
     const { metadata, tags } = this.#options;
-    return new ChatStep(this.client, { chat_id: this.id, metadata, tags }, options);
+    return new ChatStep(this.client, { chat_id: this.id, metadata, tags }, options, this.#bookmark);
   }
 
   /** Begin a call of the AI SDK's `generateText` or `streamText`. Each of its steps is a commit. */
@@ -116,6 +118,7 @@ export class Chat<Message extends object = Record<string, unknown>> {
   async delete(options?: CallOptions): Promise<void> {
     const request = { chat_id: this.id, erase: this.#options.eraseOnDelete };
     await this.client.transport.call("chats/delete", request, options);
+    this.#bookmark.position = null;
   }
 
   /** Close the client, unless the chat was given one. */

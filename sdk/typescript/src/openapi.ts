@@ -2556,7 +2556,8 @@ export interface components {
          *     then may `messages` be empty.
          *
          *     `metadata` replaces the values of its names, and `tags` replaces the chat's tags. `language` is
-         *     that of the code which the console shows to resume a fork.
+         *     that of the code which the console shows to resume a fork. `position` is that of the last read
+         *     or append on which the messages are based.
          */
         ChatAppendRequest: {
             /** @description Its agent is `chat/<chat_id>`. */
@@ -2583,6 +2584,8 @@ export interface components {
              * @enum {unknown}
              */
             language?: "python" | "typescript";
+            /** @default null */
+            position?: components["schemas"]["ThreadPosition"] | null;
             /** @default  */
             actor?: string;
             /** @default  */
@@ -2601,11 +2604,14 @@ export interface components {
         /**
          * ChatAppendResponse
          * @description `keys` has the key of each message. `duplicate` is as for `commit`.
+         *
+         *     `position` is for the next append.
          */
         ChatAppendResponse: {
             commit_ts: number;
             keys: string[];
             duplicate: boolean;
+            position: components["schemas"]["ThreadPosition"];
         };
         /**
          * ChatReadRequest
@@ -2632,6 +2638,7 @@ export interface components {
          * @description Messages and their keys, oldest first. `earlier` is null if there are none before them.
          *
          *     `metadata` has the values, as text, of each name by which the chat is found at `served_at`.
+         *     `position` is for the next append. It is null in an empty chat, and with `before`.
          */
         ChatReadResponse: {
             messages: Record<string, unknown>[];
@@ -2641,6 +2648,7 @@ export interface components {
                 [key: string]: string[];
             };
             served_at: number;
+            position: components["schemas"]["ThreadPosition"] | null;
         };
         /**
          * ChatDeleteRequest

@@ -1,5 +1,11 @@
 import { describe, expect, test } from "vitest";
-import { Chat, ConflictError, InvalidRequestError, OutcomeUnknownError } from "../src/index.js";
+import {
+  Chat,
+  ConflictError,
+  InvalidRequestError,
+  OutcomeUnknownError,
+  ThreadDeletedError,
+} from "../src/index.js";
 import { connect, withFaults } from "./helpers.js";
 
 const user = (content: string) => ({ role: "user" as const, content });
@@ -18,6 +24,24 @@ describe("Chat", () => {
     await expect(chat.append([user("late")], { after: "" })).rejects.toThrow(ConflictError);
     await chat.delete();
     expect(await chat.read()).toMatchObject({ messages: [], lastKey: "" });
+  });
+
+  test("a step is rejected if the chat was erased after it was read", async () => {
+    const client = connect();
+    await new Chat("ben", client).append([user("secret")]);
+    const chat = new Chat("ben", client);
+    await chat.messages();
+    const step = chat.step();
+    await new Chat("ben", client, { eraseOnDelete: true }).delete();
+    await expect(chat.append([user("late")])).rejects.toThrow(ThreadDeletedError);
+
+    expect(await chat.messages()).toEqual([]);
+    await chat.append([user("hello")]);
+    step.put("memories", "ben", "secret");
+    step.append([user("secret")]);
+    await expect(step.commit()).rejects.toThrow(ThreadDeletedError);
+    expect(await chat.messages()).toEqual([user("hello")]);
+    expect(await client.get("memories", "ben")).toBeUndefined();
   });
 
   test("all pages are from one snapshot", async () => {

@@ -12,12 +12,25 @@ of its commits therefore has two preconditions, both `unchanged_since` the point
 Neither conflicts with other writers. See docs/design/data-lifecycle.md#fencing-writers.
 """
 
+import logging
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from functools import cache, partial
+from typing import Final, NamedTuple, TypeVar
 
 from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse._values.names import RESERVED
-from statehouse.errors import Conflict, ConflictError, ThreadDeletedError, TrimmedError
+from statehouse.errors import (
+    Conflict,
+    ConflictError,
+    PermissionDeniedError,
+    ThreadDeletedError,
+    TransactionAbortedError,
+    TrimmedError,
+)
+from statehouse.integrations._base.conflicts import retry_conflicts
+
+Result = TypeVar("Result")
 
 _UNWRITTEN_KEY: Final = f"{RESERVED}fence"
 
@@ -96,6 +109,50 @@ class Fence:
         except TrimmedError:  # Retention has removed the evidence.
             return True
         return record.erased
+
+
+async def commit_memory(
+    client: AsyncStatehouse,
+    fences: Sequence[Fence],
+    commit: Callable[[Sequence[Fence]], Awaitable[Result]],
+    *,
+    needs_parent: bool,
+) -> Result:
+    """Write to another agent on behalf of threads, and retry conflicts.
+
+    Args:
+        client: The client.
+        fences: Those of the threads.
+        commit: Commits one transaction, to which it adds the fences that it is given.
+        needs_parent: As for `Fence.check`.
+    """
+
+    async def attempt() -> Result:
+        try:
+            return await commit(fences)
+        except ConflictError as error:
+            for fence in fences:
+                await fence.check(client, error, needs_parent=needs_parent)
+            raise
+
+    try:
+        return await retry_conflicts(client, attempt)
+    except TransactionAbortedError as error:
+        if not (fences and isinstance(error.cause, PermissionDeniedError)):
+            raise
+    # A precondition needs permission to read the thread, which a user of memories may lack.
+    result = await retry_conflicts(client, partial(commit, ()))
+    _warn_of_unfenced_write()
+    return result
+
+
+@cache
+def _warn_of_unfenced_write() -> None:
+    logging.getLogger("statehouse").warning(
+        "the user who writes memories may not read the thread that they come from, so a run can"
+        " write memories even after its thread was erased. Grant that user read on the threads."
+        " This is logged once"
+    )
 
 
 def thread_deleted(agent_id: str) -> ThreadDeletedError:

@@ -17,7 +17,14 @@ from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import quote
 
-from statehouse import AsyncTransaction, Get, InvalidRequestError, Ownership, StateResult
+from statehouse import (
+    AsyncTransaction,
+    ConflictError,
+    Get,
+    InvalidRequestError,
+    Ownership,
+    StateResult,
+)
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path, fit_name, is_shortened
 from statehouse.conversations import tag_thread
@@ -25,7 +32,9 @@ from statehouse.conversations.content import as_time, decoded
 from statehouse.integrations._base.agent_names import list_names, store_names
 from statehouse.integrations._base.batching import OPERATIONS_MAX, batches, encoded
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
+from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import delete_agent, finish_erasures, schedule_erasure
+from statehouse.integrations._base.fence import Fence, Position
 from statehouse.integrations._base.items import append_items, items_of
 from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
 
@@ -47,6 +56,7 @@ _OWNERSHIP: Final = Ownership(
     keys=["summary", "entry/*", "subpath/*", "uuid/*"],
     advice="fork or roll back the whole agent, or use the SDK's fork_session",
 )
+_FENCES_MAX: Final = 10_000
 _TRANSCRIPT_KINDS: Final = ("entry", "uuid")
 """Deleted in this order, so that an entry never exists without its marker."""
 
@@ -79,6 +89,8 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
     ) -> None:
         self._clients = Clients(client, **options)
         self._erase_on_delete = erase_on_delete
+        self._fences: dict[str, Fence] = {}
+        """Of the sessions that it has read or written most recently, by agent."""
 
     async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
         """Append entries to a transcript, skipping those that an earlier attempt stored.
@@ -86,10 +98,37 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
         Args:
             key: The project, session and optional subpath.
             entries: The entries. As the SDK requires, a batch with no uuid is never deduplicated.
+
+        Raises:
+            ThreadDeletedError: The session was deleted, erased or expired after this store last
+                read or wrote it, and the entries do not begin a new conversation.
         """
+        if not _subpath(key) and _begins_conversation(entries):
+            self._fences.pop(_agent_id(key), None)
         for batch in batches(_with_markers(entries), lambda item: len(json.dumps(item.entry)), 2):
-            append = partial(self._append, key=key, batch=batch)
-            await self._client.transact(append, actor=_ACTOR)
+            await retry_conflicts(self._client, partial(self._commit, key, batch))
+
+    async def _commit(self, key: SessionKey, batch: list[_MarkedEntry]) -> None:
+        fence = self._fences.get(_agent_id(key))
+        try:
+            async with self._client.begin_transaction(actor=_ACTOR) as tx:
+                if fence:
+                    fence.add_to(tx)
+                await self._append(tx, key, batch)
+        except ConflictError as error:
+            if fence:
+                await fence.check(self._client, error, needs_parent=True)
+            raise
+        if tx.commit_ts and not _subpath(key):
+            self._note_position(key, tx.commit_ts)
+
+    def _note_position(self, key: SessionKey, since: int) -> None:
+        """Fence later appends. The parent is the summary, which every main entry updates."""
+        agent_id = _agent_id(key)
+        self._fences.pop(agent_id, None)
+        self._fences[agent_id] = Fence(self._client.namespace, agent_id, Position(since, "summary"))
+        if len(self._fences) > _FENCES_MAX:
+            del self._fences[next(iter(self._fences))]
 
     async def load(self, key: SessionKey) -> list[SessionStoreEntry] | None:
         """Read a transcript.
@@ -101,6 +140,8 @@ class StatehouseSessionStore(ClientOwner, SessionStore):
             All entries in order, or None if there are none.
         """
         rows = await self._client.scan_prefix(_agent_id(key), f"entry/{_subpath(key)}/")
+        if rows and not _subpath(key):
+            self._note_position(key, rows[0].served_at)
         return items_of(rows) or None
 
     async def list_sessions(self, project_key: str) -> list[SessionStoreListEntry]:
@@ -248,6 +289,17 @@ def _tag(
             status="failed" if last.get("isApiErrorMessage") else None,
             last_activity=as_time(last.get("timestamp")),
         )
+
+
+def _begins_conversation(entries: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the first entry with a uuid follows no other.
+
+    A compaction begins a new chain of `parentUuid`s, but names the old one as `logicalParentUuid`.
+    """
+    for entry in entries:
+        if entry.get("uuid"):
+            return not (entry.get("parentUuid") or entry.get("logicalParentUuid"))
+    return False
 
 
 def _with_markers(entries: list[SessionStoreEntry]) -> list[_MarkedEntry]:

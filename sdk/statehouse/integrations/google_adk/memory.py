@@ -6,7 +6,7 @@ A user's agent is named `google-adk-memory/<app>/<user>`. The keys:
     forgotten/<id>           marks a deleted memory, so that adding its session again omits it
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -14,7 +14,14 @@ from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
 
-from statehouse import AsyncTransaction, Backfill, Embedder, InvalidRequestError, StateResult
+from statehouse import (
+    AsyncTransaction,
+    Backfill,
+    Embedder,
+    InvalidRequestError,
+    PermissionDeniedError,
+    StateResult,
+)
 from statehouse._search.text import text_of
 from statehouse._shared.extras import requires_extra
 from statehouse._values import codec
@@ -23,7 +30,9 @@ from statehouse._values.names import agent_path, fit_name
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations._base.fence import Fence, Position, commit_memory, thread_deleted
 from statehouse.integrations._base.locations import one_location, url_of_service
+from statehouse.integrations.google_adk import records
 from statehouse.models.state import At
 
 with requires_extra("google-adk"):
@@ -75,12 +84,21 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         self._erase_on_delete = erase_on_delete
 
     async def add_session_to_memory(self, session: Session) -> None:
-        """Remember a session's new events, and drop those that a rewind has undone."""
+        """Remember a session's new events, and drop those that a rewind has undone.
+
+        Raises:
+            ThreadDeletedError: The session was deleted, erased or expired after it was read.
+        """
+        revision = str(getattr(session, "_storage_update_marker", ""))
+        fence = None
+        if revision.isdecimal():  # `StatehouseSessionService` marks it with a commit_ts.
+            thread = records.agent_of(session.app_name, session.user_id, session.id)
+            fence = Fence(self._client.namespace, thread, Position(int(revision), "session"))
         agent_id, events = (
             _agent_id(session.app_name, session.user_id),
             _without_rewound_events(session.events),
         )
-        await self._add(agent_id, session.id, [_entry(event) for event in events])
+        await self._add(agent_id, session.id, [_entry(event) for event in events], fence=fence)
         ids = {event.id for event in events}
         rewound = [_key(event.id, session.id) for event in session.events if event.id not in ids]
         for batch in batches(rewound, len):
@@ -96,9 +114,25 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         session_id: str | None = None,
         custom_metadata: Mapping[str, object] | None = None,
     ) -> None:
-        """Remember those of the events that are new, each with the metadata."""
+        """Remember those of the events that are new, each with the metadata.
+
+        Raises:
+            ThreadDeletedError: The session `session_id` is deleted, erased or expired.
+        """
+        fence = await self._fence_of(app_name, user_id, session_id) if session_id else None
         entries = [_entry(event, custom_metadata) for event in events]
-        await self._add(_agent_id(app_name, user_id), session_id or "", entries)
+        await self._add(_agent_id(app_name, user_id), session_id or "", entries, fence=fence)
+
+    async def _fence_of(self, app_name: str, user_id: str, session_id: str) -> Fence | None:
+        """Return a session's fence from now on, or None if it is not stored here."""
+        thread = records.agent_of(app_name, user_id, session_id)
+        try:
+            row = await self._client.get_state(thread, "session", preview_bytes=0)
+        except PermissionDeniedError:
+            return None
+        if not row.exists and row.version:
+            raise thread_deleted(thread)
+        return Fence(self._client.namespace, thread, Position(row.served_at, "session"))
 
     async def add_memory(
         self,
@@ -168,7 +202,12 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         )
 
     async def _add(
-        self, agent_id: str, session_id: str, entries: list[dict[str, Any]], replace: bool = False
+        self,
+        agent_id: str,
+        session_id: str,
+        entries: list[dict[str, Any]],
+        replace: bool = False,
+        fence: Fence | None = None,
     ) -> None:
         by_key = {_key(entry["id"], session_id): entry for entry in entries if _texts(entry)}
         keys = list(by_key)
@@ -189,7 +228,20 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
             )
             for batch in batches(writes, lambda write: codec.encode(write[2]).size_bytes):
                 write = partial(_write, agent_id, batch, replace)
-                await self._client.transact(write, actor=_ACTOR, reason="remember")
+                await commit_memory(
+                    self._client,
+                    [fence] if fence else [],
+                    partial(self._commit, write),
+                    needs_parent=True,
+                )
+
+    async def _commit(
+        self, write: Callable[[AsyncTransaction], Awaitable[None]], fences: Sequence[Fence]
+    ) -> None:
+        async with self._client.begin_transaction(actor=_ACTOR, reason="remember") as tx:
+            for fence in fences:
+                fence.add_to(tx)
+            await write(tx)
 
     async def _delete(self, agent_id: str, keys: list[str]) -> None:
         for batch in batches(keys, len):

@@ -18,6 +18,7 @@ import {
   InvalidRequestError,
   invalidRequest,
   PermissionDeniedError,
+  ThreadDeletedError,
 } from "../errors.js";
 import type { StepState } from "../step.js";
 import { asSent } from "../turn.js";
@@ -196,7 +197,7 @@ async function commit(
     const latest = replaces.toSorted().slice(-count);
     await chat.append([], { after, replaces: latest, runId: turn.id });
   } catch (error) {
-    if (!(error instanceof ConflictError)) throw error;
+    if (!(error instanceof ConflictError || error instanceof ThreadDeletedError)) throw error;
   }
   return undefined;
 }

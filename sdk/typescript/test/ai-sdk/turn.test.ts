@@ -1,7 +1,7 @@
 import { generateText, type ModelMessage, stepCountIs, streamText, tool } from "ai";
 import { beforeEach, describe, expect, test, vi } from "vitest";
 import { z } from "zod";
-import { Chat, type ChatTurn } from "../../src/index.js";
+import { Chat, type ChatTurn, ThreadDeletedError } from "../../src/index.js";
 import { connect } from "../helpers.js";
 import { held, model, prompts, script } from "./application.js";
 
@@ -38,6 +38,28 @@ describe.each<[string, (options: any) => Promise<ModelMessage[]>]>([
     },
   ],
 ])("a turn of %s", (_, generate) => {
+  test("stores nothing after a tool has erased its chat", async () => {
+    const client = connect();
+    const chat = new Chat<ModelMessage>("ben", client, { eraseOnDelete: true });
+    const turn = chat.turn({ onError() {} });
+    const execute = async () => {
+      await chat.delete();
+      turn.put("memories", "ben", "secret");
+      return "deleted";
+    };
+    const tools = { forget: tool({ inputSchema: z.object({}), execute }) };
+    script.splice(0, Infinity, { tool: "forget" }, "You said secret");
+    await turn.append([{ role: "user", content: "secret" }]);
+    const messages = await chat.messages();
+    await generate({ model, tools, messages, stopWhen: stepCountIs(5), ...turn.hooks }).catch(
+      () => {},
+    );
+
+    await expect(turn.finish()).rejects.toThrow(ThreadDeletedError);
+    expect(await chat.messages()).toEqual([]);
+    expect(await client.get("memories", "ben")).toBeUndefined();
+  });
+
   test.each([
     ["answers", []],
     ["fails at first", [new Error("overloaded")]],
