@@ -101,7 +101,7 @@ services:
   expire:
     <<: *job
     profiles: [expire]
-    command: [sh, -c, "while :; do statehousectl expire --yes --idle 90d; sleep 1d; done"]
+    command: [sh, -c, "while :; do statehousectl expire --yes --scheduled --idle 90d; sleep 1d; done"]
 
   # Name it, as above, so that the cluster does not start too. Without the variable, its log has
   # new tokens after each start.

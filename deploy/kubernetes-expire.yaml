@@ -25,7 +25,7 @@ spec:
           containers:
             - name: expire
               image: statehouse:0.4.0
-              command: [statehousectl, expire, --yes, --idle, 90d]
+              command: [statehousectl, expire, --yes, --scheduled, --idle, 90d]
               env: [{name: STATEHOUSE_CREDENTIALS, value: /etc/statehouse/expiry.toml}]
               resources: {requests: {cpu: 250m, memory: 512Mi}}
               securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

@@ -171,6 +171,31 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
             exp_annotations: {summary: "a has had no backup for 26 hours.", runbook: "docs/runbook.md#statehousebackupoverdue"}
+  - name: the erasure log of a stops, and that of b goes on through another node
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_last_erasure_export_timestamp_seconds{job="a",instance="n1"}', values: '0+60x10 600x30'}
+      - {series: 'statehouse_last_erasure_export_timestamp_seconds{job="b",instance="n1"}', values: '0+60x10 0x30'}
+      - {series: 'statehouse_last_erasure_export_timestamp_seconds{job="b",instance="n2"}', values: '0x10 660+60x30'}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: StatehouseErasureLogStale, exp_alerts: []}
+      - eval_time: 35m
+        alertname: StatehouseErasureLogStale
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "The erasure log of a has not been updated for 15 minutes: a restore could bring erased data back.", runbook: "docs/runbook.md#statehouseerasurelogstale"}
+  - name: the node restarts after expiry in two namespaces, and only one job runs again
+    interval: 1h
+    input_series:
+      - {series: 'statehouse_last_thread_expiry_timestamp_seconds{job="a",instance="n1",thread_namespace="x"}', values: '_ 3600 stale'}
+      - {series: 'statehouse_last_thread_expiry_timestamp_seconds{job="a",instance="n1",thread_namespace="y"}', values: '_ 3600 _x23 90000x6'}
+    alert_rule_test:
+      - {eval_time: 27h, alertname: StatehouseThreadExpiryOverdue, exp_alerts: []}
+      - eval_time: 29h
+        alertname: StatehouseThreadExpiryOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, thread_namespace: x}
+            exp_annotations: {summary: "Idle threads in the namespace x of a have not been expired for 26 hours.", runbook: "docs/runbook.md#statehousethreadexpiryoverdue"}
   - name: a gateway stops, and a console starts to fail
     interval: 1m
     input_series:

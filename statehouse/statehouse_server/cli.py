@@ -406,9 +406,16 @@ def _describe_erasures(repeated: Repeated | None) -> str:
         return ""
     export = repeated.last_export
     exported_at = _format_time(int(export.exported_at.timestamp() * 1e6))
+    skipped = {
+        "that this data does not need, or has already": repeated.already_erased,
+        "of agents that this data does not have": repeated.unknown_agent,
+        "of the pruned threads named above": repeated.spared,
+    }
+    reasons = [f"\n  {count} {reason}" for reason, count in skipped.items() if count]
     return (
         f"Repeated {repeated.count} erasure(s). The erasure log ends at commit {export.through} of "
         f"cluster {export.cluster_id}, at {exported_at}: repeat any later erasures yourself.\n"
+        f"Skipped {sum(skipped.values())} erasure(s){':' if reasons else '.'}{''.join(reasons)}\n"
     )
 
 

@@ -151,6 +151,30 @@ class AsyncCluster(AsyncGroup):
         self._scope.check_unfenced()
         await self._session.run(cluster.record_backup)
 
+    async def record_erasure_export(self) -> None:
+        """Report that the erasure log is up to date, for the alert `StatehouseErasureLogStale`.
+
+        `statehousectl erasures --follow` calls this. Nothing is committed.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+            PermissionDeniedError: The caller may not take backups.
+        """
+        self._scope.check_unfenced()
+        await self._session.run(cluster.record_erasure_export)
+
+    async def record_thread_expiry(self) -> None:
+        """Report an expiry of the namespace's idle threads, for `StatehouseThreadExpiryOverdue`.
+
+        `statehousectl expire --scheduled` calls this. Nothing is committed.
+
+        Raises:
+            UnavailableError: The cluster did not respond within the client's timeout.
+            PermissionDeniedError: The caller may not write to the whole namespace.
+        """
+        self._scope.check_unfenced()
+        await self._session.run(cluster.record_thread_expiry, self._scope.namespace)
+
     async def export_erasures(self, *, after: int = 0) -> ErasureExport:
         """Return the erasures of all namespaces, including all acknowledged before the call.
 

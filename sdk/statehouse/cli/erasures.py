@@ -14,7 +14,7 @@ from statehouse._shared.erasure_export import ErasureExport
 from statehouse._shared.object_store import ObjectPath, ObjectStoreError
 from statehouse.cli import output
 from statehouse.cli.settings import Settings, command
-from statehouse.errors import UnavailableError
+from statehouse.errors import StatehouseError, UnavailableError
 
 _POLL_S: Final = 1.0
 _HEARTBEAT_S: Final = 60.0
@@ -34,7 +34,8 @@ def erasures(settings: Settings, target: str, follow: bool) -> None:
     to stdout. The export covers all namespaces, and has names and reasons but no values.
 
     The command is safe to repeat, and to run twice at once. With --follow, it waits out failures of
-    the cluster and of the object store, and exits if the cluster is replaced by a restore.
+    the cluster and of the object store, and exits if the cluster is replaced by a restore. It
+    also reports to the cluster every minute, which raises an alert if the reports stop.
     """
     log = None if target == "-" else locate(target)
     if isinstance(log, Pipe):
@@ -52,6 +53,7 @@ def erasures(settings: Settings, target: str, follow: bool) -> None:
 
 def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
     written_at_s, last_error = time.monotonic(), ""
+    report_error = _report(settings, last_error="")
     while True:
         time.sleep(_POLL_S)
         try:
@@ -61,15 +63,29 @@ def _follow(settings: Settings, log: Log, after: int) -> NoReturn:
                 if log is not None and (export.erasures or last_error):
                     _show(settings, log, export)
                 after, written_at_s, last_error = export.through, time.monotonic(), ""
+                report_error = _report(settings, report_error)
         except (UnavailableError, ObjectStoreError) as error:
             if str(error) != last_error:
                 last_error = str(error)
                 output.note(f"erasures after commit {after} are not exported, retrying: {error}")
 
 
+def _report(settings: Settings, last_error: str) -> str:
+    """Tell the cluster that the log is up to date. Return the error, and show it if it is new."""
+    try:
+        settings.client.cluster.record_erasure_export()
+    except StatehouseError as error:
+        # The log matters more than its metric, so following goes on.
+        if str(error) != last_error:
+            output.note(f"Warning: the log is up to date, but its metric was not updated: {error}")
+        return str(error)
+    return ""
+
+
 def _write(log: Log, export: ErasureExport) -> None:
     if log is None:
-        sys.stdout.buffer.write(erasure_log.encode(export))
+        for part in erasure_log.with_end_marker(export):
+            sys.stdout.buffer.write(erasure_log.encode(part))
         output.sync_stdout()
     else:
         erasure_log.append(log, export, lambda line: output.note(f"Warning: {line}"))

@@ -44,6 +44,12 @@ class Counts(Protocol):
     def record_backup(self) -> None:
         """Record that a client has stored a backup."""
 
+    def record_erasure_export(self) -> None:
+        """Record that a client has brought the erasure log up to date."""
+
+    def record_thread_expiry(self, namespace: str) -> None:
+        """Record that a client has expired the idle threads of a namespace."""
+
 
 class Backend(Protocol):
     """The node as its services see it.

@@ -9,7 +9,7 @@ from statehouse._shared import erasure_log
 from statehouse._shared.backup_format import Reader, Writer
 from statehouse._shared.object_store import ObjectStoreError
 from statehouse.cli import erasures
-from statehouse.errors import UnavailableError
+from statehouse.errors import StatehouseError, UnavailableError
 from statehouse.testing import Server
 
 from tests.helpers.daemon import DAEMON
@@ -90,3 +90,48 @@ def test_summary_describes_the_backup_and_not_the_repeated_erasure(ctl, client, 
     assert "Z, 5 h " in summary.splitlines()[0]
     assert f"Repeated 1 erasure(s). The erasure log ends at commit {erased_at} " in summary
     assert f"up to commit {written_at} of" in summary
+
+
+def test_restore_refuses_a_damaged_log_and_counts_what_it_skips(ctl, client, tmp_path):
+    log = tmp_path / "log"
+    client.put("ticket-72", "message", "private")
+    assert ctl("backup", tmp_path / "backup").code == 0
+    erase(client, "ticket-72")
+    erase(client, "created-later")
+    assert ctl("erasures", log).code == 0
+    restore = [
+        *DAEMON,
+        "restore",
+        tmp_path / "backup",
+        "--erased",
+        "-",
+        "--data",
+        tmp_path / "data",
+    ]
+
+    damaged = log.read_text().replace("ticket-72", "ticket-73")
+    refused = subprocess.run(restore, input=damaged, capture_output=True, text=True, check=False)
+    assert refused.returncode != 0
+    assert "line 1: it does not match its checksum" in refused.stderr
+    assert not list(tmp_path.glob("data/*"))
+
+    done = subprocess.run(
+        restore, input=log.read_text(), capture_output=True, text=True, check=True
+    )
+    assert "\n  1 of agents that this data does not have\n" in done.stdout
+
+
+def test_follower_goes_on_if_it_cannot_report(ctl, client, fail, tmp_path, monkeypatch):
+    log, commits = tmp_path / "log", []
+
+    def seconds():
+        commits.append(erase(client, "unreported"))
+        yield
+        raise KeyboardInterrupt
+
+    steps = seconds()
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: next(steps))
+    monkeypatch.setattr(erasures, "time", clock)
+    fail(type(client.cluster), "record_erasure_export", StatehouseError("needs upgrading"))
+    assert ctl("erasures", "--follow", log).err.count("needs upgrading") == 1
+    assert logged_commits(log)[-1:] == commits

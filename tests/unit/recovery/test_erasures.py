@@ -154,6 +154,8 @@ def test_later_erasures_are_repeated_and_earlier_ones_are_not(world, monkeypatch
     second = world.restore(backup, export, export)
     assert [second.is_erased(at) for at in (old, new)] == [True, False]
     assert not second.is_erased(old, "kept")
+    repeated = world.restored.cluster.erasures
+    assert (repeated.already_erased, repeated.unknown_agent, repeated.spared) == (1, 1, 0)
     assert (world.restored.cluster.erasures.count, world.restored.cluster.head.commit_ts) == (
         1,
         new,

@@ -1,7 +1,9 @@
 """The erasure log survives crashes and repeated exports, and rejects what is not a log."""
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 from obstore.store import MemoryStore
 from statehouse._shared import erasure_log
@@ -17,6 +19,16 @@ def export(after, through, *commits, cluster_id="a"):
         ErasureRecord(ts, NOW, "default", "x\n", "", "", False, "", 0, ts - 1) for ts in commits
     )
     return ErasureExport(cluster_id, "a", 0, after, through, NOW, erasures)
+
+
+def line_of_0_4_0(export):
+    return b'{"kind":"statehouse erasures","format":1,' + msgspec.json.encode(export)[1:] + b"\n"
+
+
+def written(log, *exports):
+    for each in exports:
+        erasure_log.append(log, each, pytest.fail)
+    return log.read_bytes()
 
 
 def test_a_file_gets_only_what_it_lacks(tmp_path):
@@ -67,7 +79,7 @@ def test_other_files_are_rejected_unchanged(tmp_path, data):
 @pytest.mark.parametrize("end", [b"\n", b""])
 def test_later_format_is_rejected_and_left_unchanged(tmp_path, end):
     log = tmp_path / "log"
-    data = erasure_log.encode(export(0, 3, 2)).replace(b'"format":1', b'"format":2').strip() + end
+    data = line_of_0_4_0(export(0, 3, 2)).replace(b'"format":1', b'"format":2').strip() + end
     log.write_bytes(data)
     with pytest.raises(BackupError, match="has format 2, but this release reads 1"):
         erasure_log.read(log, pytest.fail)
@@ -88,3 +100,104 @@ def test_objects_that_others_include_are_not_read():
     for each in (export(0, 3, 2), export(3, 6, 5), *needed):
         erasure_log.append(log, each, pytest.fail)
     assert erasure_log.read(log, pytest.fail) == needed
+
+
+def test_a_lost_object_with_the_last_erasures_leaves_a_gap():
+    store = MemoryStore()
+    log = ObjectPath("s3://bucket", "erasures", store)
+    for each in (export(0, 3, 2), export(3, 6, 5)):
+        erasure_log.append(log, each, pytest.fail)
+    store.delete(f"erasures/a-{3:012}-{6:012}.json")
+    exports = erasure_log.read(log, pytest.fail)
+    assert (erasure_log.covered_through(exports, "a", 0), exports[-1].through) == (3, 6)
+
+
+def test_no_flipped_bit_changes_what_is_read(tmp_path):
+    log, exports = tmp_path / "log", [export(0, 3, 2), export(3, 5, 4)]
+    data = written(log, *exports)
+    accepted = 0
+    for bit in range(8 * len(data)):
+        damaged = bytearray(data)
+        damaged[bit // 8] ^= 1 << bit % 8
+        try:
+            lines = erasure_log._parse(bytes(damaged), "log", pytest.fail)
+        except BackupError:
+            continue
+        assert [line.export for line in lines] == exports
+        accepted += 1
+    assert accepted == 1  # The first line's `continued`, which only protects the second.
+
+
+@pytest.mark.parametrize("missing", range(4))
+def test_a_missing_line_is_noticed_even_if_it_leaves_no_gap(tmp_path, missing):
+    log = tmp_path / "log"
+    exports = export(0, 3, 2), export(3, 5, 4), export(0, 1, cluster_id="b"), export(5, 7, 6)
+    lines = written(log, *exports).splitlines(keepends=True)
+    del lines[missing]
+    log.write_bytes(b"".join(lines))
+    with pytest.raises(BackupError, match=r"the line (before|after) it is missing"):
+        erasure_log.read(log, pytest.fail)
+
+
+@pytest.mark.parametrize("after", [0, 5])
+def test_a_truncated_file_is_neither_taken_for_a_crash_nor_continued(tmp_path, after):
+    log = tmp_path / "log"
+    data = written(log, export(0, 3, 2), export(3, 5, 4))
+    for length in range(data.index(b"\n"), len(data) - 1):
+        log.write_bytes(data[:length])
+        with pytest.raises(BackupError, match="line 1: the line after it is missing or cut off"):
+            erasure_log.append(log, export(after, 9), pytest.fail)
+        assert log.read_bytes() == data[:length]
+
+
+def test_a_crash_at_any_byte_of_an_append_is_survived(tmp_path, monkeypatch):
+    log, first, second = tmp_path / "log", export(0, 3, 2), export(3, 5, 4)
+    before = written(log, first)
+    with monkeypatch.context() as patch:
+        patch.setattr(erasure_log, "sync", lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            written(log, second)
+    unsynced = log.read_bytes()
+    monkeypatch.setattr(erasure_log, "sync", lambda _: None)
+    monkeypatch.setattr(erasure_log, "sync_directory", lambda _: None)
+    for length in range(len(before), len(unsynced) + 1):
+        log.write_bytes(unsynced[:length])
+        erasure_log.append(log, second, lambda _: None)
+        exports = erasure_log.read(log, pytest.fail)
+        assert {erasure.commit_ts for each in exports for erasure in each.erasures} == {2, 4}
+
+
+def test_writers_can_share_a_file_and_files_can_be_joined(tmp_path):
+    def follow(cluster_id):
+        for at in range(1, 6):
+            many = [at] * 40  # Longer than the first read of the file's end.
+            written(tmp_path / "shared", export(at - 1, at, *many, cluster_id=cluster_id))
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(follow, "abc"))
+    joined = tmp_path / "joined"
+    other = written(tmp_path / "other", export(0, 1, cluster_id="d"), export(1, 5, cluster_id="d"))
+    joined.write_bytes(other + (tmp_path / "shared").read_bytes())
+    written(joined, export(0, 5, cluster_id="e"))
+    exports = erasure_log.read(joined, pytest.fail)
+    assert [erasure_log.covered_through(exports, name, 0) for name in "abcde"] == [5] * 5
+
+
+def test_a_log_of_0_4_0_is_used_with_a_warning_until_it_is_exported_again(tmp_path):
+    log, warnings = tmp_path / "log", []
+    log.write_bytes(line_of_0_4_0(export(0, 3, 1)))  # A bit has changed: the erasure was at 2.
+    assert erasure_log.read(log, warnings.append) == [export(0, 3, 1)]
+    written(log, export(0, 5, 2, 4))
+    assert erasure_log.read(log, pytest.fail) == [export(0, 5, 2, 4)]
+
+    # A follower that has not been upgraded yet writes between the others.
+    log.write_bytes(log.read_bytes() + line_of_0_4_0(export(5, 7, 6)))
+    written(log, export(7, 8))
+    assert erasure_log.read(log, warnings.append)[1:] == [export(5, 7, 6), export(7, 8)]
+    assert ["1 line(s)" in text and "no checksum" in text for text in warnings] == [True, True]
+
+
+def test_0_4_0_can_read_a_line():
+    line = erasure_log.encode(export(0, 3, 2), previous="0" * 64)
+    assert line.startswith(b'{"kind":"statehouse erasures","format":1,')
+    assert msgspec.json.decode(line, type=ErasureExport) == export(0, 3, 2)

@@ -12,6 +12,8 @@ from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.logs import Log
 
 COMMITTED: Final = "committed"
+_EXPIRY_NAMESPACES_MAX: Final = 1000
+"""Clients choose the names, and each becomes a time series."""
 _USER_LIMITS: Final = tuple(name.lower() for name in vars(limits) if name.startswith("USER_"))
 _PREREGISTERED_REASONS: Final = (
     Reason.CONFLICT,
@@ -107,6 +109,10 @@ class Counts:
         """Monotonic time of the last successful consistency check."""
         self.last_backup_s = 0.0
         """Unix time at which a client last reported a backup to this node."""
+        self.last_erasure_export_s = 0.0
+        """The same for an update of the erasure log."""
+        self.last_thread_expiry_s: dict[str, float] = {}
+        """The same for an expiry of idle threads, by namespace, the most recent last."""
         self.scrubbed_bytes = 0
         self.corrupt_files = 0
 
@@ -130,6 +136,18 @@ class Counts:
     def record_backup(self) -> None:
         """Record that a client has just stored a backup."""
         self.last_backup_s = time.time()  # noqa: TID251  # only exported as a metric
+
+    def record_erasure_export(self) -> None:
+        """Record that a client has just brought the erasure log up to date."""
+        self.last_erasure_export_s = time.time()  # noqa: TID251  # only exported as a metric
+
+    def record_thread_expiry(self, namespace: str) -> None:
+        """Record that a client has just expired the idle threads of a namespace."""
+        times = self.last_thread_expiry_s
+        times.pop(namespace, None)
+        times[namespace] = time.time()  # noqa: TID251  # only exported as a metric
+        if len(times) > _EXPIRY_NAMESPACES_MAX:
+            del times[next(iter(times))]
 
     def end_commits(self, all_started_s: Sequence[float], errors: Sequence[Exception]) -> None:
         """Count completed commits, given their proposal times and the errors among them."""

@@ -91,3 +91,15 @@ class ClusterService:
     ) -> cluster_pb2.RecordBackupResponse:
         self._backend.counts.record_backup()
         return cluster_pb2.RecordBackupResponse()
+
+    async def record_erasure_export(
+        self, request: cluster_pb2.RecordErasureExportRequest
+    ) -> cluster_pb2.RecordErasureExportResponse:
+        self._backend.counts.record_erasure_export()
+        return cluster_pb2.RecordErasureExportResponse()
+
+    async def record_thread_expiry(
+        self, request: cluster_pb2.RecordThreadExpiryRequest
+    ) -> cluster_pb2.RecordThreadExpiryResponse:
+        self._backend.counts.record_thread_expiry(request.namespace)
+        return cluster_pb2.RecordThreadExpiryResponse()
