@@ -1,6 +1,6 @@
 # The HTTP gateway and the web console. docs/operations/kubernetes.md creates their two secrets.
 # They store nothing and have no credentials: each request acts with its own token. /v1/health fails
-# while the cluster is down, so it must not be a liveness probe.
+# while the cluster is down, so it must not be a liveness probe. The console's needs no leader.
 apiVersion: v1
 kind: Service
 metadata: {name: statehouse-gateway}

@@ -355,8 +355,8 @@ class Consensus:
             raft.applied_index(), target_index if raft.has_live_leader() else math.inf, now
         )
         status = _status(components, is_lagging, self._lagging_members(raft, now))
-        if status != self._status:
-            self._status = status
+        previous, self._status = self._status, status
+        if status != previous:
             self._on_status(status)
 
     def _lagging_members(self, raft: RaftNode, now: float) -> set[str]:
@@ -429,4 +429,5 @@ def _status(components: Components, is_lagging: bool, lagging_members: set[str])
         level=configuration.level,
         is_standalone=standalone,
         is_lagging=is_lagging,
+        free_bytes=raft.free_bytes(),
     )

@@ -313,7 +313,7 @@ async def respond(url, query, is_last):
     scope = {"type": "http", "path": "/threads", "query_string": query.encode(), "headers": []}
     async with AsyncStatehouse(url) as client:
         now = lambda: datetime.now(UTC)  # noqa: E731
-        console = Console(client=client, nodes=Nodes(client), feeds={}, now=now)
+        console = Console(client=client, nodes=Nodes(client, now), feeds={}, now=now)
         response = await threads.show(RequestContext(console, Request(scope)))
         await response(scope, receive, send)
     return "".join(parts)

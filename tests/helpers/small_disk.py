@@ -20,27 +20,33 @@ def fill(path, size):
             file.flush()
 
 
+def _in_mount_namespace(script):
+    """Return a command that runs a shell script where it may mount, or skip the test."""
+    if not IS_LINUX:
+        pytest.skip("needs Linux")
+    command = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c"]
+    if subprocess.run([*command, "mount -t tmpfs tmpfs /tmp"], capture_output=True).returncode != 0:
+        skip_if("unprivileged mount namespaces are not available")
+    return [*command, script]
+
+
+def on_small_disk(daemon, *, mib):
+    """Wrap a node's command, so that its `--data` is a tmpfs that lasts as long as its process."""
+    script = f"""
+        for word; do [ "$previous" = --data ] && data=$word; previous=$word; done
+        mkdir -p "$data" && mount -t tmpfs -o size={mib}m tmpfs "$data" &&
+        exec "$@" --disk-reserve-mib 64
+    """
+    return (*_in_mount_namespace(script), "sh", *daemon)
+
+
 @contextlib.contextmanager
 def small_disk_node(tmp_path, *, mib, daemon=DAEMON):
     """Yield a single node whose data is on a small tmpfs in its own mount namespace."""
-    if not IS_LINUX:
-        pytest.skip("needs Linux")
     disk = tmp_path / "disk"
     disk.mkdir()
-    script = f'mount -t tmpfs -o size={mib}m tmpfs "$0" && exec "$@"'
-    unshare_command = [
-        "unshare",
-        "--user",
-        "--map-root-user",
-        "--mount",
-        "sh",
-        "-c",
-        script,
-        str(disk),
-    ]
-    if subprocess.run([*unshare_command, "true"], capture_output=True).returncode != 0:
-        skip_if("unprivileged mount namespaces are not available")
-    command = [*unshare_command, *daemon, "--listen", "127.0.0.1:0", "--data", str(disk / "node")]
+    command = _in_mount_namespace(f'mount -t tmpfs -o size={mib}m tmpfs "$0" && exec "$@"')
+    command += [str(disk), *daemon, "--listen", "127.0.0.1:0", "--data", str(disk / "node")]
     command += ["--disk-reserve-mib", "64"]
     with running(command, tmp_path / "log") as (process, address):
         yield address, Path(f"/proc/{process.pid}/root{disk}")

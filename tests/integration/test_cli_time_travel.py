@@ -302,6 +302,10 @@ def test_verify_names_the_tampered_node_and_event(fresh_cluster, agent_id):
         ("n2", 4),
         ("n3", None),
     ]
+    cluster.restart(2)
+    status = ctl("cluster", "status")
+    assert status.returncode == 1
+    assert "on n2, its history failed verification at commit_ts 4" in status.stderr
 
 
 def _change_value(data: Path, agent_id: str, key: str) -> None:

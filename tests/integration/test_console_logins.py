@@ -178,6 +178,29 @@ def test_revocation_ends_a_login_and_its_stream(secure, replicas):
         assert b"afterwards" not in b"".join(rest)
 
 
+def test_console_stays_ready_without_a_leader(tmp_path):
+    with SecureCluster(tmp_path, nodes=2, clients="both") as cluster:
+        with cluster.client() as admin:
+            admin.auth.set_user("admin", ["admin"])
+        token = cluster.create_user("ada", roles=["reader"])
+        survivor, other = cluster.nodes
+        credentials = str(cluster.directory / "certs/admin.toml")
+        address = survivor.client_address
+        with cluster.client() as admin:
+            head = admin.head().commit_ts
+            eventually(lambda: admin.cluster.status(address).commit_ts == head)
+            other.signal(signal.SIGKILL)
+            eventually(lambda: not admin.cluster.status(address).leader_name)
+        certs = cluster.directory / "certs"
+        options = "--tls-cert", f"{certs}/n1/node.crt", "--tls-key", f"{certs}/n1/node.key"
+        tls = ssl.create_default_context(cadata=cluster.credentials()["ca"])
+        with running_console(address, *options, credentials=credentials) as url:
+            console = Gateway(url.removesuffix("/"), tls=tls)
+            assert console.request("/v1/health").status == 200
+            page = console.request("/cluster", cookie=log_in(console, token))
+            assert (page.status, "statehousenoleader" in str(page.body)) == (200, True)
+
+
 def test_health_needs_no_login_and_follows_the_cluster(secure, replicas):
     def statuses():
         return [each.request("/v1/health", host="10.1.2.3:8600").status for each in replicas]

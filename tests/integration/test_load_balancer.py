@@ -7,6 +7,7 @@ import random
 import signal
 import threading
 from contextlib import closing
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -112,7 +113,7 @@ def test_commands_console_and_users_work_through_the_balancer(balanced, tmp_path
 
     async def poll():
         async with AsyncStatehouse() as client:
-            nodes = Nodes(client)
+            nodes = Nodes(client, lambda: datetime(2020, 1, 1, tzinfo=UTC))
             async with asyncio.timeout(60):
                 while not (nodes.is_healthy and len(nodes.up) == 3):
                     await nodes.poll()

@@ -6,6 +6,7 @@ from typing import Final
 
 import grpc
 from statehouse_proto import anonymous
+from statehouse_proto.services import CLUSTER_SERVICE
 
 from statehouse._transport.channel import channel_credentials, open_channel
 from statehouse.config import Credentials
@@ -13,6 +14,8 @@ from statehouse.config import Credentials
 _HEALTH_METHOD: Final = "/grpc.health.v1.Health/Check"
 _SERVING: Final = b"\x08\x01"
 """An encoded HealthCheckResponse, for which the SDK has no class."""
+_CLUSTER_SERVICE_REQUEST: Final = bytes([0x0A, len(CLUSTER_SERVICE)]) + CLUSTER_SERVICE.encode()
+"""An encoded HealthCheckRequest for the one service that serves without a leader."""
 
 
 def requires_certificate(address: str, ca: str, timeout_s: float) -> bool | None:
@@ -39,12 +42,13 @@ def requires_certificate(address: str, ca: str, timeout_s: float) -> bool | None
         return None
 
 
-async def is_ready(address: str, ca: str, timeout_s: float) -> bool:
+async def is_ready(address: str, ca: str, timeout_s: float, *, needs_leader: bool = True) -> bool:
     """Ask gRPC's standard health service, which needs no token."""
+    request = b"" if needs_leader else _CLUSTER_SERVICE_REQUEST
     credentials = channel_credentials(Credentials(ca))
     async with open_channel(grpc.aio, address, credentials, timeout_s) as channel:
         try:
-            response: bytes = await channel.unary_unary(_HEALTH_METHOD)(b"", timeout=timeout_s)
+            response: bytes = await channel.unary_unary(_HEALTH_METHOD)(request, timeout=timeout_s)
         except grpc.RpcError:
             return False
     return response == _SERVING

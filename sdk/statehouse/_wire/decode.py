@@ -202,9 +202,22 @@ def system_change_of(message: state_pb2.SystemChange) -> SystemChange:
     return to_model(CHANGE_TYPES[kind], getattr(message, kind))
 
 
+_OPTIONAL_STATUS_FIELDS: Final = (
+    "failed_verification",
+    "disk_free_bytes",
+    "disk_reserve_bytes",
+    "write_rejection",
+    "stalled_s",
+    "history_confirmed_age_s",
+)
+
+
 def status_of(status: cluster_pb2.StatusResponse, address: str) -> cluster.NodeStatus:
     """Decode the status of the node at this address."""
-    return to_model(cluster.NodeStatus, status, address=address, role=_enum_name(status, "role"))
+    # The defaults of protobuf would make what a node does not report look like good news.
+    unreported = {name: None for name in _OPTIONAL_STATUS_FIELDS if not status.HasField(name)}
+    role = _enum_name(status, "role")
+    return to_model(cluster.NodeStatus, status, address=address, role=role, **unreported)
 
 
 def progress_of(progress: cluster_pb2.AddMemberResponse) -> cluster.AddProgress:

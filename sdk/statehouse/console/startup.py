@@ -71,6 +71,10 @@ async def open_console(
     return OpenConsole(application(console, token, address), console.end_streams)
 
 
+def _now() -> datetime:
+    return datetime.fromtimestamp(time.time_ns() / 1e9, UTC)
+
+
 def _console(
     client: AsyncStatehouse,
     *,
@@ -81,9 +85,9 @@ def _console(
 ) -> Console:
     return Console(
         client=client,
-        nodes=Nodes(client, is_embedded=is_embedded),
+        nodes=Nodes(client, _now, is_embedded=is_embedded),
         feeds={},
-        now=lambda: datetime.fromtimestamp(time.time_ns() / 1e9, UTC),
+        now=_now,
         actor=actor,
         read_only=read_only,
         trace_url=trace_url,

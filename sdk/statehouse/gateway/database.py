@@ -110,11 +110,7 @@ class Database:
     async def is_ready(self) -> bool:
         """Return whether a node is serving, has a leader, and can be reached by the callers."""
         if self.has_users:
-            try:
-                addresses, ca = await asyncio.to_thread(self._cluster)
-            except InvalidRequestError:  # Without the CA's file, no new caller can connect.
-                return False
-            return await _any(probes.is_ready(each, ca, _PROBE_TIMEOUT_S) for each in addresses)
+            return await self._any_node_passes(probes.is_ready)
         client = self._health_client = self._health_client or self._connect("")
         try:
             await client.health()
@@ -125,6 +121,19 @@ class Database:
         except StatehouseError:
             return False
         return True
+
+    async def responds(self) -> bool:
+        """Return whether people who log in reach a node. The console needs no leader."""
+        return await self._any_node_passes(partial(probes.is_ready, needs_leader=False))
+
+    async def _any_node_passes(
+        self, probe: Callable[[str, str, float], Coroutine[Any, Any, bool]]
+    ) -> bool:
+        try:
+            addresses, ca = await asyncio.to_thread(self._cluster)
+        except InvalidRequestError:  # Without the CA's file, no new caller can connect.
+            return False
+        return await _any(probe(each, ca, _PROBE_TIMEOUT_S) for each in addresses)
 
     def _cluster(self) -> tuple[tuple[str, ...], str]:
         """Return the nodes and the CA as a new caller's client finds them. The CA can rotate."""
@@ -177,10 +186,10 @@ class Database:
         )
 
 
-async def is_healthy(client: AsyncStatehouse) -> bool:
-    """Return whether the client reaches a node that is serving and has a leader."""
+async def reaches_a_node(client: AsyncStatehouse) -> bool:
+    """Return whether any node responds to the client, with or without a leader."""
     try:
-        await client.health()
+        await client.cluster.status()
     except StatehouseError:
         return False
     return True

@@ -25,7 +25,7 @@ from statehouse._shared.extras import requires_extra
 from statehouse.console.auth import LOOPBACK, Address
 from statehouse.gateway.connections import CONNECTIONS_MAX, limited_protocol
 from statehouse.gateway.console_shares import ConsoleShares
-from statehouse.gateway.database import Database, is_healthy
+from statehouse.gateway.database import Database, reaches_a_node
 from statehouse.gateway.fairness import Shares
 from statehouse.gateway.health import HealthCheck
 from statehouse.gateway.monitoring import open_monitor
@@ -267,7 +267,7 @@ async def _add_console(
     is_shared = address.public_url or address.has_tls
     probe: Callable[[], Awaitable[bool]]
     if database.has_users and (is_shared or not database.has_credentials):
-        token, probe = "", database.is_ready
+        token, probe = "", database.responds
         logins = await stack.enter_async_context(database.console_logins(settings.namespace, warn))
         limited = partial(ConsoleShares, site.shares)
         console = open_with_logins(
@@ -275,7 +275,7 @@ async def _add_console(
         )
     else:
         client = await stack.enter_async_context(database.console_client(settings.namespace))
-        token, probe = database.console_token(), partial(is_healthy, client)
+        token, probe = database.console_token(), partial(reaches_a_node, client)
         console = await open_console(
             client,
             warn,

@@ -4,7 +4,7 @@ import contextlib
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -14,6 +14,8 @@ from statehouse_cluster.interfaces import Status
 from statehouse_cluster.settings import ClusterSettings
 
 from statehouse_server.core import codec, limits, system_records
+from statehouse_server.core.access import Access
+from statehouse_server.core.access_reductions import gives_no_access
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import (
     Action,
@@ -31,6 +33,13 @@ from statehouse_server.storage.state_store import StateStore
 _ERASURE_KEYS: Final = (system_records.ERASED, system_records.REMOVED)
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _RENEWALS: Final = (Action.RENEW.value, Action.TOUCH.value)
+
+REVOCATION_BUDGET_BYTES: Final = 4 * 1024 * 1024
+"""How much a leader lets revocations write until the disks have space again."""
+REVOCATION_BYTES_MIN: Final = 4096
+"""What even a small one counts as, for its log entry, its event and its rows."""
+_REVOCATION_FREE_BYTES_MIN: Final = 1024 * 1024
+"""With less, the write may not fit, which would stop the node and its reads too."""
 
 
 class _TimedFiles(RealFiles):
@@ -125,9 +134,14 @@ class DiskPressure(NamedTuple):
     successor: str
     """A member that could accept writes as leader, or an empty string."""
 
+    @property
+    def cause(self) -> str:
+        """Names the members that lack space."""
+        return f"low disk space on {', '.join(self.names)}"
+
     def error(self) -> RequestError:
         """The error to reject a write with."""
-        problem = f"low disk space on {', '.join(self.names)}"
+        problem = self.cause
         if self.successor:
             return RequestError(
                 Reason.NO_LEADER,
@@ -154,8 +168,55 @@ def disk_pressure(status: Status) -> DiskPressure | None:
     return DiskPressure(names, "" if successor is None else successor.member.name)
 
 
-def is_urgent(submission: Submission, settings: ClusterSettings) -> bool:
-    """Whether a commit is allowed under disk pressure: it frees space, or renews a TTL."""
+class UrgentCommits:
+    """Admits the commits that are allowed under disk pressure.
+
+    Those free space, renew a TTL or revoke access. Revocations take space, and there is no end to
+    the serial numbers that can be revoked, so they have a budget.
+
+    Args:
+        access: Returns the current users and roles.
+    """
+
+    def __init__(self, settings: ClusterSettings, access: Callable[[], Access]) -> None:
+        self._settings = settings
+        self._access = access
+        self._budget_bytes = REVOCATION_BUDGET_BYTES
+
+    def reset(self) -> None:
+        """Refill the budget, because the disks have space."""
+        self._budget_bytes = REVOCATION_BUDGET_BYTES
+
+    def admit(self, submissions: Sequence[Submission]) -> bool:
+        """Return whether all of these may be proposed, and if so, charge them to the budget."""
+        cost_bytes = 0
+        for submission in submissions:
+            if _is_upkeep(submission, self._settings):
+                continue
+            if not self._is_revocation(submission):
+                return False
+            cost_bytes += max(len(submission.transaction), REVOCATION_BYTES_MIN)
+        if cost_bytes and not self._has_room_for(cost_bytes):
+            return False
+        self._budget_bytes -= cost_bytes
+        return True
+
+    def _is_revocation(self, submission: Submission) -> bool:
+        if not submission.transaction:
+            return False
+        current = self._access()
+        operations = codec.decode_transaction(submission.transaction).operations
+        return all(gives_no_access(operation, current) for operation in operations)
+
+    def _has_room_for(self, cost_bytes: int) -> bool:
+        if cost_bytes > self._budget_bytes:
+            return False
+        free_bytes = shutil.disk_usage(self._settings.directory.path).free
+        return free_bytes >= cost_bytes + _REVOCATION_FREE_BYTES_MIN
+
+
+def _is_upkeep(submission: Submission, settings: ClusterSettings) -> bool:
+    """Whether a commit frees space, or renews a TTL."""
     if not submission.transaction:
         return not isinstance(submission.upload, BeginUpload | UploadPart)
     operations = codec.decode_transaction(submission.transaction).operations

@@ -3,6 +3,9 @@
 A corrupt node keeps running. RocksDB checks every block that it reads, so it serves no wrong data,
 and its vote and its intact files may still be needed. But it avoids leading: a read of the corrupt
 block would stop it, and it cannot send a snapshot.
+
+The store remembers corruption across restarts, whatever found it. A node that starts with such a
+finding reports it at once, and checks that file before all others.
 """
 
 import asyncio
@@ -18,6 +21,7 @@ from statehouse_cluster.interfaces import SnapshotRejectedError
 from statehouse_server.logs import Log
 from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.monitoring.counters import Counts
+from statehouse_server.storage.corruption import ANY_FILE, HISTORY
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import REPLACE_MEMBER
 
@@ -33,13 +37,14 @@ _TRANSFER_INTERVAL_S: Final = 60.0
 
 
 class Scrubber:
-    """Checks a node's files, and reacts to corruption, also if a snapshot or a backup found it.
+    """Checks a node's files, and reacts to corruption, also if something else found it.
 
     Args:
         step_down: Transfers leadership if this node leads and has peers; returns whether it tried.
 
     Attributes:
         corruption: What is wrong with the first corrupt file that the store still has, or "".
+        failed_verification: Where the history does not match its hashes, or "".
     """
 
     def __init__(
@@ -54,55 +59,93 @@ class Scrubber:
         self._step_down = step_down
         self._randomness = randomness
         self._loop = asyncio.get_running_loop()
-        self._problems: dict[Path, str] = {}
-        self.corruption = ""
+        self.corruption = self.failed_verification = ""
         self._is_corrupt = asyncio.Event()
         store.on_corruption(self._on_corruption)
+        self._publish()
 
     async def run(self) -> None:
         """Scrub until cancelled."""
+        await self.check_known_files()
         await asyncio.sleep(_FIRST_PASS_S)
         while True:
             await self.scrub()
             await asyncio.sleep(_INTERVAL_S)
 
+    async def check_known_files(self) -> None:
+        """Check the files that were found to be corrupt before this start.
+
+        One may be intact, for example if the volume was detached when it was read.
+        """
+        known = self._store.corruption
+        for file in known:
+            if file.name not in (ANY_FILE, HISTORY):
+                await self._scrub_file(file)
+        if any(file.name == ANY_FILE for file in known):
+            await self.scrub()
+
     async def scrub(self) -> None:
         """Check each file that exists now, at a limited rate."""
+        unnamed_file = self._store.database_path / ANY_FILE
         files = list(await call_in_thread(self._store.data_files, "scrub"))
         # A node that restarts often would otherwise never reach the last ones.
         self._randomness.shuffle(files)
-        for file in files:
-            size_bytes = await call_in_thread(partial(self._check, file), "scrub")
-            self._counts.scrubbed_bytes += size_bytes
-            await asyncio.sleep(size_bytes / _BYTES_PER_S)
+        were_checked = [await self._scrub_file(file) for file in files]
+        if all(were_checked):
+            # Each corrupt file has a finding of its own now.
+            await self._forget(unnamed_file)
 
-    def _check(self, file: Path) -> int:
-        """Return the size of the file, or 0 if it could not be checked."""
+    async def _scrub_file(self, file: Path) -> bool:
+        """Check one file, and update what is known about it. Return False if that failed."""
         try:
-            with suppress(SnapshotRejectedError):  # The store has called `_on_corruption`.
-                self._store.check_file(file)
-            return file.stat().st_size
+            is_intact, size_bytes = await call_in_thread(partial(self._check, file), "scrub")
         except FileNotFoundError:
-            return 0  # Replaced in the meantime.
+            return True  # Replaced in the meantime, or recorded as missing.
         except OSError as error:
             _log.warning("A database file cannot be checked", file=str(file), error=error)
-            return 0
+            return False
+        if is_intact:
+            await self._forget(file)
+        self._counts.scrubbed_bytes += size_bytes
+        await asyncio.sleep(size_bytes / _BYTES_PER_S)
+        return True
+
+    def _check(self, file: Path) -> tuple[bool, int]:
+        """Return whether the file is intact, and its size. Raises OSError."""
+        try:
+            self._store.check_file(file)
+        except SnapshotRejectedError:  # The store has recorded it.
+            return False, file.stat().st_size
+        return True, file.stat().st_size
+
+    async def record_verification(self, bad_commit_ts: int) -> None:
+        """Remember where a verification failed, or with 0 that the whole history has passed."""
+        if bad_commit_ts:
+            record = partial(self._store.record_failed_verification, bad_commit_ts)
+            await call_in_thread(record, "scrub")
+        else:
+            await self._forget(self._store.database_path / HISTORY)
+
+    async def _forget(self, path: Path) -> None:
+        if problem := self._store.corruption.get(path):
+            _log.warning("A new check has superseded a finding of corruption", finding=problem)
+            await call_in_thread(partial(self._store.forget_corruption, path), "scrub")
+            self._publish()
 
     def _on_corruption(self, file: Path, problem: str) -> None:
         _log.error(
             "A database file is corrupt", file=str(file), error=problem, advice=REPLACE_MEMBER
         )
         with suppress(RuntimeError):  # The loop has closed.
-            self._loop.call_soon_threadsafe(self._record, file, problem)
-
-    def _record(self, file: Path, problem: str) -> None:
-        self._problems[file] = problem
-        self._publish()
+            self._loop.call_soon_threadsafe(self._publish)
 
     def _publish(self) -> None:
-        self._counts.corrupt_files = len(self._problems)
-        self.corruption = next(iter(self._problems.values()), "")
-        if self._problems:
+        findings = self._store.corruption
+        self._counts.corrupt_files = len(findings)
+        of_files = [problem for path, problem in findings.items() if path.name != HISTORY]
+        self.corruption = of_files[0] if of_files else ""
+        self.failed_verification = findings.get(self._store.database_path / HISTORY, "")
+        if findings:
             self._is_corrupt.set()
         else:
             self._is_corrupt.clear()
@@ -116,8 +159,5 @@ class Scrubber:
                 _log.warning("The leadership transfer failed", error=error)
                 has_tried = True
             await asyncio.sleep(_TRANSFER_INTERVAL_S if has_tried else _POLL_S)
-            # A snapshot replaces every file, and a compaction a table whose filter is corrupt.
-            known = set(self._problems)
-            for replaced in known - await call_in_thread(self._store.data_files, "scrub"):
-                del self._problems[replaced]
+            await call_in_thread(self._store.forget_replaced_files, "scrub")
             self._publish()

@@ -131,6 +131,9 @@ class Backend(Protocol):
     @property
     def counts(self) -> Counts: ...
 
+    async def record_verification(self, bad_commit_ts: int) -> None:
+        """Remember where a verification failed, or with 0 that the whole history has passed."""
+
     def fail(self, error: Exception) -> None:
         """Stop this node permanently, because `error` means its data cannot be trusted."""
 

@@ -7,45 +7,20 @@ import pytest
 from statehouse.cli.cluster import show_status
 from statehouse.cli.settings import Settings
 from statehouse.errors import MembershipError, UnavailableError
-from statehouse.models.cluster import AddProgress, Member
+from statehouse.models.cluster import AddProgress
 from statehouse.testing import Server
 
+from tests.helpers.statuses import MEMBERS, member, survey
 
-def member(number, **fields):
-    base = Member(f"n{number}", f"uuid-{number}", f"peer:{number}", f"host:{number}", True, True, 9)
-    return replace(base, **{"level": 2, **fields})
-
-
-MEMBERS = (member(1), member(2), member(3))
+RUNBOOK = "docs/runbook.md"
 
 
 @pytest.fixture
-def status(client, render):
-    """Render the status of a healthy three-node cluster, with fields overridden by node name.
+def status(render):
+    """Render the status of a healthy three-node cluster, changed as by `survey`."""
 
-    `n2=None` makes n2 unreachable, and `all_nodes` overrides fields on all nodes.
-    """
-    common = {"cluster_id": "c-1", "leader_name": "n1", "members": MEMBERS, "level": 2}
-    real = replace(client.cluster.status(), commit_ts=0, **common)
-
-    def status(output="table", all_nodes=(), **overrides):
-        nodes = {}
-        for peer in MEMBERS:
-            fields = {
-                "name": peer.name,
-                "node_uuid": peer.node_uuid,
-                "address": peer.client_address,
-            }
-            fields["role"] = "leader" if peer.name == "n1" else "follower"
-            nodes[peer.name] = replace(
-                real, **fields | dict(all_nodes) | (overrides.get(peer.name) or {})
-            )
-        first = nodes["n1"]
-        down = [name for name, fields in overrides.items() if fields is None]
-        errors = {nodes[name].address: "timed out" for name in down}
-        return render(
-            show_status, Settings(output=output), first, nodes | dict.fromkeys(down), errors
-        )
+    def status(output="table", **overrides):
+        return render(show_status, Settings(output=output), survey(**overrides))
 
     return status
 
@@ -71,7 +46,7 @@ def test_status_names_members_that_hold_back_the_feature_level(status):
 def test_unreachable_node_fails_the_status(status):
     result = status(n2=None)
     assert (result.code, "unreachable" in result.out) == (1, True)
-    assert "n2 is unreachable: timed out" in result.err
+    assert "n2 is unreachable, so its state is unknown: timed out" in result.err
     document = json.loads(status("json", n2=None).out)
     assert document["healthy"] is False
     assert [node["reachable"] for node in document["nodes"]] == [True, False, True]
@@ -126,7 +101,47 @@ def test_status_fails_although_all_nodes_name_one_leader(status, name, fields, m
 def test_status_warns_if_expiry_is_not_working(status):
     fault = "values do not expire: the clock of n1 is wrong"
     result = status(n1={"expiry_fault": fault})
-    assert (result.code, result.err) == (0, f"{fault}\n")
+    assert (result.code, result.err) == (
+        0,
+        f"warning: {fault} ({RUNBOOK}#statehouseexpirystopped)\n",
+    )
+
+
+def test_status_shows_full_disks_in_the_table_and_in_json(status):
+    changes = {
+        "n1": {"write_rejection": "low disk space on n2"},
+        "n2": {"disk_free_bytes": 5 << 20},
+    }
+    result = status(**changes)
+    assert result.code == 1
+    n1, n2, _ = result.out.splitlines()[4:]
+    assert (n1.endswith("20.0 GiB"), "disk full" in n2, n2.endswith("5 MiB")) == (True,) * 3
+    document = json.loads(status("json", **changes).out)
+    assert document["healthy"] is False
+    assert [problem["node"] for problem in document["problems"]] == ["", "n2"]
+    assert result.err.splitlines() == [
+        "{severity}: {message} ({runbook})".format(**problem) for problem in document["problems"]
+    ]
+
+
+def test_status_names_the_runbook_when_no_node_responds(ctl):
+    result = ctl("--url", "127.0.0.1:1", "--timeout", "0.2", "-o", "json", "cluster", "status")
+    assert (result.code, json.loads(result.out)["healthy"]) == (1, False)
+    assert f"{RUNBOOK}#statehousedown" in result.err
+
+
+@pytest.mark.parametrize(
+    ("rejection", "word", "text"),
+    [("low disk space on n1", "read-only", "writes are rejected"), (None, "ok", "did not say")],
+)
+def test_health_calls_only_a_writable_cluster_healthy(
+    ctl, client, monkeypatch, rejection, word, text
+):
+    node = replace(client.cluster.status(), write_rejection=rejection)
+    monkeypatch.setattr(type(client.cluster), "status", lambda *_: node)
+    result = ctl("health")
+    assert (result.code, text in result.out, "healthy" in result.out) == (0, True, False)
+    assert json.loads(ctl("-o", "json", "health").out)["status"] == word
 
 
 def test_members(ctl, client):

@@ -84,7 +84,7 @@ def test_lagging_node_does_not_hide_divergence_of_the_others(render):
 def test_unreachable_node_fails(ctl, fail):
     fail(Integrity, "verify", UnavailableError("timed out"))
     result = ctl("verify")
-    assert (result.code, result.err.endswith(": not verified: timed out\n")) == (1, True)
+    assert (result.code, ": not verified: timed out" in result.err) == (1, True)
 
 
 def test_warns_of_a_node_that_trimmed_more_than_the_others(render):

@@ -1,34 +1,30 @@
 import asyncio
-from types import SimpleNamespace
+from datetime import UTC, datetime
 
 from statehouse.console.nodes import Nodes
 
 from statehouse import StatehouseError
+from tests.helpers.statuses import MEMBERS, node_status
 
 
 class Cluster:
     """Three nodes, some of them dead."""
 
-    def __init__(self, *dead, leader="n1"):
-        self.dead, self._leader = set(dead), leader
-        self.partitioned = set()
-        self.corruption = {}
+    def __init__(self, *dead):
+        self.dead = set(dead)
+        self.changes = {}
+        """The fields in which a node's status differs from a healthy one, by its name."""
         self.cluster = self  # This object also stands in for `client.cluster`.
 
     async def status(self, address):
-        address = address or "n3"
-        if address in self.dead:
-            raise StatehouseError(f"no connection to {address}")
-        members = [SimpleNamespace(client_address=name) for name in ("n1", "n2", "n3")]
-        role = "leader" if address == self._leader else "follower"
-        leader_name = "" if address in self.partitioned else self._leader
-        state = {"role": role, "lifecycle": "serving", "leader_name": leader_name}
-        state["corruption"] = self.corruption.get(address, "")
-        return SimpleNamespace(name=address, address=address, members=members, **state)
+        (peer,) = [peer for peer in MEMBERS if peer.client_address == (address or "host:3")]
+        if peer.name in self.dead:
+            raise StatehouseError(f"no connection to {peer.name}")
+        return node_status(peer, **self.changes.get(peer.name, {}))
 
 
 def polled(cluster, times=2):
-    nodes = Nodes(cluster)
+    nodes = Nodes(cluster, lambda: datetime(2030, 1, 1, tzinfo=UTC))
     for _ in range(times):
         asyncio.run(nodes.poll())
     return nodes
@@ -56,10 +52,21 @@ def test_dead_nodes_are_counted_and_stay_on_the_list():
 
 def test_a_corrupt_node_is_not_healthy():
     cluster = Cluster()
-    cluster.corruption["n2"] = "7.sst is missing"
+    cluster.changes["n2"] = {"corruption": "7.sst is missing"}
     nodes = polled(cluster)
     assert not nodes.is_healthy
-    assert nodes.health == "3 of 3 nodes, corrupt data on n2, leader n1"
+    assert nodes.health == "3 of 3 nodes, corrupt data on n2"
+
+
+def test_rejected_writes_come_first():
+    cluster = Cluster()
+    cluster.changes["n1"] = {"write_rejection": "low disk space on n1", "disk_free_bytes": 0}
+    nodes = polled(cluster)
+    assert (nodes.health, nodes.is_healthy) == ("3 of 3 nodes, writes are rejected", False)
+
+
+def test_members_that_were_not_asked_yet_are_not_healthy():
+    assert not polled(Cluster(), times=1).is_healthy
 
 
 def test_no_reachable_node():
@@ -69,5 +76,5 @@ def test_no_reachable_node():
 
 def test_a_node_that_responds_but_has_no_leader_is_not_healthy():
     cluster = Cluster()
-    cluster.partitioned.add("n2")
+    cluster.changes["n2"] = {"leader_name": ""}
     assert not polled(cluster).is_healthy

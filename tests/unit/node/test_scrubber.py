@@ -1,14 +1,18 @@
 """The scrub finds a corrupt table that nobody reads, and the node then avoids leading."""
 
 import asyncio
+import os
+import shutil
 from contextlib import closing
 from random import Random
 
 import pytest
 from statehouse_cluster.interfaces import SnapshotRejectedError
+from statehouse_server.core.keys import Table
 from statehouse_server.node import scrubber
 from statehouse_server.node.monitoring.counters import Counts
 from statehouse_server.node.scrubber import Scrubber
+from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.helpers.corruption import corrupt_largest_table, flip_bit
 from tests.oracle.writing import write
@@ -66,6 +70,64 @@ def test_corrupt_manifest_and_missing_table_are_found(tmp_path):
     with closing(make_store(tmp_path, write("k", b"1"))) as store:
         store.copy(tmp_path / "flushed")
         asyncio.run(scenario(store))
+
+
+def restarted(directory):
+    """Return what a node reports right after its start, and after checking the files it knows."""
+
+    async def scenario(store):
+        worker = Scrubber(store, Counts(), lambda: asyncio.sleep(0, False), Random(1))
+        at_start = worker.corruption
+        await worker.check_known_files()
+        return at_start, worker.corruption
+
+    with closing(make_store(directory)) as store:
+        return asyncio.run(scenario(store))
+
+
+def test_corruption_that_a_read_finds_is_recorded_before_the_node_stops(tmp_path):
+    values = [write(f"k{number}", b'"%s"' % os.urandom(9000).hex().encode()) for number in range(9)]
+    with closing(make_store(tmp_path / "node", *values)) as store:
+        store.copy(tmp_path / "flushed")
+        table = corrupt_largest_table(store.database_path)
+        # The process would end here, so the next start sees only what is on disk by now.
+        store.on_failure(lambda _: shutil.copytree(tmp_path / "node", tmp_path / "stopped"))
+        with pytest.raises(StoreFailedError):
+            [list(store._database.forward(table_id, b"", b"")) for table_id in Table]
+
+    at_start, checked = restarted(tmp_path / "stopped")
+    assert at_start == f"{table.name} is corrupt: reading it failed"
+    assert checked.startswith(f"{table.name} is corrupt")
+
+    # The file is intact again, as after a read from a volume that was briefly detached.
+    corrupt_largest_table(tmp_path / "stopped")
+    assert [bool(report) for report in restarted(tmp_path / "stopped")] == [True, False]
+    assert restarted(tmp_path / "stopped") == ("", "")
+
+
+def test_failed_verification_is_reported_until_one_passes(tmp_path):
+    async def scenario(store, bad_commit_ts):
+        counts = Counts()
+        worker = Scrubber(store, counts, lambda: asyncio.sleep(0, False), Random(1))
+        await worker.check_known_files()
+        await worker.scrub()
+        before = worker.failed_verification, counts.corrupt_files
+        await worker.record_verification(bad_commit_ts)
+        return before
+
+    reports = []
+    for bad_commit_ts in (7, 0, 0):
+        with closing(make_store(tmp_path)) as store:
+            reports.append(asyncio.run(scenario(store, bad_commit_ts)))
+    assert reports == [("", 0), ("its history failed verification at commit_ts 7", 1), ("", 0)]
+
+
+def test_damaged_record_is_reported_until_all_files_are_checked(tmp_path):
+    make_store(tmp_path, write("k", b"1")).close()
+    flip_bit(tmp_path / "state/corruption", 100)
+    at_start, checked = restarted(tmp_path)
+    assert ("checking all files" in at_start, checked) == (True, "")
+    assert restarted(tmp_path) == ("", "")
 
 
 @pytest.mark.parametrize(("pattern", "offset"), [("MANIFEST-*", 10), ("*.sst", -30)])

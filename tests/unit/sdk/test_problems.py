@@ -1,0 +1,153 @@
+"""The list of a cluster's problems, and its agreement with the alert rules in deploy/."""
+
+import re
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from statehouse._problems import find_problems, is_healthy, no_node_responds
+from statehouse._wire.decode import status_of
+from statehouse_proto.v2.cluster_pb2 import ROLE_LEADER, StatusResponse
+
+from statehouse import _problems
+from tests.helpers.statuses import GIB, MEMBERS, member, survey
+
+ROOT = Path(__file__).resolve().parents[3]
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+RULES = {
+    rule.split()[0]: rule
+    for rule in (ROOT / "deploy/monitoring/alerts.yml").read_text("utf-8").split("- alert: ")[1:]
+}
+WITHOUT_N3 = (*MEMBERS[:2], member(3, connected=False))
+
+
+def problems_of(**overrides):
+    return find_problems(survey(**overrides), now_s=NOW.timestamp())
+
+
+def expiring_in(**duration):
+    return {"certificate_expires_at": NOW + timedelta(**duration)}
+
+
+# For each alert about the nodes' state: a part of its condition, the problems of a state in which
+# it fires, and those of the nearest state in which it does not.
+SHOWN_BY_STATUS = {
+    "StatehouseDown": ("(up) == 0", [no_node_responds("timed out")], problems_of(n3=None)),
+    "StatehouseNoLeader": (
+        "(statehouse_has_leader) == 0",
+        problems_of(all_nodes={"leader_name": "", "role": "follower"}),
+        problems_of(n3=None),
+    ),
+    "StatehouseQuorumAtRisk": (
+        "floor(statehouse_voters / 2)) < 2",
+        problems_of(n1={"members": WITHOUT_N3}),
+        problems_of(n1={"members": (*WITHOUT_N3, member(4), member(5))}),
+    ),
+    "StatehouseMemberDown": (
+        "(statehouse_peer_connected) == 0",
+        problems_of(all_nodes={"members": WITHOUT_N3}),
+        problems_of(n2={"members": WITHOUT_N3}),
+    ),
+    "StatehouseReplicationLag": (
+        "statehouse_peer_lagging == 1",
+        problems_of(n1={"members": (*MEMBERS[:2], member(3, lagging=True))}),
+        problems_of(n1={"members": (*MEMBERS[:2], member(3, match_index=1))}),
+    ),
+    "StatehouseNodeStalled": (
+        "statehouse_raft_stall_seconds > 0",
+        problems_of(n2={"stalled_s": 6.0, "problem": "it is blocked"}),
+        problems_of(n2={"problem": "it has not caught up"}),
+    ),
+    "StatehouseDiskFull": (
+        "statehouse_disk_free_bytes < statehouse_disk_reserve_bytes",
+        problems_of(n2={"disk_free_bytes": GIB - 1}),
+        problems_of(n2={"disk_free_bytes": GIB}),
+    ),
+    "StatehouseHistoryNotConfirmed": (
+        "statehouse_history_confirmed_age_seconds > 600\n",
+        problems_of(n2={"history_confirmed_age_s": 601.0}),
+        problems_of(n2={"history_confirmed_age_s": 600.0}),
+    ),
+    "StatehouseDataCorrupt": (
+        "statehouse_corrupt_files[1h]) > 0",
+        problems_of(n2={"failed_verification": "its history failed verification"}),
+        problems_of(),
+    ),
+    "StatehouseExpiryStopped": (
+        "statehouse_expiry_stopped == 1",
+        problems_of(n1={"expiry_fault": "the clock is wrong"}),
+        problems_of(),
+    ),
+    "StatehouseCertificateExpiring": (
+        "- time() < 14 * 86400\n",
+        problems_of(n2=expiring_in(days=14, seconds=-1)),
+        problems_of(n2=expiring_in(days=14)),
+    ),
+}
+# These compare samples over time, which one status does not have.
+ABOUT_A_TREND = {
+    "StatehouseElections",
+    "StatehouseDiskFillingUp",
+    "StatehouseCommitsSlow",
+    "StatehouseSyncSlow",
+    "StatehouseCommitsRejected",
+    "StatehouseInternalErrors",
+    "StatehouseHighErrorRate",
+    "StatehouseRestarts",
+}
+ABOUT_ANOTHER_PROCESS = {
+    "StatehouseBackupOverdue",
+    "StatehouseErasureLogStale",
+    "StatehouseThreadExpiryOverdue",
+    "StatehouseHttpDown",
+    "StatehouseHttpErrors",
+}
+
+
+def test_every_alert_is_classified():
+    """Add a new alert to one of the three. If it is about a node's state, status must show it."""
+    assert sorted(RULES) == sorted([*SHOWN_BY_STATUS, *ABOUT_A_TREND, *ABOUT_ANOTHER_PROCESS])
+    for name in ABOUT_A_TREND:
+        assert re.search(r"\[\d+[mhd]\]", RULES[name]), f"{name} has no range of time"
+
+
+@pytest.mark.parametrize("alert", SHOWN_BY_STATUS)
+def test_status_shows_what_the_alert_does(alert):
+    condition, firing, quiet = SHOWN_BY_STATUS[alert]
+    rule = RULES[alert]
+    assert condition in rule, "the rule has changed: change the status with it"
+    (runbook,) = re.findall(r'runbook: "(.*?)"', rule)
+    assert runbook in [problem.runbook for problem in firing]
+    assert runbook not in [problem.runbook for problem in quiet]
+    if "severity: critical" in rule:
+        assert not is_healthy(firing)
+
+
+def test_every_problem_links_to_a_section_of_the_runbook():
+    headings = re.findall(r"^## (.*)$", (ROOT / "docs/runbook.md").read_text("utf-8"), re.MULTILINE)
+    anchors = {heading.lower().replace('"', "").replace(" ", "-") for heading in headings}
+    linked = re.findall(r"docs/runbook.md#([\w-]+)", Path(_problems.__file__).read_text("utf-8"))
+    assert set() < set(linked) <= anchors
+
+
+def test_healthy_cluster_has_no_problems():
+    assert problems_of() == []
+
+
+def test_what_an_older_node_does_not_report_is_unknown():
+    response = StatusResponse(name="n1", role=ROLE_LEADER, lifecycle="serving", leader_name="n1")
+    old = status_of(response, "host:1")
+    assert (old.disk_free_bytes, old.write_rejection, old.failed_verification) == (None,) * 3
+    problems = find_problems(_problems.Survey(old, {"n1": old}, {}), now_s=0)
+    assert [(problem.severity, problem.node) for problem in problems] == [("unknown", "n1")]
+    assert not is_healthy(problems)
+
+
+def test_writes_are_unknown_if_the_leader_does_not_respond():
+    problems = problems_of(all_nodes={"leader_name": "n2", "role": "follower"}, n2=None)
+    assert [problem.severity for problem in problems] == ["error", "unknown"]
+
+
+def test_expired_certificate_is_an_error():
+    assert is_healthy(problems_of(n2=expiring_in(days=1)))
+    assert not is_healthy(problems_of(n2=expiring_in(days=-1)))
