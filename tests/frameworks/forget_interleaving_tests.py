@@ -107,8 +107,8 @@ class World:
     def threads_of(self, customer):
         return [f"{channel}-{customer}" for channel in THREADS]
 
-    def start(self, customer):
-        thread = self.rng.choice(self.threads_of(customer))
+    def start(self, customer, thread=None):
+        thread = thread or self.rng.choice(self.threads_of(customer))
         for turn in list(self.running):
             if turn.thread == thread and not turn.is_doomed:
                 self.finish(turn)
@@ -140,6 +140,10 @@ class World:
         elif not (isinstance(error, ThreadDeletedError) and turn.may_fail):
             raise error
 
+    def finish_all(self):
+        for turn in list(self.running):
+            self.finish(turn)
+
     def race(self, customer):
         """Let some of a customer's turns go on during the next command."""
         for turn in self.running:
@@ -155,8 +159,9 @@ class World:
                     turn.is_doomed = True
                     self.erased.update(turn.later_notes())
 
-    def forget(self, customer):
-        self.race(customer)
+    def forget(self, customer, may_race=True):
+        if may_race:
+            self.race(customer)
         command = ["--url", self.url, "forget", f"user_id={customer}", "--yes", "--reason", "test"]
         command += ["--memories", f"memories/{customer}"]
         turns = [turn for turn in self.turns if turn.customer == customer]
@@ -229,11 +234,11 @@ def test_erased_markers_stay_erased_and_the_others_stay_intact(tmp_path, seed):
                     world.finish(rng.choice(world.running))
             # Every seed ends with a run that outlives the last erasure.
             world.start("u1")
-            world.start("u1")
-            world.forget("u1")
+            world.finish_all()
+            world.start("u1", world.turns[-1].thread)
+            world.forget("u1", may_race=False)
             world.start("u2")
-            for turn in list(world.running):
-                world.finish(turn)
+            world.finish_all()
         finally:
             for turn in world.running:
                 turn.release.set()
