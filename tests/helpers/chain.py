@@ -1,12 +1,19 @@
 """Verifies the hash chain of a stopped node: every event and every value."""
 
+from collections.abc import Generator
 from pathlib import Path
+from typing import TypeVar
+from unittest.mock import patch
 
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.model import Record
+from statehouse_server.storage.integrity import large_agents
+from statehouse_server.storage.integrity.verified_agents import VerifiedAgents
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailedError
 from statehouse_server.storage.views import StateView
+
+Result = TypeVar("Result")
 
 
 def check_chain(view: StateView) -> None:
@@ -24,7 +31,7 @@ def check_chain(view: StateView) -> None:
 def _check_verified_reads(view: StateView, namespace: str, agent_id: str) -> None:
     """Check that verifying an agent changes neither its current nor its historical reads."""
 
-    def read() -> list[Reason | list[Record]]:
+    def read(view: StateView) -> list[Reason | list[Record]]:
         results: list[Reason | list[Record]] = []
         for at in (view.commit_ts // 3, 2 * view.commit_ts // 3, view.commit_ts):
             try:
@@ -35,9 +42,28 @@ def _check_verified_reads(view: StateView, namespace: str, agent_id: str) -> Non
                 results.append(failure.reason)
         return results
 
-    before = read()
+    before = read(view)
     assert not any(view.verify_agent(namespace, agent_id))
-    assert read() == before
+    assert read(view) == before
+
+    # The same holds for a large agent, before and after its check in the background.
+    verified = VerifiedAgents()
+    other_view = StateView(view._rows, view._head, lambda: None, verified=verified)
+    with patch.object(large_agents, "SMALL_AGENT_WRITES_MAX", 0):
+        assert not any(other_view.verify_agent(namespace, agent_id))
+    assert read(other_view) == before
+    if agent := verified.next_unchecked():
+        assert result_of(other_view.large_agents.check(agent)) is None
+
+
+def result_of(steps: Generator[None, None, Result]) -> Result:
+    """Run a generator to its end, and return what it returns."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: Result = end.value
+            return result
 
 
 def verify_chain(data: Path) -> int:

@@ -329,7 +329,8 @@ Global___Point: _TypeAlias = Point  # noqa: Y015
 @_typing.final
 class Verified(_message.Message):
     """Asks the node to verify its response: values against the events that wrote them, and those events
-    against the hash chain. The agent's earlier events are verified once after each node start.
+    against the hash chain. The agent's earlier events are verified once after each node start,
+    those of a large agent in the background.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -57,6 +57,8 @@ _SHORT_RANGE_COMMITS = 256
 
 _PREFIX_VERSIONS_MAX = 512
 """How many versions a replay with a prefix reads, without yielding, to find its events."""
+_PREFIX_VERSIONS_PER_EVENT = 2
+"""How many more it reads with each event, if those were not all."""
 
 _SAMPLE = 16
 """How many of an agent's events are sampled to estimate their density."""
@@ -150,6 +152,42 @@ class Scope:
         return of_agents
 
 
+class _PrefixCommits:
+    """Finds the commits from first to last that wrote keys with a prefix, from their versions."""
+
+    def __init__(
+        self, rows: Rows, segments: Sequence[LineageSegment], prefix: str, first: int, last: int
+    ) -> None:
+        self.commits: set[int] = set()
+        self._sizes = self._read_versions(rows, segments, prefix, first, last)
+
+    def advance(self, steps: Iterable[int]) -> bool:
+        """Reads one more version per step, up to a megabyte. Returns whether all have been read."""
+        size_bytes = 0
+        for _ in steps:
+            row_bytes = next(self._sizes, None)
+            if row_bytes is None:
+                return True
+            size_bytes += row_bytes
+            if size_bytes > YIELD_AFTER_BYTES:
+                break
+        return False
+
+    def _read_versions(
+        self, rows: Rows, segments: Sequence[LineageSegment], prefix: str, first: int, last: int
+    ) -> Iterator[int]:
+        """Yields the size of each version that it has read."""
+        prefixes = [escaped(prefix), *map(terminated, system_records.NEVER_TRIMMED)]
+        for segment, name in product(segments, prefixes):
+            start = segment.agent + name
+            begin, end = max(first, segment.since + 1), min(last, segment.through)
+            for key, row in rows.forward(Table.RECORDS, start, start):
+                commit_ts = decode_record_suffix(key)[0]
+                if begin <= commit_ts <= end:
+                    self.commits.add(commit_ts)
+                yield len(row)
+
+
 class Events:
     """The events up to commit_ts `last`."""
 
@@ -227,6 +265,9 @@ class Events:
         buffered. If `complete` is a commit_ts range, trimmed history in it raises RequestError;
         otherwise trimmed events are skipped.
         """
+        if complete:
+            # Fail at once: a scan may pass many events before it has a batch.
+            self._require_complete(scope, *complete, [])
         matches = self._matches(event_rows, scope)
         for batch in with_values(self._rows, matches, read_ahead):
             if batch is None:
@@ -350,39 +391,33 @@ class Events:
     ) -> Iterator[bytes]:
         """Like `walk_agent`, but may omit events that change no key with the prefix.
 
-        If such keys have fewer versions than the agent has events, it finds events by the versions.
+        The versions of such keys name their events too. They are read alongside the agent's events,
+        and once all are known, the rest of the walk reads only those. So the cost is that of the
+        shorter of the two, however much is written to other keys.
         """
-        commits = None
-        if last - first >= _SHORT_RANGE_COMMITS:
-            events = islice(self.of_agent(segments, first, last), _PREFIX_VERSIONS_MAX)
-            commits = self._commits_under(segments, prefix, events)
-        # Check after reading, because trimming runs concurrently.
-        if commits is None or self._has_trimmed(segments, first):
+        if last - first < _SHORT_RANGE_COMMITS:
             yield from self.walk_agent(segments, first, last, newest_first)
             return
-        in_range = sorted((n for n in commits if first <= n <= last), reverse=newest_first)
+        search = _PrefixCommits(self._rows, segments, prefix, first, last)
+        if not search.advance(islice(self.of_agent(segments, first, last), _PREFIX_VERSIONS_MAX)):
+            for row in self.walk_agent(segments, first, last, newest_first):
+                yield row
+                if search.advance(range(_PREFIX_VERSIONS_PER_EVENT)):
+                    reached = codec.decode_event(row).commit_ts
+                    first, last = (first, reached - 1) if newest_first else (reached + 1, last)
+                    break
+            else:
+                return
+        # Check after reading, because trimming runs concurrently.
+        if self._has_trimmed(segments, first):
+            yield from self.walk_agent(segments, first, last, newest_first)
+            return
+        in_range = sorted((n for n in search.commits if first <= n <= last), reverse=newest_first)
         yield from rows_of(self._rows, in_range, newest_first=newest_first)
 
     def _has_trimmed(self, segments: Sequence[LineageSegment], first: int) -> bool:
         """Whether an event from `first` on may have lost its versions."""
         return any(watermark_of(self._rows, segment.agent).events >= first for segment in segments)
-
-    def _commits_under(
-        self, segments: Sequence[LineageSegment], prefix: str, events: Iterator[int]
-    ) -> set[int] | None:
-        """Returns the commits of the keys with a prefix; None if versions outnumber `events`."""
-        prefixes = [escaped(prefix), *map(terminated, system_records.NEVER_TRIMMED)]
-        commits, size_bytes = set(), 0
-        for segment, name in product(segments, prefixes):
-            start = segment.agent + name
-            for key, row in self._rows.forward(Table.RECORDS, start, start):
-                size_bytes += len(row)
-                if size_bytes > YIELD_AFTER_BYTES or next(events, None) is None:
-                    return None
-                commit_ts = decode_record_suffix(key)[0]
-                if segment.since < commit_ts <= segment.through:
-                    commits.add(commit_ts)
-        return commits
 
     def walk_fork(
         self,

@@ -48,9 +48,9 @@ class YieldPoint:
     def __init__(self) -> None:
         self._rows = self._bytes = 0
 
-    def due(self, size_bytes: int = 0) -> bool:
-        """Counts a row; returns whether the scan must yield None now."""
-        self._rows += 1
+    def due(self, size_bytes: int = 0, rows: int = 1) -> bool:
+        """Counts a row, or several; returns whether the scan must yield None now."""
+        self._rows += rows
         self._bytes += size_bytes
         if self._rows < YIELD_AFTER_ROWS and self._bytes < YIELD_AFTER_BYTES:
             return False

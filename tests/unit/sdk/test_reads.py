@@ -189,8 +189,12 @@ def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
 
 
 @pytest.mark.extended
-def test_verified_reads_reject_data_modified_on_disk(tmp_path):
+def test_verified_reads_reject_data_modified_on_disk(tmp_path, monkeypatch):
     """Covers every read of the client and of a transaction. Other reads still succeed."""
+    # The node would hand over leadership, but has no real peer.
+    monkeypatch.setattr(
+        "statehouse_server.node.node.Node._step_down", lambda _: asyncio.sleep(0, False)
+    )
 
     async def scenario():
         async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:

@@ -4,7 +4,9 @@ import random
 
 import pytest
 from statehouse_server.core.errors import Reason, RequestError
+from statehouse_server.core.keys import Table
 from statehouse_server.core.system_records import Fork, Removal, Rule
+from statehouse_server.storage import events as storage_events
 from statehouse_server.storage import recent_keys
 
 from tests.oracle.memory_store import MemoryStore
@@ -60,7 +62,11 @@ def test_either_search_returns_the_newest_records_of_a_scan(
             assert without_yields(view.recent_keys(*scope, limit)) == expected[:limit], scope
 
 
-def test_a_replay_with_a_prefix_has_the_matching_events_of_a_full_replay(random_store):
+@pytest.mark.parametrize("versions_max", [1, 512])
+def test_a_replay_with_a_prefix_has_the_matching_events_of_a_full_replay(
+    random_store, monkeypatch, versions_max
+):
+    monkeypatch.setattr(storage_events, "_PREFIX_VERSIONS_MAX", versions_max)
     with random_store.view() as view:
         for agent in AGENTS:
             for last in (400, 650, view.commit_ts):
@@ -75,6 +81,23 @@ def test_a_replay_with_a_prefix_has_the_matching_events_of_a_full_replay(random_
                         events = view.events("default", agent, 50, last, is_reversed, prefix=prefix)
                         numbers = [event.commit_ts for event in without_yields(events)]
                         assert numbers == sorted(expected, reverse=is_reversed)
+
+
+def test_catching_up_on_a_large_prefix_does_not_read_all_other_writes():
+    """A customer's search index does this, and vectors make a few memories exceed a megabyte."""
+    costs = []
+    for count in (300, 1000):
+        store, writer = MemoryStore(), Writer()
+        store.apply(
+            entry_body(writer.submit(*(write(f"own/{n}", b"1" * 8000) for n in range(200))))
+        )
+        for key in [*(f"other/{number}" for number in range(count)), "own/new"]:
+            store.apply(entry_body(writer.submit(write(key))))
+        rows, view = counting_view(store)
+        events = without_yields(view.events("default", "a", 2, prefix="own/"))
+        assert [event.commit_ts for event in events] == [count + 2]
+        costs.append(rows.count[Table.EVENTS])
+    assert costs[0] == costs[1]
 
 
 def test_trimmed_history_is_reported_and_not_skipped():

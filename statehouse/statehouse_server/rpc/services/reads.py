@@ -150,8 +150,7 @@ class Reads:
     ) -> AsyncGenerator[None, None]:
         """Verify the agents, yielding every half second.
 
-        Verifying an agent with many keys takes seconds and megabytes, so concurrent reads of the
-        same agent wait for one verification and share its result.
+        Concurrent reads of the same agent wait for one verification and share its result.
         """
         for agent, verify in _verifiers(view, request, queries).items():
             while next(verify(), _VERIFIED) is not _VERIFIED:

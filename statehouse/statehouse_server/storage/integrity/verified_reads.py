@@ -1,17 +1,22 @@
 """Verified reads: never serve data that was tampered with on disk.
 
-On the first read of an agent after startup, its events are checked against the hash chain, and its
-key indexes against those events. From then on the node itself maintains the indexes. Each value is
-compared with its event on every read.
+Each value is compared with its event on every read. Once after startup, an agent's events are
+checked against the hash chain, and its key indexes against those events. From then on the node
+itself maintains the indexes.
+
+A small agent is checked by its first read. A large one is checked in the background
+(large_agents.py). Until that is done, a read checks each index row that it uses, but cannot know
+whether a scan has missed a row.
 """
 
-from collections.abc import Collection, Generator, Iterable, Iterator
+from collections.abc import Collection, Generator, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
 from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
 from statehouse_server.core.codec import HASH_BYTES, CodecError, Latest, event_hash
+from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.generations import next_removal
 from statehouse_server.core.keys import (
@@ -25,28 +30,28 @@ from statehouse_server.core.keys import (
     record_key,
     u64,
 )
-from statehouse_server.core.model import Kind
-from statehouse_server.storage.event_values import key_of_record
+from statehouse_server.core.model import EventOperationRow, Kind
 from statehouse_server.storage.events import Events
-from statehouse_server.storage.integrity.verification import Verification
+from statehouse_server.storage.integrity.large_agents import generations_of, is_large
+from statehouse_server.storage.integrity.verification import Verification, is_indexed
+from statehouse_server.storage.integrity.verified_agents import LargeAgent, Names, VerifiedAgents
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows, YieldPoint
 
 _TOMBSTONE = Kind.TOMBSTONE.value
-VERIFIED_CACHE_MAX: Final = 16 * 1024
-_KEYS_MAX: Final = 100_000
-"""For an agent with more keys all records are scanned, which is slower but needs no memory."""
 _RECENT_EVENTS_MAX: Final = 16
 _CACHED_COMMITS_MAX: Final = 256
 
-Names = tuple[str, str]
-"""An agent's namespace and id."""
 
-Generations = tuple[tuple[bytes, int], ...]
-"""An agent and its ancestors, each with the commit_ts after which its generation starts."""
+class _Commit(NamedTuple):
+    """What an event says was written."""
 
-VerifiedScope = Generations | tuple[Generations, str]
-"""A verified agent, or one verified key of it."""
+    committed_at_us: int
+    operations: dict[tuple[str, str, str, int], EventOperationRow]
+    """By namespace, agent id, key and version."""
+
+
+_FORGED: Final = _Commit(0, {})
 
 
 class KnownCommit(NamedTuple):
@@ -64,7 +69,7 @@ class ReadVerifier:
         rows: Rows,
         events: Events,
         lineage: Lineage,
-        verified: set[VerifiedScope],
+        verified: VerifiedAgents,
         last: int,
         head: bytes,
     ) -> None:
@@ -75,8 +80,9 @@ class ReadVerifier:
         self._verified = verified
         self._last = last
         self._head = head
-        self._digests: dict[int, dict[bytes, bytes]] = {}
-        """The expected header and value digest of each record, by commit_ts and record key."""
+        self._commits: dict[int, _Commit] = {}
+        self.checks_index_rows = False
+        """Whether this view reads a large agent whose check has not finished."""
 
     # -- Before an agent is read
 
@@ -90,28 +96,37 @@ class ReadVerifier:
         if known.commit_ts:
             self._check_known(agent_key(*agent), known)
         segments = self._lineage.event_segments(*agent, self._last)
-        generations = tuple((segment.agent, segment.since) for segment in segments)
-        verified = self._verified
-        if generations in verified or (
-            keys and all((generations, key) in verified for key in keys)
+        generations, verified = generations_of(segments), self._verified
+        if (large := verified.large(agent, generations)) is not None:
+            self._admit(large)
+            return
+        if verified.is_verified(generations) or (
+            keys and all(verified.is_verified((generations, key)) for key in keys)
         ):
             return
         if len(segments) == 1 and self._verified_by_recent_events(agent, segments, keys):
-            self._remember((generations, key) for key in keys)
+            for key in keys:
+                verified.remember((generations, key))
+            return
+        if is_large(self._rows, self._lineage, agent[0], segments):
+            self._admit(verified.add_large(agent, generations))
             return
         if not (yield from self._indexes_match(agent, segments)):
             # Erasure, trimming, a concurrent write or tampering: only a full check can decide.
             verification = Verification(self._events, self._rows)
             for row in verification.agent(self._lineage, agent, self._last, self._head):
                 if row is not None and row.fault:
-                    raise _rewritten(agent[1], row.bad_commit_ts, row.fault)
+                    raise self._found(agent[1], row.bad_commit_ts, row.fault)
                 yield None
-        self._remember([generations])
+        verified.remember(generations)
 
-    def _remember(self, verified: Iterable[VerifiedScope]) -> None:
-        if len(self._verified) >= VERIFIED_CACHE_MAX:
-            self._verified.clear()
-        self._verified.update(verified)
+    def _admit(self, agent: LargeAgent) -> None:
+        """Lets this view read a large agent, unless its check has failed."""
+        if agent.fault is not None:
+            raise _rewritten(agent.names[1], *agent.fault)
+        if not agent.is_verified and not self.checks_index_rows:
+            self.checks_index_rows = True
+            self._commits.clear()  # They were not checked against the events that follow them.
 
     def _verified_by_recent_events(
         self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
@@ -154,7 +169,7 @@ class ReadVerifier:
                 )
                 yield is_next
         if verification.fault is not None:
-            raise _rewritten(agent[1], *verification.fault)
+            raise self._found(agent[1], *verification.fault)
 
     def _indexes_match(
         self, agent: Names, segments: list[LineageSegment]
@@ -163,7 +178,7 @@ class ReadVerifier:
         newest: dict[bytes, Latest] = {}
         due = YieldPoint().due
         for is_next in self._collect_latest(agent, segments, 0, newest):
-            if not is_next or len(newest) > _KEYS_MAX:
+            if not is_next:
                 return False
             if due():
                 yield
@@ -190,7 +205,10 @@ class ReadVerifier:
         return not newest
 
     def _check_known(self, agent: bytes, known: KnownCommit) -> None:
-        """Checks that the history contains a commit, and that the agent's index lists it."""
+        """Checks that the history contains a commit, and that the agent's index lists it.
+
+        A mismatch is not recorded as corruption, because the client may be wrong.
+        """
         commit_ts, agent_id = known.commit_ts, names(agent)[-1]
         if commit_ts > self._last:
             fault = f"history ends at commit_ts {self._last}, but the client has seen {commit_ts}"
@@ -202,9 +220,9 @@ class ReadVerifier:
             raise _rewritten(
                 agent_id, commit_ts, "it differs from the commit that the client has seen"
             )
-        if any(key.startswith(agent) for key in self._digests_of(commit_ts)) and not self._rows.get(
-            Table.AGENT_EVENTS, agent + u64(commit_ts)
-        ):
+        operations = self._commit(commit_ts).operations
+        is_of_agent = any(agent_key(*written[:2]) == agent for written in operations)
+        if is_of_agent and not self._rows.get(Table.AGENT_EVENTS, agent + u64(commit_ts)):
             raise _rewritten(agent_id, commit_ts, "it is not listed among the agent's commits")
 
     # -- During reads
@@ -212,11 +230,49 @@ class ReadVerifier:
     def check_value(self, record: bytes, row: bytes) -> None:
         """Compares a record with the event that wrote it. Raises RequestError."""
         commit_ts, version = decode_record_suffix(record)
-        if self._digests_of(commit_ts).get(record) != codec.record_summary(
-            row
-        ) and not self._is_compacted(commit_ts):
+        key = record[:-SUFFIX_BYTES]
+        summary = self._committed_summary(key, commit_ts, version)
+        if summary != codec.record_summary(row) and not self._is_compacted(commit_ts):
             fault = f"version {version} of key {{}} is not what was committed"
-            raise _rewritten_key(record[:-SUFFIX_BYTES], commit_ts, fault)
+            raise self._found_in_key(key, commit_ts, fault)
+
+    def check_index_row(self, key: bytes, row: bytes | None) -> None:
+        """Checks a key's `LATEST` row, or that it has none, against its records and its event.
+
+        Raises RequestError.
+        """
+        latest = None if row is None else codec.decode_latest(row)
+        # For a key that was written after this view, the read looks at the records instead.
+        if latest is None or latest[1] <= self._last:
+            self._check_is_newest(key, latest)
+        if latest is not None and not self._was_committed(key, latest):
+            fault = f"version {latest[0]} of key {{}} is not what was committed"
+            raise self._found_in_key(key, min(latest[1], self._last), fault)
+
+    def _check_is_newest(self, key: bytes, latest: Latest | None) -> None:
+        record = self._rows.first(Table.RECORDS, record_key(key, self._last))
+        stored: Latest | None = None
+        if record is not None and record[0].startswith(key):
+            commit_ts, version = decode_record_suffix(record[0])
+            stored = (version, commit_ts, *codec.decode_record_header(record[1]))
+        # The two also differ after some erasures, and after trimming.
+        if stored != latest and not is_indexed(self._rows, key, self._last):
+            version, commit_ts, _, _ = stored or latest or (0, 0, 0, 0)
+            fault = f"version {version} of key {{}} is not indexed as its latest"
+            raise self._found_in_key(key, commit_ts, fault)
+
+    def _was_committed(self, key: bytes, latest: Latest) -> bool:
+        version, commit_ts, kind, committed_at_us = latest
+        header = codec.encode_record_header(kind, committed_at_us)
+        if self._committed_summary(key, commit_ts, version).startswith(header):
+            return True
+        if kind == _TOMBSTONE:
+            # An erasure deletes keys that its event does not name.
+            agent = agent_of(key)
+            erasures = erasures_of(self._rows, agent, commit_ts - 1, commit_ts)
+            if any(key.startswith(agent + erasure.prefix) for erasure in erasures):
+                return True
+        return self._is_compacted(commit_ts)
 
     def check_latest(self, key: bytes, at: int, version: int) -> None:
         """Checks that `version` (0 for none) is the key's latest at `at`. Raises RequestError."""
@@ -235,46 +291,63 @@ class ReadVerifier:
             expected = 0 if row is None else codec.decode_latest(row)[0]
         # Versions skip numbers if a new generation has started since.
         if version != expected and not next_removal(self._rows, agent_of(key), self._last):
-            raise _rewritten_key(key, at, f"version {expected} of key {{}} is missing")
+            raise self._found_in_key(key, at, f"version {expected} of key {{}} is missing")
 
     def lost_value(self, key: bytes, commit_ts: int, version: int) -> RequestError:
         """Returns the error for an indexed version whose record is missing."""
-        return _rewritten_key(key, commit_ts, f"version {version} of key {{}} is missing")
+        return self._found_in_key(key, commit_ts, f"version {version} of key {{}} is missing")
 
-    def _digests_of(self, commit_ts: int) -> dict[bytes, bytes]:
-        """Returns the header and digest of each record of a commit; empty if it is forged."""
-        digests = self._digests.get(commit_ts)
-        if digests is None:
-            if len(self._digests) == _CACHED_COMMITS_MAX:
-                self._digests.clear()
-            digests = self._digests[commit_ts] = self._read_digests(commit_ts)
-        return digests
+    def _committed_summary(self, key: bytes, commit_ts: int, version: int) -> bytes:
+        """Returns the header and digest that a commit gave a version; empty if it has none."""
+        commit = self._commit(commit_ts)
+        namespace, agent_id, name = names(key)
+        operation = commit.operations.get((namespace, agent_id, name, version))
+        if operation is None:
+            return b""
+        return codec.encode_record_header(operation.kind, commit.committed_at_us) + operation.digest
 
-    def _read_digests(self, commit_ts: int) -> dict[bytes, bytes]:
+    def _commit(self, commit_ts: int) -> _Commit:
+        """Returns what a commit wrote; nothing if its event is forged."""
+        commit = self._commits.get(commit_ts)
+        if commit is None:
+            if len(self._commits) == _CACHED_COMMITS_MAX:
+                self._commits.clear()
+            commit = self._commits[commit_ts] = self._read_commit(commit_ts)
+        return commit
+
+    def _read_commit(self, commit_ts: int) -> _Commit:
         try:
             row = self._events.row(commit_ts)
             body = codec.decode_event(row)
         except (CodecError, MissingRowError):
-            return {}
+            return _FORGED
         compacted = self._lineage.trims and compacted_range_at(self._rows, commit_ts - 1)
         if not compacted:
             before = self._events.hash_at(commit_ts - 1)
             if event_hash(before, row[HASH_BYTES:]) != row[:HASH_BYTES]:
-                return {}
-        time_us, header = body.committed_at_us, codec.encode_record_header
-        return {
-            key_of_record(operation, commit_ts): header(operation.kind, time_us) + operation.digest
-            for operation in body.operations
+                return _FORGED
+        if self.checks_index_rows and commit_ts <= self._last:
+            verification = Verification(self._events, self._rows)
+            if not verification.is_linked_to_next(commit_ts, self._last, self._head):
+                return _FORGED
+        operations = {
+            (each.namespace, each.agent_id, each.key, each.version): each
+            for each in body.operations
         }
+        return _Commit(body.committed_at_us, operations)
 
     def _is_compacted(self, commit_ts: int) -> bool:
         return self._lineage.trims and compacted_range_at(self._rows, commit_ts) is not None
 
+    def _found_in_key(self, key: bytes, commit_ts: int, fault: str) -> RequestError:
+        """Like `_found`. `fault` contains {} in place of the key's name."""
+        _, agent_id, name = names(key)
+        return self._found(agent_id, commit_ts, fault.replace("{}", repr(name)))
 
-def _rewritten_key(key: bytes, commit_ts: int, fault: str) -> RequestError:
-    """`fault` contains {} in place of the key's name."""
-    _, agent_id, name = names(key)
-    return _rewritten(agent_id, commit_ts, fault.replace("{}", repr(name)))
+    def _found(self, agent_id: str, commit_ts: int, fault: str) -> RequestError:
+        """Notes for the node's status that its data is corrupt, and returns the read's error."""
+        self._verified.bad_commit_ts = max(commit_ts, 1)
+        return _rewritten(agent_id, commit_ts, fault)
 
 
 def _rewritten(agent_id: str, commit_ts: int, fault: str) -> RequestError:

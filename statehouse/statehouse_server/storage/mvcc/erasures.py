@@ -35,24 +35,60 @@ _ERASURE_KEY = terminated(system_records.ERASED)
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 
 
+class _AgentErasures:
+    """The erasures of one agent, by prefix: an agent that customers share may have thousands."""
+
+    def __init__(self, rows: Rows, agent: bytes) -> None:
+        self._rows = rows
+        self._agent = agent
+        self._by_prefix: dict[bytes, list[StoredErasure]] = {}
+        self._prefix_lengths: set[int] = set()
+        self._loaded_through = 0
+        self.load_later()
+
+    def load_later(self) -> None:
+        for erasure in erasures_of(self._rows, self._agent, self._loaded_through):
+            self._by_prefix.setdefault(erasure.prefix, []).append(erasure)
+            self._prefix_lengths.add(len(erasure.prefix))
+            self._loaded_through = max(self._loaded_through, erasure.commit_ts)
+
+    def covering(self, name: bytes) -> Iterator[StoredErasure]:
+        """Yields the erasures whose prefix this encoded name has."""
+        for length in self._prefix_lengths:
+            yield from self._by_prefix.get(name[:length], ())
+
+
 class Erasures:
     """The erasures of all agents, loaded lazily per agent."""
 
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
-        self._cache: dict[bytes, list[StoredErasure]] = {}
+        self._cache: dict[bytes, _AgentErasures] = {}
 
     def account_for(self, key: bytes, row: bytes) -> bool:
         """Whether an erasure accounts for this erased record or tombstone."""
-        commit_ts, _ = decode_record_suffix(key)
         agent = agent_of(key)
+        erasures = self._cache.get(agent)
+        if erasures is None:
+            erasures = self._cache[agent] = _AgentErasures(self._rows, agent)
         name = key[len(agent) : -SUFFIX_BYTES]
-        for erasure in self._erasures_of(agent):
-            if name.startswith(erasure.prefix):
-                if codec.is_erased(row) and commit_ts < erasure.before:
-                    return True
-                if not row[0] and commit_ts == erasure.commit_ts and name != _ERASURE_KEY:
-                    return not self._excludes(key, erasure)
+        if self._any_accounts_for(erasures.covering(name), key, name, row):
+            return True
+        if not codec.is_erased(row):
+            return False
+        # The value may have been erased since the erasures were loaded.
+        erasures.load_later()
+        return self._any_accounts_for(erasures.covering(name), key, name, row)
+
+    def _any_accounts_for(
+        self, erasures: Iterable[StoredErasure], key: bytes, name: bytes, row: bytes
+    ) -> bool:
+        commit_ts, _ = decode_record_suffix(key)
+        for erasure in erasures:
+            if codec.is_erased(row) and commit_ts < erasure.before:
+                return True
+            if not row[0] and commit_ts == erasure.commit_ts and name != _ERASURE_KEY:
+                return not self._excludes(key, erasure)
         return False
 
     def _excludes(self, key: bytes, erasure: StoredErasure) -> bool:
@@ -65,11 +101,6 @@ class Erasures:
         commit_ts, _ = decode_record_suffix(entry[0])
         removed_at = next_removal(self._rows, agent_of(key), commit_ts)
         return commit_ts >= erasure.before and not 0 < removed_at < erasure.commit_ts
-
-    def _erasures_of(self, agent: bytes) -> list[StoredErasure]:
-        if agent not in self._cache:
-            self._cache[agent] = list(erasures_of(self._rows, agent))
-        return self._cache[agent]
 
 
 def erased_prefixes(rows: Rows, after: int) -> set[bytes]:

@@ -1,0 +1,147 @@
+"""Verifies large agents in the background, on every node, so that no read waits for that.
+
+An agent is queued by its first verified read, or by a search for large agents, which lets a
+follower finish before it becomes the leader. The work runs on the event loop in short turns: a
+thread would hold the GIL for longer.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from statehouse_server.core.errors import RequestError
+from statehouse_server.logs import Log
+from statehouse_server.storage.integrity.verified_agents import Fault, LargeAgent
+from statehouse_server.storage.state_store import StateStore
+
+_log = Log("storage")
+
+_POLL_S: Final = 1.0
+_SEARCH_INTERVAL_S: Final = 3600.0
+"""The pause between two searches for agents that have become large."""
+_TURN_S: Final = 0.002
+_BUSY_PAUSE_FACTOR: Final = 9.0
+"""While the node is in use, this work gets a tenth of the time."""
+_IDLE_PAUSE_FACTOR: Final = 0.5
+_BUSY_S: Final = 1.0
+"""A node counts as in use for this long after it has applied a commit."""
+
+
+class _DatabaseReplacedError(Exception):
+    """A snapshot was installed, so what was verified until now no longer counts."""
+
+
+class AgentVerifier:
+    """Checks the large agents of a store, and reports what it and verified reads find.
+
+    Args:
+        has_clients: Returns whether clients are using this node.
+        report: Records the commit_ts at which a verification failed.
+    """
+
+    def __init__(
+        self,
+        store: StateStore,
+        has_clients: Callable[[], bool],
+        report: Callable[[int], Awaitable[None]],
+    ) -> None:
+        self._store = store
+        self._has_clients = has_clients
+        self._report = report
+        self._agents = store.verified_agents
+        self._commit_ts = store.head.commit_ts
+        self._busy_until_s = -math.inf
+        self._turn_started_s = time.monotonic()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            self._agents = self._store.verified_agents
+            try:
+                await self._verify_database()
+            except _DatabaseReplacedError:
+                continue
+
+    async def _verify_database(self) -> None:
+        searched_through, next_search_s = 0, -math.inf
+        while True:
+            await self._pause(_POLL_S)
+            await self._check_queued()
+            if time.monotonic() >= next_search_s:
+                searched_through = await self._search(changed_after=searched_through)
+                next_search_s = time.monotonic() + _SEARCH_INTERVAL_S
+
+    async def _search(self, changed_after: int) -> int:
+        """Check the large agents with a later commit. Returns the commit_ts that this covers."""
+        commit_ts = self._store.head.commit_ts
+        agent_key: bytes | None = b""
+        while agent_key is not None:
+            with self._store.view() as view:
+                agent_key = view.large_agents.examine_next(agent_key, changed_after)
+            await self._check_queued()
+            await self._share_time()
+        return commit_ts
+
+    async def _check_queued(self) -> None:
+        while (agent := self._agents.next_unchecked()) is not None:
+            try:
+                await self._check(agent)
+            except RequestError:  # Its values are being erased.
+                self._agents.postpone(agent)
+                await self._pause(_POLL_S)
+
+    async def _check(self, agent: LargeAgent) -> None:
+        started_s = time.monotonic()
+        fault = await self._find_fault(agent)
+        if fault is not None:
+            # A check assumes that nothing is trimmed if there was no retention rule at its start.
+            # The finding takes the agent out of service, so confirm it with a new view.
+            fault = await self._find_fault(agent)
+        self._agents.finish(agent, fault)
+        namespace, agent_id = agent.names
+        if fault is None:
+            seconds = round(time.monotonic() - started_s, 1)
+            _log.info("Large agent verified", namespace=namespace, agent=agent_id, seconds=seconds)
+        else:
+            _log.error(
+                "A large agent failed verification",
+                namespace=namespace,
+                agent=agent_id,
+                commit_ts=fault.commit_ts,
+            )
+
+    async def _find_fault(self, agent: LargeAgent) -> Fault | None:
+        with self._store.view() as view:
+            steps = view.large_agents.check(agent)
+            while True:
+                try:
+                    next(steps)
+                except StopIteration as end:
+                    fault: Fault | None = end.value
+                    return fault
+                await self._share_time()
+
+    async def _share_time(self) -> None:
+        """Pause if this turn is used up."""
+        now_s = time.monotonic()
+        used_s = now_s - self._turn_started_s
+        if used_s < _TURN_S:
+            return
+        # A follower has no clients, but the leader's commits wait for it.
+        if self._store.head.commit_ts != self._commit_ts:
+            self._commit_ts, self._busy_until_s = self._store.head.commit_ts, now_s + _BUSY_S
+        is_busy = now_s < self._busy_until_s or self._has_clients()
+        factor = _BUSY_PAUSE_FACTOR if is_busy else _IDLE_PAUSE_FACTOR
+        await self._pause(min(used_s * factor, _POLL_S))
+
+    async def _pause(self, seconds: float) -> None:
+        """Sleep, and report any new finding. Raises _DatabaseReplacedError."""
+        await asyncio.sleep(seconds)
+        if self._store.verified_agents is not self._agents:
+            raise _DatabaseReplacedError
+        if bad_commit_ts := self._agents.bad_commit_ts:
+            self._agents.bad_commit_ts = 0
+            await self._report(bad_commit_ts)
+        self._turn_started_s = time.monotonic()

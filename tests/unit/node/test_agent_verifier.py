@@ -1,0 +1,130 @@
+"""Every node verifies its large agents without being asked, and reports what it finds."""
+
+import asyncio
+from contextlib import asynccontextmanager, closing
+
+import pytest
+from statehouse_server.core.keys import Table, agent_key, latest_key
+from statehouse_server.node import agent_verifier
+from statehouse_server.node.agent_verifier import AgentVerifier
+from statehouse_server.node.node import Node
+from statehouse_server.storage.integrity import large_agents
+
+from statehouse import AsyncStatehouse, HistoryRewrittenError
+from tests.helpers.served_node import serving
+from tests.oracle.stores import OnRocksDB
+from tests.oracle.writing import Writer, write
+
+NAMES = ("default", "a")
+GENERATIONS = ((agent_key(*NAMES), 0),)
+
+
+@pytest.fixture(autouse=True)
+def low_limits(monkeypatch):
+    monkeypatch.setattr(large_agents, "SMALL_AGENT_WRITES_MAX", 20)
+    monkeypatch.setattr(agent_verifier, "_POLL_S", 0.001)
+
+
+@pytest.fixture
+def store(tmp_path):
+    with closing(OnRocksDB(tmp_path)) as store:
+        store.submit = Writer().submit
+        store.commit(store.submit(write("k", agent="0-small"), write("k")))
+        yield store
+
+
+def grow(store):
+    store.commit(store.submit(*(write(f"k{number}") for number in range(30))))
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+@asynccontextmanager
+async def verifying(store):
+    """Runs the verifier of a node without clients. Yields the list of what it reports."""
+    reports = []
+
+    async def report(commit_ts):
+        reports.append(commit_ts)
+
+    task = asyncio.create_task(AgentVerifier(store.store, lambda: False, report).run())
+    try:
+        yield reports
+        assert not task.done()
+    finally:
+        task.cancel()
+
+
+def is_verified(store):
+    agent = store.store.verified_agents.large(NAMES, GENERATIONS)
+    return agent is not None and agent.is_verified
+
+
+def test_agent_that_nobody_reads_is_verified_once_it_is_large(store, monkeypatch):
+    monkeypatch.setattr(agent_verifier, "_SEARCH_INTERVAL_S", 0.0)
+    examined = []
+    is_large = large_agents.is_large
+    monkeypatch.setattr(
+        large_agents,
+        "is_large",
+        lambda *rest: examined.append(rest[-1][0].agent_id) or is_large(*rest),
+    )
+
+    async def scenario():
+        async with verifying(store) as reports:
+            await until(lambda: "a" in examined)
+            grow(store)
+            await until(lambda: is_verified(store))
+            assert not reports
+        assert examined == ["0-small", "a", "a"], "a search skips the agents that have not changed"
+
+    asyncio.run(scenario())
+
+
+def test_installed_snapshot_is_verified_again(store, tmp_path):
+    grow(store)
+    store.store.copy(tmp_path / "good")
+    with closing(OnRocksDB(tmp_path / "other")) as other:
+        other.store.install(tmp_path / "good")
+        other.store._database.write([], [(Table.LIVE, latest_key(*NAMES, "k7"))])
+        other.store.copy(tmp_path / "altered")
+
+    async def scenario():
+        async with verifying(store) as reports:
+            await until(lambda: is_verified(store))
+            store.store.install(tmp_path / "altered")
+            assert not is_verified(store)
+            await until(lambda: reports)
+            assert reports == [2]
+
+    asyncio.run(scenario())
+
+
+def test_check_outlives_the_read_that_queued_it_and_its_failure_is_in_the_status(
+    tmp_path, monkeypatch
+):
+    # It has no real peer to hand over to.
+    monkeypatch.setattr(Node, "_step_down", lambda _: asyncio.sleep(0, False))
+
+    async def scenario():
+        async with serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
+            async with client.begin_transaction() as tx:
+                for number in range(30):
+                    tx.write("a", f"k{number:02}", "water")
+            database = node.files.store._database
+            key, row = database.first(Table.RECORDS, latest_key(*NAMES, "k29"))
+            database.write([(Table.RECORDS, key, row.replace(b"water", b"wafer"))], [])
+            # Without an await, so that the node cannot have begun its check.
+            with node.files.store.view() as view:
+                list(view.verify_agent(*NAMES))
+                assert view.get(*NAMES, "k00").version == 1
+
+            await until(lambda: node.node.status().failed_verification)
+            with pytest.raises(HistoryRewrittenError, match="key 'k29' has the wrong hash"):
+                await client.scan_prefix("a", "k0", verified=True)
+
+    asyncio.run(scenario())
