@@ -24,6 +24,8 @@ from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
     "turn": "the turn of a support agent with memories, with and without network latency",
+    "saturation": "the turns per second that a cluster serves, and their latency at several rates",
+    "memories": "a turn among a million memories: warm, after a restart and after a failover",
     "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
     "typescript": "a LangGraph.js turn through the gateway; needs Node.js",
     "agents": "1,000 LangGraph agents that pause between turns",
@@ -50,6 +52,7 @@ SECTIONS: Final = {
     "search": "recall and cost of search; needs the LoCoMo data set",
 }
 OPTIONAL: Final = (
+    "memories",
     "capacity",
     "interference",
     "overload",

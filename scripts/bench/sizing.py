@@ -7,13 +7,16 @@ from typing import Final
 
 from scripts.bench.results import Report, Row
 
-_CPU_BUDGET_MS: Final = 500
 _TURN_INTERVAL_S: Final = 20
+_PLANNED_FRACTION: Final = 0.5
+"""The share of the capacity to plan for. The rest is for peaks."""
+_BUSY_PERCENT: Final = 85
+"""A Python process that uses this much of a core, or a machine of all its cores, is the limit."""
 
 
 def figures(reports: Mapping[str, Report]) -> str:
     """Return a Markdown list. Sections that have no saved results are omitted."""
-    sources = {"turn": _turns, "watches": _watches, "chat": _bytes}
+    sources = {"saturation": _turns, "turn": _costs, "watches": _watches, "chat": _bytes}
     lines = [
         f"- {line}"
         for section, describe in sources.items()
@@ -25,33 +28,57 @@ def figures(reports: Mapping[str, Report]) -> str:
 
 def throughput(reports: Mapping[str, Report]) -> str:
     """Return a paragraph on how many turns of a support agent a cluster serves."""
-    return _support_turn(reports["turn"]) if "turn" in reports else "Not measured."
+    return _capacity(reports["saturation"]) if "saturation" in reports else "Not measured."
 
 
-def _support_turn(report: Report) -> str:
-    [row] = _rows(report, "Leader CPU per create_agent turn, one at a time")
-    cost_ms = median(row.values)
-    rate = _CPU_BUDGET_MS / cost_ms
+def _capacity(report: Report) -> str:
+    capacity = _value(report, "Recorded turns, saturated: throughput")
+    latencies = _rows(report, r"Recorded turns, \d+ turns/s: latency, p50")
+    by_rate = {int(row.name.split()[2]): median(row.values) for row in latencies}
+    rate = min(by_rate, key=lambda rate: abs(rate - capacity * _PLANNED_FRACTION))
     caveat = f" These results are {report.caveat}." if report.caveat else ""
     return (
-        "A turn of `create_agent` with a tool, summaries and memories costs the leader "
-        f"{cost_ms:.1f} ms of CPU time. Half a core then serves **{rate:.0f} turns per second**, "
-        f"or **{_rounded(rate * _TURN_INTERVAL_S)} active conversations** that each take a turn "
-        f"every {_TURN_INTERVAL_S} s.{caveat}"
+        f"Three nodes served the calls of up to **{capacity:.0f} turns per second** of "
+        "`create_agent` with a tool, summaries and memories. "
+        f"{_limit(report, 'Recorded turns, saturated')} "
+        f"At {rate} turns per second, which leaves room for peaks, a turn's calls took "
+        f"{by_rate[rate]:.0f} ms. That is **{_rounded(rate * _TURN_INTERVAL_S)} active "
+        f"conversations** that each take a turn every {_TURN_INTERVAL_S} s.{caveat}"
     )
 
 
+def _limit(report: Report, title: str) -> str:
+    """Return a sentence that says which process had no CPU time to spare."""
+    leader = _value(report, f"{title}: leader or primary")
+    if leader >= _BUSY_PERCENT:
+        return f"The leader was the limit, at {leader:.0f}% of a core."
+    if _value(report, f"{title}: machine, of all its cores") >= _BUSY_PERCENT:
+        limit = "The machine, which all nodes and clients shared, was the limit"
+    elif _value(report, f"{title}: busiest client process") >= _BUSY_PERCENT:
+        limit = "A client process was the limit"
+    else:
+        limit = "No process was short of CPU time"
+    return f"{limit}; the leader used {leader:.0f}% of a core."
+
+
 def _turns(report: Report) -> Iterator[str]:
-    yield _support_turn(report)
-    costs_ms = [median(row.values) for row in _rows(report, "Leader CPU per LangGraph turn.*")]
-    low_ms, high_ms = min(costs_ms), max(costs_ms)
-    rates = _CPU_BUDGET_MS / high_ms, _CPU_BUDGET_MS / low_ms
+    yield _capacity(report)
+    [row] = _rows(report, "Whole application: saturated")
+    peers = "".join(f", and {median(row.samples[peer]):.0f} on {peer}" for peer in row.peers)
     yield (
-        f"A turn of a graph without middleware or memories costs {low_ms:.1f} to {high_ms:.1f} ms. "
-        "Concurrent turns share work, and cost less. "
-        f"By extrapolation, half a core serves **{_range(*rates)} turns per second**, or "
-        f"**{_range(*(rate * _TURN_INTERVAL_S for rate in rates))} agents** that each take a turn "
-        f"every {_TURN_INTERVAL_S} s."
+        f"With LangGraph itself on the same machine, the agent ran {median(row.values):.0f} turns "
+        f"per second on Statehouse{peers}. {_limit(report, 'Whole application, on Statehouse')}"
+    )
+
+
+def _costs(report: Report) -> Iterator[str]:
+    costs_ms = [median(row.values) for row in _rows(report, "Leader CPU per LangGraph turn.*")]
+    agent_ms = _value(report, "Leader CPU per create_agent turn, one at a time")
+    yield (
+        f"One at a time, a turn of `create_agent` costs the leader {agent_ms:.1f} ms of CPU time. "
+        "Concurrent turns share work, and cost less: one of a graph without middleware or memories "
+        f"costs from {max(costs_ms):.1f} ms under a light load to {min(costs_ms):.1f} ms under a "
+        "heavy one."
     )
 
 
@@ -77,8 +104,9 @@ def _rows(report: Report, pattern: str) -> list[Row]:
     return rows
 
 
-def _range(low: float, high: float) -> str:
-    return f"{_rounded(low)} to {_rounded(high)}"
+def _value(report: Report, name: str) -> float:
+    [row] = _rows(report, re.escape(name))
+    return median(row.values)
 
 
 def _rounded(value: float) -> str:

@@ -50,6 +50,11 @@ class Worker:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        if self._process.stdout.closed:
+            return
         with suppress(subprocess.TimeoutExpired, BrokenPipeError):
             self._process.communicate(timeout=EXIT_TIMEOUT_S)
         self._process.kill()
@@ -77,6 +82,7 @@ class Load:
         self, workers: Sequence[Worker], factory: Callable[..., Any], *arguments: Any
     ) -> None:
         self._workers = workers
+        self.pids = [worker.pid for worker in workers]
         self._id = next(_load_ids)
         name = f"{factory.__module__}:{factory.__name__}"
         for number, worker in enumerate(workers):
@@ -97,10 +103,20 @@ class Load:
         self.begin(method, *arguments)
         return self.results()
 
+    def call_first(self, method: str, *arguments: Any) -> Any:
+        """Run a method in the first worker only, and return its result."""
+        self._workers[0].send(self._id, method, *arguments)
+        return self._workers[0].receive()
+
+    def close(self) -> None:
+        """End the workers before the section does, with all their loads."""
+        for worker in self._workers:
+            worker.close()
+
     def cpu_clocks(self, server: Any) -> dict[str, Callable[[], float]]:
         """Return clocks of CPU seconds, by the name of the metric that each is for."""
         return {
-            "clients_ms": cpu_clock(worker.pid for worker in self._workers),
+            "clients_ms": cpu_clock(self.pids),
             "servers_ms": cpu_clock(server.pids),
             "leader_ms": cpu_clock([server.leader_pid()]),
         }

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 from scripts.bench.run import PEERS, ROOT, Run, log
 from scripts.bench.servers import etcd, postgresql
-from scripts.bench.servers.base import NODES, Server
+from scripts.bench.servers.base import NODES, Server, copy_directory
 from scripts.bench.servers.network import HOST
 from scripts.bench.servers.statehouse import StatehouseCluster
 
@@ -18,18 +18,28 @@ POSTGRESQL = "PostgreSQL"
 
 
 def start_statehouse(
-    run: Run, *, tls: bool = False, distant: bool = False, source: Path = ROOT
+    run: Run,
+    *,
+    tls: bool = False,
+    distant: bool = False,
+    source: Path = ROOT,
+    copy_of: Path | None = None,
 ) -> StatehouseCluster:
-    """Start three nodes that run the code in `source`."""
-    return run.enter(StatehouseCluster(*_directories(run, tls), source, distant=distant))
+    """Start three nodes that run the code in `source`, with new data or a copy of saved data."""
+    return run.enter(StatehouseCluster(*_directories(run, tls, copy_of), source, distant=distant))
 
 
 def start_peers(
-    run: Run, peers: Collection[str] = PEERS, *, tls: bool = False, distant: bool = False
+    run: Run,
+    peers: Collection[str] = PEERS,
+    *,
+    tls: bool = False,
+    distant: bool = False,
+    copy_of: Path | None = None,
 ) -> dict[str, Server]:
     """Start the peers that are installed and selected. Returns them by column name.
 
-    Only PostgreSQL can be `distant`.
+    Only PostgreSQL can be `distant`, or start from a copy of saved data.
     """
     servers = {}
     for peer in (peer for peer in peers if peer in run.options.peers):
@@ -51,15 +61,17 @@ def start_peers(
             run.versions[POSTGRESQL] = postgresql.version(program)
             servers[f"{POSTGRESQL} with standbys" if standbys else POSTGRESQL] = run.enter(
                 postgresql.PostgresqlServer(
-                    *_directories(run, tls), program, standbys=standbys, distant=distant
+                    *_directories(run, tls, copy_of), program, standbys=standbys, distant=distant
                 )
             )
     return servers
 
 
-def _directories(run: Run, tls: bool) -> tuple[Path, Path | None]:
+def _directories(run: Run, tls: bool, copy_of: Path | None = None) -> tuple[Path, Path | None]:
     """Return the name of a new data directory, and a directory of new certificates."""
     directory = run.directory / uuid4().hex[:8]
+    if copy_of is not None:
+        copy_directory(copy_of, directory)
     if not tls:
         return directory, None
     from statehouse._shared.ca import CertificateAuthority  # Needs the `cryptography` extra.

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 from typing import Any, Final
 
-from scripts.bench.servers.base import NODES, Server, free_ports
+from scripts.bench.servers.base import NODES, Server
 from scripts.bench.servers.network import HOST
 
 DEBIAN_DIRECTORY: Final = Path("/usr/lib/postgresql")
@@ -45,7 +45,7 @@ class PostgresqlServer(Server):
         super().__init__(directory, certificates, distant=distant)
         self._programs = Path(program).resolve().parent
         self._has_standbys = standbys
-        self._ports, _ = free_ports()
+        self._ports, _ = self._take_ports()
         self._exposed_ports.append(self._ports[0])
         self._identity = {"user": OWNER, "group": OWNER} if os.geteuid() == 0 else {}
         tls = f"sslmode=verify-full sslrootcert={directory}/ca.crt" if certificates else ""
@@ -61,34 +61,39 @@ class PostgresqlServer(Server):
         """Run SQL on the primary, and return its output."""
         return self._run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", statements, self.address)
 
-    def restart(self) -> None:
-        commands = {number: process.args for number, process in self._processes.items()}
-        self._stop()
-        for number, command in commands.items():
-            self._spawn(number, command, **self._identity)
-        self._wait_for(self._accepts_connections)
-
-    def _start(self) -> None:
+    def start(self) -> None:
         # The default, pglz, makes long conversations markedly slower.
         settings = ["default_toast_compression=lz4"]
         if self._has_standbys:
             settings += ["synchronous_standby_names=ANY 1 (n1, n2)"]
         if self.certificates:
-            shutil.copytree(self.certificates / "n0", self.directory, dirs_exist_ok=True)
             settings += ["ssl=on", "ssl_cert_file=../node.crt", "ssl_key_file=../node.key"]
-        if self._identity:
-            for path in (self.directory, *self.directory.iterdir()):
-                shutil.chown(path, **self._identity)
-        self._run("initdb", "-D", "n0", "-U", "bench", "--auth=trust", "-E", "UTF8", "--locale=C")
+        is_new = not (self.directory / "n0").exists()
+        if is_new:
+            self._create_primary()
+        self._processes.clear()  # Or the wait would find the standbys of an earlier start dead.
         self._start_node(0, settings)
         self._wait_for(self._accepts_connections)
         if self._has_standbys:
             for number in range(1, NODES):
-                source = f"{self.address} application_name=n{number}"
-                self._run("pg_basebackup", "-d", source, "-D", f"n{number}", "-R", "-c", "fast")
+                if is_new:
+                    self._create_standby(number)
                 self._start_node(number, [])
             self._wait_for(lambda: int(self.query(QUORUM_STANDBYS)) == NODES - 1)
-        self._create_tables()
+        if is_new:
+            self._create_tables()
+
+    def _create_primary(self) -> None:
+        if self.certificates:
+            shutil.copytree(self.certificates / "n0", self.directory, dirs_exist_ok=True)
+        if self._identity:
+            for path in (self.directory, *self.directory.iterdir()):
+                shutil.chown(path, **self._identity)
+        self._run("initdb", "-D", "n0", "-U", "bench", "--auth=trust", "-E", "UTF8", "--locale=C")
+
+    def _create_standby(self, number: int) -> None:
+        source = f"{self.address} application_name=n{number}"
+        self._run("pg_basebackup", "-d", source, "-D", f"n{number}", "-R", "-c", "fast")
 
     def _create_tables(self) -> None:
         # The other sections run without these libraries.

@@ -4,7 +4,7 @@ import signal
 from abc import abstractmethod
 from pathlib import Path
 
-from scripts.bench.servers.base import NODES, Server, free_ports
+from scripts.bench.servers.base import NODES, Server
 
 
 class RaftCluster(Server):
@@ -14,7 +14,7 @@ class RaftCluster(Server):
         self, directory: Path, certificates: Path | None, *, distant: bool = False
     ) -> None:
         super().__init__(directory, certificates, distant=distant)
-        self._ports, self._peer_ports = free_ports()
+        self._ports, self._peer_ports = self._take_ports()
         self._exposed_ports += self._ports + self._peer_ports
         self._addresses = [f"{self._host}:{port}" for port in self._ports]
         self._peer_addresses = [f"{self._host}:{port}" for port in self._peer_ports]
@@ -43,7 +43,7 @@ class RaftCluster(Server):
             self._start_node(number)
         self.leader()
 
-    def _start(self) -> None:
+    def start(self) -> None:
         for number in range(NODES):
             self._start_node(number)
         self.leader()

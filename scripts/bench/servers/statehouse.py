@@ -31,7 +31,7 @@ class StatehouseCluster(RaftCluster):
         distant: bool = False,
     ) -> None:
         super().__init__(directory, certificates, distant=distant)
-        self._fast_path_ports, _ = free_ports()
+        self._fast_path_ports, _ = self._take_ports()
         self._exposed_ports += self._fast_path_ports
         self._source = source
         self._credentials = str(certificates / "admin.toml") if certificates else ""
@@ -78,7 +78,7 @@ class SingleNode(Server):
         super().__init__(directory, None)
         self._source = source
 
-    def _start(self) -> None:
+    def start(self) -> None:
         self.url, self._metrics = (f"127.0.0.1:{port}" for port in free_ports()[0][:2])
         command = [
             *(sys.executable, "-P", "-m", "statehouse_server.daemon", "--data", "data"),

@@ -10,6 +10,20 @@ def report(values):
     return Report([Row.single(name, "", value) for name, value in values.items()], {}, 1, False)
 
 
+def saturation(leader=70, machine=99, client=20):
+    cpu_use = {
+        "leader or primary": leader,
+        "machine, of all its cores": machine,
+        "busiest client process": client,
+    }
+    values = {"Recorded turns, saturated: throughput": 41, "Whole application: saturated": 17}
+    for rate, latency_ms in ((10, 50), (20, 60), (31, 90)):
+        values[f"Recorded turns, {rate} turns/s: latency, p50"] = latency_ms
+    for title in ("Recorded turns, saturated", "Whole application, on Statehouse"):
+        values |= {f"{title}: {process}": percent for process, percent in cpu_use.items()}
+    return {"saturation": report(values)}
+
+
 def test_figures_are_derived_from_the_results():
     turn_results = {
         "Leader CPU per LangGraph turn, alone": 12.0,
@@ -17,17 +31,32 @@ def test_figures_are_derived_from_the_results():
         "Leader CPU per create_agent turn, one at a time": 25.0,
     }
     text = sizing.figures(
-        {
+        saturation()
+        | {
             "turn": report(turn_results),
             "watches": report({"5,000 idle watches: CPU of the busiest node": 11.2}),
             "chat": report({"Chat of 200 turns: storage per node": 1.5}),
         }
     )
-    for figure in ("42 to 120 turns per second", "830 to 2,500 agents", "uses 11% of", "7.5 kB"):
+    for figure in ("ran 17 turns", "25.0 ms", "from 12.0 ms", "uses 11% of", "7.5 kB"):
         assert figure in text
-    throughput = sizing.throughput({"turn": report(turn_results)})
-    assert "**20 turns per second**, or **400 active conversations**" in throughput
+    throughput = sizing.throughput(saturation())
+    for figure in ("**41 turns per second**", "At 20 turns", "60 ms", "**400 active"):
+        assert figure in throughput
     assert text.startswith(f"- {throughput}\n")
+
+
+@pytest.mark.parametrize(
+    ("cpu_use", "limit"),
+    [
+        ({"leader": 97}, "The leader was the limit"),
+        ({}, "The machine, which all nodes and clients shared, was the limit"),
+        ({"machine": 40, "client": 99}, "A client process was the limit"),
+        ({"machine": 40}, "No process was short"),
+    ],
+)
+def test_the_limit_is_named(cpu_use, limit):
+    assert limit in sizing.throughput(saturation(**cpu_use))
 
 
 def test_missing_results_are_not_hidden():
