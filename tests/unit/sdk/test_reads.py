@@ -1,5 +1,6 @@
 """Batch reads, previews and event context, against a real node."""
 
+import asyncio
 import json
 
 import pytest
