@@ -3,8 +3,13 @@
 import os
 import subprocess
 from pathlib import Path
+from typing import Final
 
-from scripts.bench.run import ROOT
+from scripts.bench.results import STATEHOUSE
+from scripts.bench.run import ROOT, Run
+
+RELEASE: Final = "0.4.0"
+_RELEASE_COMMIT: Final = "37006ea3"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
@@ -32,3 +37,8 @@ def export(commit: str, directory: Path) -> Path:
     archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
     subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
     return directory
+
+
+def beside_release(run: Run) -> dict[str, Path]:
+    """Return this checkout and a new one of `RELEASE`, by the names of their columns."""
+    return {STATEHOUSE: ROOT, RELEASE: export(_RELEASE_COMMIT, run.directory / "release")}

@@ -24,6 +24,7 @@ from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
     "turn": "the turn of a support agent with memories, with and without network latency",
+    "leader": "the leader's CPU time for that turn, compared with 0.4.0",
     "saturation": "the turns per second that a cluster serves, and their latency at several rates",
     "memories": "a turn among a million memories: warm, after a restart and after a failover",
     "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
@@ -33,12 +34,14 @@ SECTIONS: Final = {
     "tls": "commits of 64 independent clients, with and without TLS",
     "embedded": "embedded mode and SQLite",
     "pages": "listing a page of 10 out of 10,000 items, namespaces or threads",
+    "recent": "the leader's CPU time for a search without a query, among 1,000 memories and 10",
     "records": "values of 64 MiB, and searches that renew TTLs",
     "watches": "the CPU time of 5,000 idle watches",
     "history": "current reads, historical reads and replay",
     "chat": "storage size and console load time of a long chat",
     "chat_history": "a page of the chat history of a thread of 1,000 turns, and of a short one",
     "threads": "the console's thread list, inbox and text search among 10,000 threads",
+    "totals": "the console's thread list with its total, compared with 0.4.0",
     "scan": "the CPU time of a text search without a hit, compared with an older commit",
     "expiry": "the disk space that remains after 10,000 threads have expired",
     "poisoning": "whether a trace and a repair are exact; downloads an embedding model",

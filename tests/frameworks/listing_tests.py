@@ -265,6 +265,16 @@ def test_first_store_page_cost_is_independent_of_item_count(url, records_read):
     assert_constant(costs)
 
 
+def test_a_search_without_a_filter_reads_only_the_items_that_it_returns(client, records_read):
+    store = StatehouseStore(client)
+    for user, count in (("ada", 10), ("ben", 300), ("cy", 50)):
+        store.batch([PutOp(("memories", user), str(key), {"n": key}) for key in range(count)])
+    for user in ("ada", "ben"):
+        records_read()
+        assert len(store.search(("memories", user), limit=4)) == 4
+        assert records_read() == 4
+
+
 async def adk(client, size):
     service, names = StatehouseSessionService(client), {"app_name": "app", "user_id": "ada"}
     session = await service.create_session(**names)

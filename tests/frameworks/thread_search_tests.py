@@ -21,6 +21,7 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ToolCallPart
 from statehouse.cli import main
 from statehouse.conversations import find_threads
+from statehouse.conversations.threads import count_threads
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, tagging
@@ -273,6 +274,7 @@ def test_a_limited_user_writes_and_finds_only_their_own_threads(secure_cluster):
         assert ids(ada, metadata={"plan": "gold"}, status="waiting", limit=1) == ["ada-1"]
         assert [agent.agent_id for agent in ada.attribute_history({"plan": "gold"})] == ["ada-1"]
         assert ada.attribute_history(agent_id="bob-1") == []
+        assert (count_threads(ada, limit=9), count_threads(admin, limit=9)) == (1, 2)
         (row,) = StatehouseSaver(ada).list(None, filter={"plan": "gold"}, limit=1)
         assert row.config["configurable"]["thread_id"] == "ada-1"
         graph_of(StatehouseSaver(ada), ask).invoke(Command(resume=1), config_of("ada-1"))

@@ -22,7 +22,8 @@ CONCURRENCY: Final = 64
 ROUNDS: Final = 6
 
 
-def _sample_support(load: Load, server: Server) -> dict[str, float]:
+def sample_support(load: Load, server: Server) -> dict[str, float]:
+    """Run a turn of each thread, and return the mean latency and CPU times."""
     clocks = load.cpu_clocks(server)
     before_s = {metric: clock() for metric, clock in clocks.items()}
     (latencies_ms,) = load.call("one_turn_each")
@@ -44,7 +45,7 @@ def _support_turns(run: Run, cluster: Server) -> dict[str, Samples]:
     }
     log("filling the threads")
     workers.call_all(loads.values(), "prepare")
-    samplers = {name: partial(_sample_support, loads[name], servers[name]) for name in servers}
+    samplers = {name: partial(sample_support, loads[name], servers[name]) for name in servers}
     return run.paired(samplers, at_full_load=True)
 
 

@@ -20,8 +20,6 @@ Item = TypeVar("Item")
 
 _RECENT_KEYS_MAX: Final = 1024
 """The most rows that one call of `recent_keys` returns."""
-_FIRST_ROWS_PER_OBJECT: Final = 2
-"""The first read takes more rows than are needed, because `select` may reject some."""
 _GROWTH_FACTOR: Final = 4
 """How many times more rows each further read takes."""
 
@@ -61,6 +59,8 @@ async def newest(
     prefix: str,
     count: int | None,
     select: Callable[[list[StateResult]], Awaitable[Sequence[Updated[Item]]]],
+    *,
+    rows_per_object: int = 2,
     **options: Any,
 ) -> list[Updated[Item]]:
     """Return the most recently updated objects under a prefix, newest first.
@@ -71,6 +71,7 @@ async def newest(
         prefix: The prefix of the objects' keys.
         count: How many objects to return. None returns them all.
         select: Returns the wanted objects among some rows. It may be called several times.
+        rows_per_object: Sizes the first read. It is above 1 if `select` is likely to reject rows.
         **options: Further arguments of both `recent_keys` and `scan_prefix`, such as `at`.
     """
 
@@ -78,7 +79,7 @@ async def newest(
         return sorted(await select(rows), key=lambda updated: updated.sort_key)
 
     if count is not None:
-        row_limit = _FIRST_ROWS_PER_OBJECT * max(count, 1)
+        row_limit = rows_per_object * max(count, 1)
         while row_limit <= _RECENT_KEYS_MAX:
             rows = await resolved(client.recent_keys(agent_id, prefix, limit=row_limit, **options))
             objects = await objects_in(rows)

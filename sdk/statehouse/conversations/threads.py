@@ -34,6 +34,7 @@ from statehouse.conversations.tagging import (
     attribute_value,
     check_status,
     framework_in,
+    grouped,
     merged_labels,
     sort_key_of,
     tagged_agents,
@@ -112,6 +113,40 @@ async def find_threads(
         limit=limit,
     )
     return await search.run()
+
+
+@for_both_clients
+async def count_threads(client: Client, *, limit: int, **filters: Any) -> int:
+    """Return how many threads `find_threads` finds with these filters, up to a limit.
+
+    The node counts them if their attributes decide every filter. Otherwise the threads are read.
+    """
+    where = await _deciding_attributes(client, filters)
+    if where is None:
+        return len(await resolved(find_threads(client, limit=limit, **filters)))
+    bounds: dict[str, Any] = {}
+    for argument, bound in (("since", "sort_key_from"), ("until", "sort_key_before")):
+        if filters.get(argument) is not None:
+            bounds[bound] = _checked_sort_key(filters[argument], argument=argument)
+    count = client.count_agents(grouped(where), having=[FRAMEWORK], limit=limit, **bounds)
+    return await resolved(count)
+
+
+async def _deciding_attributes(client: Client, filters: Mapping[str, Any]) -> list[Pair] | None:
+    """Return the attributes that exactly the matching threads have, or None if there are none."""
+    # A status in the attributes may be outdated.
+    if filters.get("status") is not None:
+        return None
+    labels = _checked_labels(filters.get("metadata") or {}, tags=filters.get("tags") or ())
+    conditions = labels.indexed_pairs()
+    if conditions != labels.pairs() or len(conditions) > CONDITIONS_MAX:
+        return None
+    # A thread that overflowed may match although its attributes lack the conditions.
+    if conditions and await resolved(client.count_agents({OVERFLOW: "true"}, limit=1)):
+        return None
+    if filters.get("framework") is not None:
+        conditions.append((FRAMEWORK, filters["framework"]))
+    return conditions
 
 
 @dataclass(slots=True, kw_only=True)

@@ -109,7 +109,7 @@ class AgentSearch:
         yield matches
 
     def _found(self, agent_id: str) -> FoundAgent | None:
-        """Reads an indexed agent; None if its time does not match, or it was erased meanwhile."""
+        """Reads an indexed agent; None if it fails a filter, or was erased meanwhile."""
         agent = self._namespace + terminated(agent_id)
         entry = self._entry(agent)
         if entry.committed_at_us not in self._query.times_us:
@@ -124,6 +124,8 @@ class AgentSearch:
         if codec.is_erased(row):
             return None
         pairs = system_records.attributes_of(codec.record_value(row)).pairs
+        if self._query.having and not dict(pairs).keys() >= set(self._query.having):
+            return None
         return FoundAgent(agent_id, pairs, entry.sort_key, entry.commit_ts, entry.committed_at_us)
 
     def _entry(self, agent: bytes) -> Entry:

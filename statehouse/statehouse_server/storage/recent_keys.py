@@ -9,7 +9,7 @@ Long scans yield None periodically, so that other calls can run.
 
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from itertools import cycle
+from itertools import chain, cycle
 from typing import Final
 
 from statehouse_server.core import codec, system_records
@@ -22,6 +22,8 @@ from statehouse_server.storage.mvcc.records import Records, VersionRef
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
 _KEYS_PER_STEP: Final = 4
 """Scanning this many keys costs about as much as reading one event, or looking up one key."""
+_HEAD_START_STEPS: Final = 8
+"""The key search runs alone for this long: most namespaces of a store are small."""
 
 _Search = Generator[None, None, list[tuple[str, VersionRef]]]
 """Yields after each step, and returns the result."""
@@ -47,7 +49,7 @@ class RecentKeys:
         searches = [self._search_keys(limit)]
         if not may_be_trimmed:
             searches.append(self._search_events(limit))
-        for search in cycle(searches):
+        for search in chain(searches[:1] * _HEAD_START_STEPS, cycle(searches)):
             try:
                 next(search)
             except StopIteration as end:

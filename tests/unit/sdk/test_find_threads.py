@@ -4,8 +4,9 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pytest
-from statehouse.conversations import find_threads, tag_thread
+from statehouse.conversations import find_threads, tag_thread, threads
 from statehouse.testing import Server
+from statehouse_proto.v2.state_pb2 import FindAgentsRequest
 
 from statehouse import InvalidRequestError, Statehouse
 
@@ -31,6 +32,48 @@ def tag(client, agent_id, **fields):
 
 def ids(client, **filters):
     return [thread.thread_id for thread in find_threads(client, **filters)]
+
+
+@pytest.mark.parametrize("node_counts", [True, False], ids=["current node", "node of 0.4.0"])
+def test_the_count_is_that_of_the_planted_threads(client, monkeypatch, node_counts):
+    with client.begin_transaction() as tx:
+        for number in range(12):
+            tx.set_attributes(f"newer, but no thread {number}", {"plan": "0"})
+            tag_thread(
+                tx,
+                f"t{number}",
+                "own" if number < 9 else "other",
+                metadata={"plan": number % 2, "request_id": number % 3},
+                tags=["vip"] if number < 2 else [],
+                status="waiting" if number == 0 else None,
+                last_activity=START + timedelta(days=number),
+            )
+    client.remove_agent("t11")
+    if not node_counts:
+        collect = client._session.collect
+
+        def collect_without_new_fields(request):
+            if isinstance(request, FindAgentsRequest):
+                request = FindAgentsRequest.FromString(request.SerializeToString())
+                request.ClearField("count_only")
+                request.ClearField("having")
+            return collect(request)
+
+        monkeypatch.setattr(client._session, "collect", collect_without_new_fields)
+
+    def count(limit=100, **filters):
+        return threads.count_threads(client, limit=limit, **filters)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threads, "find_threads", lambda *_, **__: pytest.fail("threads were built"))
+        assert (count(), count(limit=5), count(limit=11)) == (11, 5, 11)
+        assert count(framework="other") == 2
+        assert (count(metadata={"plan": 0}), count(metadata={"plan": 0}, tags=["vip"])) == (6, 1)
+        assert count(since=START + timedelta(days=2), until=START + timedelta(days=5)) == 3
+        assert count(tags=["nobody's"]) == 0
+    assert (count(metadata={"request_id": 0}), count(status="waiting")) == (4, 1)
+    tag(client, "overflowed", metadata={f"name{number}": 1 for number in range(40)} | {"plan": 0})
+    assert (count(), count(metadata={"plan": 0})) == (12, 7)
 
 
 def test_pages_are_filtered_and_ordered_across_ties_and_overflow(client):

@@ -132,3 +132,15 @@ def test_costs_do_not_grow_with_the_other_keys():
         costs.append([rows.rows_read_by(lambda query=query: query) for query in queries])
     assert costs[0] == costs[1]
     assert max(costs[1]) < 200
+
+
+def test_a_small_prefix_is_served_without_reading_events():
+    store, writer = MemoryStore(), Writer()
+    keys = [f"ada/{number}" for number in range(20)] + [f"ben/{number}" for number in range(50)]
+    for number, key in enumerate(keys):
+        store.apply(entry_body(writer.submit(write(key)), at_us=START_US + number))
+    rows, view = counting_view(store)
+    listing = rows.rows_read_by(lambda: view.keys("default", "a", "ada/", None))
+    assert (
+        rows.rows_read_by(lambda: view.recent_keys("default", "a", "ada/", None, 4)) <= listing + 4
+    )

@@ -52,8 +52,15 @@ async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
     )
     found: list[Updated[StoredItem]] = []
     for agent_id in agents:
-        prefix = key_prefix(namespace)
-        found += await recency.newest(client, agent_id, prefix, count, partial(select, agent_id))
+        found += await recency.newest(
+            client,
+            agent_id,
+            key_prefix(namespace),
+            count,
+            partial(select, agent_id),
+            # Without a filter, nearly every row is an item of the result.
+            rows_per_object=2 if op.filter else 1,
+        )
     found.sort(key=lambda updated: updated.sort_key.negated_timestamp)
     return [updated.item for updated in found[op.offset : count]]
 
