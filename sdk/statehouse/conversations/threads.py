@@ -116,7 +116,7 @@ async def find_threads(
 
 
 @for_both_clients
-async def count_threads(client: Client, *, limit: int, **filters: Any) -> int:
+async def count_threads(client: Client, /, *, limit: int, **filters: Any) -> int:
     """Return how many threads `find_threads` finds with these filters, up to a limit.
 
     The node counts them if their attributes decide every filter. Otherwise the threads are read.
@@ -142,8 +142,10 @@ async def _deciding_attributes(client: Client, filters: Mapping[str, Any]) -> li
     if conditions != labels.pairs() or len(conditions) > CONDITIONS_MAX:
         return None
     # A thread that overflowed may match although its attributes lack the conditions.
-    if conditions and await resolved(client.count_agents({OVERFLOW: "true"}, limit=1)):
-        return None
+    if conditions:
+        overflowed: int = await resolved(client.count_agents({OVERFLOW: "true"}, limit=1))
+        if overflowed:
+            return None
     if filters.get("framework") is not None:
         conditions.append((FRAMEWORK, filters["framework"]))
     return conditions
