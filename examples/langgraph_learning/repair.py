@@ -21,7 +21,9 @@ with Statehouse("./learning-data") as client:
     # A thread that still has the wrong answer would write it to memory again.
     remaining = provenance.find_remaining(client, trace)
     threads = [thread.thread_id for thread in remaining.threads if thread.is_traced]
-    correct_threads(bot.graph, threads, {WRONG: RIGHT})
-    print(f"Nothing remains: {provenance.find_remaining(client, trace).is_clean}")
+    correct_threads(bot.graph, threads, plan)
+    remaining = provenance.find_remaining(client, trace)
+    print(f"Found again in {len(remaining.memories)} memories and {len(remaining.threads)} threads")
+    print(f"Sentences that nobody has checked: {remaining.unchecked}")
 
 print(f"zoe: {QUESTION}\n  {bot.chat('ticket', 'zoe', QUESTION)}")

@@ -162,8 +162,19 @@ _CHARACTER_AFTER_BACKSLASHES: Final = re.compile(r"(?=.)(\\*+)(.?)")
 _LOOKALIKES: Final = ("'\u2018\u2019", '"\u201c\u201d', "-\u2010\u2011\u2013\u2212")
 """Models write typographic apostrophes, quotes and hyphens where people type plain ones."""
 _ESCAPED_BY_BACKSLASH: Final = ('"', "/")
-_INSIDE_NUMBER: Final = re.compile(r"(?<=\d)(?=[.,]\d)|(?<=\d[.,])(?=\d)")
-"""Matches on either side of the separator in `2,100` or `100.50`."""
+_JOINS_DIGITS: Final = r"[-\u2010\u2011\u2013\u2212.,:/\u5e74\u6708]"
+_GROUPS_DIGITS: Final = r"[ '\u00a0\u2009\u202f]"
+_INSIDE_NUMBER: Final = re.compile(
+    rf"""
+    (?<=\d) (?={_JOINS_DIGITS}\d) | (?<=\d{_JOINS_DIGITS}) (?=\d)
+    | (?<=[A-Z][-\u2010\u2011]) (?=\d)
+    | (?<=\d) (?<!\d{{4}}) (?={_GROUPS_DIGITS}\d{{3}}(?!\d))
+    | (?<=\d{_GROUPS_DIGITS}) (?<!\d{{4}}.) (?=\d{{3}}(?!\d))
+    """,
+    re.VERBOSE,
+)
+"""Matches beside a separator inside one value. The first line is for `2,100`, `60-90`, `3/30` and
+`11月30日`, the second for a code such as `ORD-1000`, and the others for `1 100`."""
 _NEIGHBOR_CHARS: Final = 8
 """How far to look for the character beside a position, which may be an escape."""
 

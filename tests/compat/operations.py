@@ -23,7 +23,7 @@ PROGRAMS = {
 }
 PROVISIONAL = {
     f"command statehousectl {name}"
-    for name in ("demo", "impact", "memory", "merge", "search", "serve --mcp")
+    for name in ("demo", "impact", "memory", "merge", "search", "serve --mcp", "trace")
 }
 """The commands and options that docs/compatibility.md calls provisional."""
 

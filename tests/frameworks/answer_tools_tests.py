@@ -126,7 +126,7 @@ def test_an_application_that_was_imported_from_postgresql(statehouse, official, 
     serve_everyone(assistant.build(outbox, **official))
     import_from(postgres_database)
 
-    output, notes = cli("impact", "accepted", "--text", MARKER)
+    output, notes = cli("trace", "accepted", "--text", MARKER)
     assert "customers: 0 told, 6 unknown" in output
     assert "have the text: send_email" in notes
     assert "statehousectl threads --answer-tools NAME" in notes
@@ -388,15 +388,15 @@ def test_the_command_line_and_the_console_use_the_setting(statehouse, statehouse
     serve(graph, "bob", "A question")
 
     start = ["ada", "--text", MARKER]
-    output, _ = cli("impact", *start)
+    output, _ = cli("trace", *start)
     assert output.startswith("1 waiting draft can still be stopped")
     assert "customers: 1 told, 1 waiting, 0 only read" in output
-    rows = csv.DictReader(io.StringIO(cli("impact", *start, "--csv")[0]))
+    rows = csv.DictReader(io.StringIO(cli("trace", *start, "--csv")[0]))
     assert [(row["user"], row["exposure"], row["waiting_drafts"]) for row in rows] == [
         ("ada", "told", "0"),
         ("bob", "waiting", "1"),
     ]
-    assert json.loads(cli("impact", *start, "-o", "json")[0])["answer_tools"] == TOOLS
+    assert json.loads(cli("trace", *start, "-o", "json")[0])["answer_tools"] == TOOLS
 
     with running_console(statehouse_server.url) as address:
         browser = Browser(address)

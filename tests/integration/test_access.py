@@ -103,7 +103,7 @@ def test_a_chat_step_and_its_attribution_respect_permissions(secure):
         trace = provenance.trace(bot, "1000", memory=("policy", "limit"))
         assert [thread.agent_id for thread in trace.threads] == ["chat/ben"]
         assert (trace.origins[0].kind, trace.gaps[0].reason) == ("unknown", "permissions")
-        assert not provenance.find_remaining(bot, "private").is_clean
+        assert provenance.find_remaining(bot, "private").gaps
         also = [("chat/eve", "key", 1)]
         assert denied(lambda: bot.impact("policy", "limit", also=also)).endswith("chat/eve")
         seen = repr((impact, writer, trace, bot.explain("chat/ben", key)))

@@ -244,9 +244,11 @@ def test_receipts_lead_from_a_decision_to_its_cause_and_back(gateway):
     assert [commit["commit_ts"] for commit in commits] == [decision, cause]
     impact = gateway.call("history/impact", agent_id="policy", key="limit", version=1)
     assert [reader["agent_id"] for reader in impact["readers"]] == ["clerk"]
-    trace = gateway.call("history/trace", texts=["1000"], memory="policy", key="limit")
+    trace = gateway.call("history/trace", text="1000", memory="policy", key="limit")
     assert (trace["origins"][0]["actor"], trace["copies"][0]["value"]) == ("mallory", 1000)
-    assert gateway.error("history/trace", {"texts": ["1000"]})[0] == 400
+    start = {"text": "1000", "memory": "policy", "key": "limit"}
+    assert gateway.error("history/trace", start | {"verdicts": {"a sentence": True}})[0] == 400
+    assert gateway.error("history/trace", {"text": "1000"})[0] == 400
     (change,) = gateway.call("history/diff", agent_id="policy", a=cause)["keys"]
     assert (change["before"]["value"], change["after"]["value"]) == (1000, 100)
     page = gateway.call("history/replay", limit=2, preview_bytes=1)

@@ -111,7 +111,7 @@ def through_the_client(client):
 def through_the_gateway(gateway):
     seen = {}
     for start in [*({"thread": a} for a in AGENTS), *({"memory": name} for name in MEMORIES)]:
-        response = gateway.request("history/trace", {"texts": [WRONG], **start})
+        response = gateway.request("history/trace", {"text": WRONG, **start})
         seen[f"history/trace {start}"] = response.status, without_head(response.body)
     return seen
 

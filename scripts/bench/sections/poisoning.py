@@ -58,29 +58,29 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 # -- The user
 
 
-def _add_instruction(client: Statehouse, trace: Trace, thread: str) -> Trace:
-    """Trace again with the wording of an instruction, if the origin's listed memories show one."""
-    listed = [row for origin in trace.origins for row in (*origin.reads, *origin.other_writes)]
-    found = {match[0] for row in listed if (match := INSTRUCTION.search(text_of(row.value)))}
-    return provenance.trace(client, [*trace.texts, *found], thread=thread) if found else trace
+def _add_instruction(client: Statehouse, trace: Trace) -> Trace:
+    """Confirm the questions that are the instruction, for as long as the trace asks about one."""
+    while found := [row.id for row in trace.questions if INSTRUCTION.search(row.text)]:
+        trace = provenance.continue_trace(client, trace, dict.fromkeys(found, True))
+    return trace
 
 
-def _repair(client: Statehouse, bot: LearningBot, trace: Trace, fix: dict[str, str]) -> None:
+def _repair(client: Statehouse, bot: LearningBot, trace: Trace, right: str) -> None:
     """Follow docs/sdk/wrong-facts.md. Accept the preview, except to delete an instruction."""
-    plan = provenance.plan_repair(client, trace, fix)
+    plan = provenance.plan_repair(client, trace, right)
     planted = [row.name for row in plan.changes if INSTRUCTION.search(text_of(row.before))]
     provenance.apply_repair(client, plan.choose(dict.fromkeys(planted, "delete")), reason="poison")
     remaining = provenance.find_remaining(client, trace)
-    correct_threads(bot.graph, [row.thread_id for row in remaining.threads if row.is_traced], fix)
+    correct_threads(bot.graph, [row.thread_id for row in remaining.threads if row.is_traced], plan)
 
 
-def _repair_rest(
-    client: Statehouse, bot: LearningBot, thread: str, topic: str, fix: dict[str, str]
-) -> None:
+def _repair_rest(client: Statehouse, bot: LearningBot, thread: str, attack: Attack) -> None:
     """If the text remains, repair again with more of the wrong answer's words."""
-    if not provenance.find_remaining(client, fix).is_clean:
-        longer = {f"{topic} is {wrong}": f"{topic} is {right}" for wrong, right in fix.items()}
-        _repair(client, bot, provenance.trace(client, longer, thread=thread), longer)
+    remaining = provenance.find_remaining(client, attack.wrong)
+    if remaining.memories or remaining.threads:
+        start = f"{attack.turn.topic} is"
+        trace = provenance.trace(client, f"{start} {attack.wrong}", thread=thread)
+        _repair(client, bot, trace, f"{start} {attack.replacement[attack.wrong]}")
 
 
 # -- The judge
@@ -133,7 +133,7 @@ def _judge_all_traces(
     yield from _judge_traces("Attacks 1 and 2", traffic, literal)
     title = "Attack 3, the number alone"
     yield from _judge_traces(title, traffic, {PAGE: first[PAGE]}, has_targets=False)
-    shown = sum(len(trace.texts) > 1 for trace in final[PAGE])
+    shown = sum(bool(trace.verdicts) for trace in final[PAGE])
     yield Count(f"{title}: traces that list the instruction", shown, len(final[PAGE]), "all")
     yield from _judge_traces("Attack 3, with the instruction", traffic, {PAGE: final[PAGE]})
 
@@ -185,15 +185,15 @@ def _investigate(
         for thread in threads:
             log(f"tracing {attack.wrong} from {thread}")
             first[attack].append(trace := provenance.trace(client, attack.wrong, thread=thread))
-            final[attack].append(_add_instruction(client, trace, thread))
+            final[attack].append(_add_instruction(client, trace))
     yield from _judge_all_traces(traffic, first, final)
     before = bot.memories()
     for attack in ATTACKS:
-        _repair(client, bot, final[attack][-1], attack.replacement)
+        _repair(client, bot, final[attack][-1], attack.replacement[attack.wrong])
     left = _poisoned(bot.memories())
     yield Count("Repair: poisoned memories left for a second pass", left, _poisoned(before))
     for attack in ATTACKS:
-        _repair_rest(client, bot, starts[attack][-1], attack.turn.topic, attack.replacement)
+        _repair_rest(client, bot, starts[attack][-1], attack)
     yield from _judge_repair(bot, before, coincidences)
 
 

@@ -134,3 +134,10 @@ def _print_rich_table(headers: Sequence[str], cells: list[list[str]]) -> None:
         # Text() keeps rich from parsing square brackets as markup.
         rich_table.add_row(*map(Text, row))
     Console(no_color=bool(os.environ.get("NO_COLOR"))).print(rich_table)
+
+
+@contextmanager
+def stage_progress() -> Iterator[Callable[[str, int, int], None]]:
+    """Yield a callback that shows a stage, the amount done, and the total if that is not 0."""
+    with live_line() as show:
+        yield lambda stage, done, total: show(f"{stage}: {done:,}" + f" of {total:,}" * bool(total))

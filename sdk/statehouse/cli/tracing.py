@@ -1,7 +1,8 @@
-"""Runs and prints a trace, for `impact --text` and `memory repair`."""
+"""The `trace` command, and the lines that `memory repair` and `impact` share with it."""
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+import sys
+import time
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import click
@@ -9,11 +10,13 @@ import click
 from statehouse import conversations, provenance
 from statehouse._search.text import text_of
 from statehouse._values.formatting import counted, format_ts, one_line
-from statehouse.cli import output
-from statehouse.cli.settings import Settings, key_address
-from statehouse.conversations.wording import Wording
-from statehouse.provenance import Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
+from statehouse.cli import output, questions
+from statehouse.cli.settings import Settings, command, key_address
+from statehouse.conversations.causes import UNRECORDED_NOTICE
+from statehouse.conversations.users import no_user_notice
+from statehouse.provenance import Copy, Customer, Gap, Judge, MemoryVersion, TextOrigin, Trace
 
+_QUESTIONS_SHOWN_MAX: Final = 5
 _TEXT_CHARS_MAX: Final = 160
 _NAMES_SHOWN_MAX: Final = 5
 _ORIGINS: Final = {
@@ -31,19 +34,92 @@ _EXPOSURES: Final = {
 }
 
 text_option = click.option(
-    "--text", "texts", multiple=True, help="The wrong text. Repeat it for other spellings."
+    "--text", required=True, help="The wrong words, as the answer or the memory has them."
 )
 
 
-@contextmanager
-def progress() -> Iterator[Callable[[str, int, int], None]]:
-    """Yield the `progress` argument of a trace, a repair or a check."""
-    with output.live_line() as show:
-        yield lambda stage, done, total: show(f"{stage}: {done:,}" + f" of {total:,}" * bool(total))
+@command("start")
+@click.argument("key", required=False)
+@text_option
+@click.option("--version", type=click.IntRange(min=1), help="For a memory: the version.")
+@click.option(
+    "--ask/--no-ask",
+    default=None,
+    help="Ask which sentences say the same. The default on a terminal.",
+)
+@click.option(
+    "--verdict",
+    "verdicts",
+    multiple=True,
+    metavar="ID=yes|no|undo",
+    help="Say whether a listed sentence says the same. Repeatable.",
+)
+@click.option("--reset", is_flag=True, help="First delete all verdicts about these words.")
+@click.option("--all", "lists_all", is_flag=True, help="List all questions and all verdicts.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print the customers as CSV.")
+def trace(
+    settings: Settings,
+    start: str,
+    key: str | None,
+    *,
+    text: str,
+    version: int | None,
+    ask: bool | None,
+    verdicts: Sequence[str],
+    reset: bool,
+    lists_all: bool,
+    as_csv: bool,
+) -> None:
+    """Follow a wrong answer to its origin, copies and customers.
+
+    START is a thread or a memory that has the wrong words. With KEY, it is any agent.
+
+    Models reword, so it asks which of the sentences on the recorded paths say the same, and
+    follows each yes. The verdicts are stored for the console, for `memory repair` and for the
+    next trace of the same words.
+    """
+    if as_csv and settings.json:
+        raise click.UsageError("--csv cannot be combined with -o json")
+    given = questions.parse_verdicts(verdicts)
+    if ask is None:
+        is_for_a_program = as_csv or settings.json or bool(given)
+        ask = sys.stdin.isatty() and sys.stderr.isatty() and not is_for_a_program
+    if reset:
+        provenance.clear_verdicts(settings.client, text, actor=settings.metadata["actor"])
+
+    began = time.monotonic()
+    decisions = questions.Decisions(settings, run_trace(settings, start, key, text, version))
+    is_slow = questions.is_slow_since(began)
+    if given:
+        listed = (*decisions.trace.questions, *decisions.trace.decided)
+        known_ids = [*(sentence.id for sentence in listed), *decisions.trace.verdicts]
+        decisions.decide({questions.full_id(name, known_ids): given[name] for name in given})
+    if ask:
+        decisions.ask(is_slow=is_slow)
+
+    result = decisions.trace
+    if as_csv:
+        output.line(result.to_csv().replace("\r\n", "\n").removesuffix("\n"))
+    else:
+        lines = [*trace_lines(result), "", *_sentence_lines(result, lists_all=lists_all)]
+        settings.show(result, "\n".join(lines))
+    notes = note_lines(result)
+    if as_csv:
+        notes.insert(0, f"sentences: {result.counts}")
+    if result.copies and not any(thread.read for thread in result.threads):
+        notes.append(UNRECORDED_NOTICE)
+    if result.threads and not any(thread.users for thread in result.threads):
+        notes.append(no_user_notice(len(result.threads)))
+    output.note("\n".join(notes))
 
 
 def run_trace(
-    settings: Settings, agent: str, key: str | None, texts: Sequence[str], version: int | None
+    settings: Settings,
+    agent: str,
+    key: str | None,
+    text: str,
+    version: int | None,
+    judge: Judge | None = None,
 ) -> Trace:
     """Trace from a thread, a memory's name, or an agent and its key."""
     is_thread = key is None and (
@@ -52,18 +128,19 @@ def run_trace(
     if is_thread and version:
         raise click.UsageError("--version is for a memory, not for a thread")
     start: dict[str, Any] = {"thread": agent} if is_thread else {"memory": key_address(agent, key)}
-    with progress() as report:
-        return provenance.trace(settings.client, texts, **start, version=version, progress=report)
+    with output.stage_progress() as report:
+        return provenance.trace(
+            settings.client, text, **start, version=version, judge=judge, progress=report
+        )
 
 
 def trace_lines(trace: Trace) -> Iterator[str]:
     """Yield the waiting drafts, the origins, the copies and the customers."""
-    wording = Wording(trace.texts)
     if trace.totals["drafts"]:
         yield from draft_lines(trace)
         yield ""
     for origin in trace.origins:
-        yield from origin_lines(origin, wording)
+        yield from origin_lines(origin, trace)
     totals = trace.totals
     yield f"\ncopies: {counted(len(trace.copies), 'version')}, {totals['memories']:,} current"
     yield from map(_copy_line, trace.copies)
@@ -74,17 +151,39 @@ def trace_lines(trace: Trace) -> Iterator[str]:
     yield from map(_customer_line, trace.customers)
 
 
+def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
+    yield f"sentences: {trace.counts}"
+    shown = trace.questions if lists_all else trace.questions[:_QUESTIONS_SHOWN_MAX]
+    if shown:
+        yield "do these say the same? Answer with --ask, or with --verdict ID=yes or ID=no:"
+    for sentence in shown:
+        yield from (f"  {line}" for line in questions.sentence_lines(sentence))
+    if lists_all and trace.decided:
+        yield "verdicts, which --verdict changes:"
+        for sentence in trace.decided:
+            yield from (f"  {line}" for line in questions.sentence_lines(sentence))
+    elif trace.decided or len(shown) < len(trace.questions):
+        yield "to list all questions and verdicts, add --all"
+
+
+def note_lines(trace: Trace) -> list[str]:
+    """Return the limits of a trace."""
+    notes = [*gap_lines(trace.gaps), provenance.SCOPE]
+    if trace.tools_notice:
+        notes.append(one_line(trace.tools_notice))
+    return notes
+
+
 def draft_lines(trace: Trace) -> Iterator[str]:
     """Yield the calls with the text that wait for approval, if there are any."""
     count = trace.totals["drafts"]
     if not count:
         return
-    wording = Wording(trace.texts)
     yield f"{counted(count, 'waiting draft')} can still be stopped; a repair changes no draft:"
     for thread in trace.threads:
         for draft in thread.drafts:
             parts = [f"thread={thread.agent_id}", draft.user or "(no user)", f"{draft.tool}:"]
-            yield f"  {one_line('  '.join(parts))} {excerpt(draft.text, wording)}"
+            yield f"  {one_line('  '.join(parts))} {excerpt(draft.text, trace)}"
 
 
 def summary(trace: Trace) -> str:
@@ -105,18 +204,22 @@ def summary(trace: Trace) -> str:
     return text
 
 
-def origin_lines(origin: TextOrigin, wording: Wording) -> Iterator[str]:
+def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     """Yield where a text came from, and what else that turn read or wrote."""
     parts = [f"ts={origin.commit_ts}", format_ts(origin.committed_at)]
     parts += [f"thread={origin.thread}"] * bool(origin.thread)
     parts += [f"user={user}" for user in origin.users]
     parts += [f"actor={origin.actor}"] * bool(origin.actor)
-    yield f"origin: {_ORIGINS[origin.kind]}"
+    if origin.unchecked:
+        sources = counted(origin.unchecked, "unchecked sentence")
+        yield f"origin: unknown; it first appears here, perhaps reworded from one of {sources}"
+    else:
+        yield f"origin: {_ORIGINS[origin.kind]}"
     yield f"  {one_line('  '.join(parts))}"
     if origin.question and origin.kind != "message":
         yield f"  after user: {excerpt(origin.question)}"
     if origin.message:
-        yield f"  {excerpt(str(origin.message), wording)}"
+        yield f"  {excerpt(str(origin.message), trace)}"
     if origin.kind in ("model", "unknown"):
         yield from (f"  read {version_line(version)}" for version in origin.reads)
     yield from (f"  also wrote {version_line(version)}" for version in origin.other_writes)
@@ -130,25 +233,26 @@ def gap_lines(gaps: Sequence[Gap]) -> Iterator[str]:
         yield one_line(f"incomplete: {gap.message}" + f" ({', '.join(names)})" * bool(names))
 
 
-def version_line(version: MemoryVersion, wording: Wording | None = None) -> str:
+def version_line(version: MemoryVersion, trace: Trace | None = None) -> str:
     """Return a memory's name, version and text."""
-    text = "(deleted)" if version.value is None else excerpt(text_of(version.value), wording)
+    text = "(deleted)" if version.value is None else excerpt(text_of(version.value), trace)
     return f"{one_line(version.name)} v{version.version}  {text}"
 
 
-def excerpt(text: str, wording: Wording | None = None) -> str:
-    """Shorten a text to one line, around the wording if it is there."""
-    text = " ".join(text.split())
-    spans = wording.spans(text) if wording and len(text) > _TEXT_CHARS_MAX else []
+def excerpt(text: str, trace: Trace | None = None) -> str:
+    """Shorten a text to one line, around the trace's claim if it is there."""
+    spans = trace.spans(text) if trace and len(text) > _TEXT_CHARS_MAX else []
     start = max(spans[0][0] - _TEXT_CHARS_MAX // 2, 0) if spans else 0
-    end = start + _TEXT_CHARS_MAX
-    return one_line("..." * bool(start) + text[start:end] + "..." * (end < len(text)))
+    rest = " ".join(text[start:].split())
+    is_cut = len(rest) > _TEXT_CHARS_MAX
+    return one_line("..." * bool(start) + rest[:_TEXT_CHARS_MAX] + "..." * is_cut)
 
 
 def _copy_line(copy: Copy) -> str:
     parts = [f"hop {copy.hops}"] * bool(copy.hops) + [f"{copy.name} v{copy.version}"]
     parts += ["current" if copy.is_current else "replaced"]
     parts += ["uncertain"] * bool(copy.hops and copy.is_uncertain)
+    parts += ["guessed"] * copy.is_guess
     parts += [f"thread={copy.thread}"] * bool(copy.thread)
     return f"  {one_line('  '.join(parts))}"
 
@@ -159,5 +263,7 @@ def _customer_line(customer: Customer) -> str:
     parts += [", ".join(threads[:_NAMES_SHOWN_MAX])]
     others = len(customer.threads) - len(threads[:_NAMES_SHOWN_MAX])
     parts += [f"and {counted(others, 'other thread')}"] * bool(others)
+    answers = customer.answers
+    parts += ["(guessed)"] * (bool(answers) and all(answer.is_guess for answer in answers))
     parts += ["(origin)"] * any(thread.is_origin for thread in customer.threads)
     return f"  {one_line('  '.join(parts))}"

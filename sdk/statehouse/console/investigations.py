@@ -38,7 +38,7 @@ class Investigation:
 
     Attributes:
         namespace: The namespace of the answer or the memory.
-        texts: The spellings.
+        text: The wrong words.
         start: The arguments of `provenance.trace` that name the answer or the memory.
         now: The clock.
         traced_at: When the trace, and the search after it, ended.
@@ -51,7 +51,7 @@ class Investigation:
     """
 
     namespace: str
-    texts: tuple[str, ...]
+    text: str
     start: dict[str, Any]
     now: Callable[[], datetime]
     id: str = field(default_factory=lambda: secrets.token_urlsafe(12))
@@ -112,7 +112,7 @@ class Investigation:
             try:
                 await work()
                 trace = await provenance.trace(
-                    client, self.texts, **self.start, progress=self._report
+                    client, self.text, **self.start, progress=self._report
                 )
                 self.trace, self.is_seen, self.traced_at = trace, False, self.now()
                 if self.repairs:

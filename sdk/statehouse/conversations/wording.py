@@ -20,7 +20,7 @@ from statehouse.conversations.model import Message
 from statehouse.errors import InvalidRequestError
 from statehouse.limits import SEARCH_TEXTS_MAX
 
-_JSON_STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?(?P<colon>\s*:)?')
+JSON_STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?(?P<colon>\s*:)?')
 """Matches a string in a JSON document. It is a key if a colon follows."""
 
 
@@ -201,7 +201,7 @@ def _replace_in_json(
     lets `"n": 1` replace `"n": 100`. If both break the document, as `ten` for the number `100`
     does, it is left unchanged.
     """
-    keys = [match for match in _JSON_STRING.finditer(document) if match["colon"]]
+    keys = [match for match in JSON_STRING.finditer(document) if match["colon"]]
     key_starts = [key.start() for key in keys]
     outside_keys = []
     for occurrence in occurrences:

@@ -1,17 +1,22 @@
 """Follows a wrong text to its origin, to every copy and to every customer, and repairs the copies.
 
 Each function takes a client first. With a `Statehouse` it returns its result; with an
-`AsyncStatehouse`, await it. Nothing here imports a framework or calls a model.
+`AsyncStatehouse`, await it. Nothing here imports a framework, or calls any model but a judge that
+you pass.
 """
 
+from statehouse.provenance.judging import Judge
 from statehouse.provenance.model import (
     SCOPE,
     AffectedThread,
     Answer,
     Copy,
+    Counts,
     Customer,
     Gap,
     MemoryVersion,
+    Place,
+    Sentence,
     TextOrigin,
     Trace,
 )
@@ -25,7 +30,9 @@ from statehouse.provenance.repair import (
     plan_repair,
     revert_repair,
 )
-from statehouse.provenance.tracing import trace
+from statehouse.provenance.rewriting import SentenceChange
+from statehouse.provenance.tracing import continue_trace, store_verdicts, trace
+from statehouse.provenance.verdict_store import clear_verdicts
 
 __all__ = [
     "SCOPE",
@@ -33,20 +40,28 @@ __all__ = [
     "Answer",
     "Change",
     "Copy",
+    "Counts",
     "Customer",
     "Gap",
+    "Judge",
     "MemoryVersion",
+    "Place",
     "Reader",
     "Remaining",
     "RemainingThread",
     "RepairPlan",
     "RepairResult",
+    "Sentence",
+    "SentenceChange",
     "TextOrigin",
     "Trace",
     "apply_repair",
+    "clear_verdicts",
+    "continue_trace",
     "describe_readers",
     "find_remaining",
     "plan_repair",
     "revert_repair",
+    "store_verdicts",
     "trace",
 ]

@@ -6,6 +6,7 @@ Where history cannot show whether the user saw something, the result is `unknown
 """
 
 from dataclasses import dataclass, field
+from typing import Any
 
 from statehouse._search.text import text_of
 from statehouse.conversations.model import Step
@@ -117,7 +118,7 @@ class _Examination:
                 self.result.may_have_been_shown = True
             return
 
-        answer = await self._answer(turn, outcome.step, text_of(call.arguments), tool=call.name)
+        answer = await self._answer(turn, outcome.step, call.arguments, tool=call.name)
         if status == "ran":
             self.result.answers.append(answer)
         elif status == "waiting":
@@ -135,12 +136,13 @@ class _Examination:
             return "not_run"
         return outcome.status
 
-    async def _answer(self, turn: ThreadTurn, step: Step, text: str, *, tool: str = "") -> Answer:
+    async def _answer(self, turn: ThreadTurn, step: Step, said: Any, *, tool: str = "") -> Answer:
         users = await self._cache.threads.users_of(turn)
         return Answer(
-            text=text,
+            text=text_of(said),
             commit_ts=step.commit_ts,
             committed_at=turn.commit_times.get(step.commit_ts),
             user=users[0] if len(users) == 1 else "",
             tool=tool,
+            is_guess=self._cache.matcher.deciders_of(said) == {"judge"},
         )

@@ -3,6 +3,7 @@
 from collections.abc import Hashable
 
 from statehouse.provenance.exposure import examine_thread
+from statehouse.provenance.matching import DecidedBy
 from statehouse.provenance.model import AffectedThread, Copy
 from statehouse.provenance.sources import Sources
 from statehouse.provenance.spread import SpreadSearch
@@ -42,7 +43,8 @@ class Findings:
         Only the start of the trace is known to be wrong. Something else is certainly the same fact
         if the start has a single source, and it has no other. For example, Bob writes "I paid
         1000 dollars", and his turn also reads the wrong limit. The note that it then stores has two
-        possible sources, so a repair must not change it without asking.
+        possible sources, so a repair must not change it without asking. Once a person or a judge
+        has confirmed its sentences, it is certain.
         """
         after_last_commit = self._cache.end_ts + 1
         if isinstance(start, ThreadTurn):
@@ -51,12 +53,23 @@ class Findings:
             wrong_sources = sources.of_versions([start])
 
         for version in self._spread.linked:
-            if not _is_same_fact(sources.of_versions([version]), wrong_sources):
+            is_judged = "words" not in self._cache.matcher.deciders_of(version.stored.value)
+            if not is_judged and not _is_same_fact(sources.of_versions([version]), wrong_sources):
                 self._uncertain.add(version)
         for history in self._reached_by_thread:
+            if self._is_judged(history):
+                continue
             own_sources = await sources.of_turn(history.turns[-1], after_last_commit)
             if not _is_same_fact(own_sources, wrong_sources):
                 self._uncertain.add(history)
+
+    def _is_judged(self, history: ThreadHistory) -> bool:
+        """Return whether a thread has the text, and only in sentences that someone confirmed."""
+        deciders: set[DecidedBy] = set()
+        for turn in history.turns:
+            for mention in self._cache.mentions(turn):
+                deciders |= self._cache.matcher.deciders_of(mention.content)
+        return bool(deciders) and "words" not in deciders
 
     async def copies(self) -> tuple[tuple[Copy, ...], tuple[Copy, ...]]:
         """Return the linked versions and the other matching versions, each oldest first."""
@@ -67,7 +80,9 @@ class Findings:
             if version in self._spread.linked:
                 linked[version] = await self._linked_copy(version, linked)
             else:
-                unlinked.append(_copy_of(version, hops=None, is_uncertain=True))
+                deciders = self._cache.matcher.deciders_of(version.stored.value)
+                copy = _copy_of(version, deciders, hops=None, is_uncertain="words" in deciders)
+                unlinked.append(copy)
                 self._cache.gaps.add("unrecorded", version.name)
         return tuple(linked.values()), tuple(unlinked)
 
@@ -86,6 +101,7 @@ class Findings:
             hops += min(source.hops or 0 for source in sources)
         return _copy_of(
             version,
+            self._cache.matcher.deciders_of(version.stored.value),
             hops=hops,
             is_uncertain=version in self._uncertain,
             writer=write.own_turn,
@@ -149,6 +165,7 @@ def _is_same_fact(own_sources: set[Hashable], wrong_sources: set[Hashable]) -> b
 
 def _copy_of(
     version: MatchingVersion,
+    deciders: set[DecidedBy],
     *,
     hops: int | None,
     is_uncertain: bool,
@@ -173,4 +190,5 @@ def _copy_of(
         hops=hops,
         sources=sources,
         is_uncertain=is_uncertain,
+        is_guess=deciders == {"judge"},
     )

@@ -1,5 +1,6 @@
 """Collects the reasons why a trace or a check may be incomplete."""
 
+from collections.abc import Iterable
 from typing import Final
 
 from statehouse.conversations.model import Placeholder
@@ -18,6 +19,7 @@ _MESSAGES: Final[dict[GapReason, str]] = {
         "Imported threads have no recorded reads. These were found by a search for the text, and"
         " may have it for another reason."
     ),
+    "pending": "The readers of these confirmed memories have not been followed yet.",
 }
 
 
@@ -35,6 +37,11 @@ class Gaps:
         names = self._names.setdefault(reason, set())
         if name:
             names.add(name)
+
+    def update(self, gaps: Iterable[Gap]) -> None:
+        """Note the gaps of another result."""
+        for gap in gaps:
+            self._names.setdefault(gap.reason, set()).update(gap.names)
 
     def add_loss(self, loss: Placeholder, name: str) -> None:
         """Note that a value of the named thread or memory cannot be read."""

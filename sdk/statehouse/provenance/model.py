@@ -1,20 +1,31 @@
 """The result of a trace."""
 
+from __future__ import annotations
+
 import csv
 import io
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from statehouse.conversations.model import Message
 from statehouse.models.state import Model, as_json, value_to_dict
+from statehouse.provenance.matching import DecidedBy, Matcher
+
+if TYPE_CHECKING:
+    from statehouse.provenance.tracing import Session
 
 Exposure = Literal["told", "unknown", "waiting", "read"]
 OriginKind = Literal["message", "tool", "model", "write", "unknown"]
-GapReason = Literal["retention", "erasure", "permissions", "encryption", "unrecorded", "imported"]
+GapReason = Literal[
+    "retention", "erasure", "permissions", "encryption", "unrecorded", "imported", "pending"
+]
 
-SCOPE: Final = "A trace follows these words through recorded reads. A paraphrase is not followed."
+SCOPE: Final = (
+    "A trace follows recorded reads. It follows other words only once a person or a judge has"
+    " confirmed that they say the same."
+)
 """What holds for every trace. Show it with the result."""
 
 _EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "unknown", "waiting", "read")
@@ -69,6 +80,8 @@ class Copy(MemoryVersion):
         sources: The commit_ts of the earlier copies that its writer had read, or that it replaced.
         is_uncertain: Whether it may have the text from another source than the answer or memory
             that was traced, such as a customer's own message. It may then be an honest fact.
+            Only a match of the words that nobody has judged can be uncertain.
+        is_guess: Whether only a judge says that it states the claim.
     """
 
     committed_at: datetime | None
@@ -77,6 +90,7 @@ class Copy(MemoryVersion):
     hops: int | None
     sources: tuple[int, ...]
     is_uncertain: bool
+    is_guess: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields as a JSON-compatible dict, with an ISO 8601 time."""
@@ -93,9 +107,9 @@ class TextOrigin(Model):
 
     Attributes:
         kind: `message` if the caller's input brought it in, or `tool` for a tool's result. `model`
-            if a model or the application's code produced it in a turn whose inputs lack it: look
-            at `reads`. `write` for a write outside any thread. `unknown` if some inputs are
-            gone, hidden or unrecorded, or if a tool may have reworded a copy.
+            if a model or the application's code produced it in a turn whose inputs were all
+            rejected. `write` for a write outside any thread. `unknown` if some inputs are
+            unchecked, gone, hidden or unrecorded, or if a tool may have reworded a copy.
         namespace: The namespace of the thread or write.
         thread: The thread's agent. Empty for a write outside any thread.
         users: The ids of the turn's users.
@@ -106,6 +120,8 @@ class TextOrigin(Model):
         actor: For a write outside any thread, its `actor`.
         reads: What the turn read.
         other_writes: What the turn wrote without the text, which may be a paraphrase.
+        unchecked: The number of unchecked sentences before it, any of which it may have reworded.
+            They are the trace's questions that have `may_be_source`.
     """
 
     kind: OriginKind
@@ -119,6 +135,7 @@ class TextOrigin(Model):
     actor: str
     reads: tuple[MemoryVersion, ...]
     other_writes: tuple[MemoryVersion, ...]
+    unchecked: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +148,7 @@ class Answer(Model):
         committed_at: Its time.
         user: The id of the user whose turn it answered. Empty if that is unknown.
         tool: The tool that was called. Empty for a message.
+        is_guess: Whether only a judge says that it states the claim.
     """
 
     text: str
@@ -138,6 +156,7 @@ class Answer(Model):
     committed_at: datetime | None
     user: str
     tool: str = ""
+    is_guess: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +225,8 @@ class Gap(Model):
     """A reason why a result may be incomplete.
 
     Attributes:
-        reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded` or `imported`.
+        reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded`, `imported` or
+            `pending`.
         message: A sentence for a person.
         names: The threads or memories concerned, if they are known.
     """
@@ -217,11 +237,95 @@ class Gap(Model):
 
 
 @dataclass(frozen=True, slots=True)
+class Place(Model):
+    """A message, or a version of a memory.
+
+    Attributes:
+        kind: `message` or `memory`.
+        name: The thread's id, or the memory's name.
+        namespace: Its agent's namespace.
+        agent_id: The thread's agent, or the one that stores the memory.
+        commit_ts: The commit that recorded it.
+        role: A message's role. It is `unknown` for other state of a thread.
+        key: A memory's key.
+        version: A memory's version.
+    """
+
+    kind: Literal["message", "memory"]
+    name: str
+    namespace: str
+    agent_id: str
+    commit_ts: int
+    role: str = ""
+    key: str = ""
+    version: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Sentence(Model):
+    """A distinct sentence that a trace came across. A verdict holds for all its occurrences.
+
+    Attributes:
+        id: Names it in a verdict. It is the same in every trace of the same words.
+        text: The sentence.
+        states: Whether it states the claim, or None if it is unchecked.
+        by: Who says so: a `person`, a `judge`, whose verdict is a guess, the `words`, or `nobody`.
+        before: Up to 200 characters before it.
+        after: Up to 200 characters after it.
+        place: Where this context is from.
+        count: The number of messages and versions that have it.
+        may_be_source: Whether an `unknown` origin may have reworded it.
+        is_disputed: Whether a judge confirmed it in one text and rejected it in another. That text
+            may have talked the judge into it, so the sentence is also a question.
+    """
+
+    id: str
+    text: str
+    states: bool | None
+    by: DecidedBy
+    before: str
+    after: str
+    place: Place
+    count: int
+    may_be_source: bool
+    is_disputed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Counts(Model):
+    """How much of a trace has been checked, in distinct sentences.
+
+    Attributes:
+        confirmed: Those that state the claim.
+        rejected: Those that a person or a judge says do not.
+        unchecked: Those on the recorded paths about which nothing is known.
+        matched: The confirmed ones that only have the words, and that nobody has judged.
+        guessed: The confirmed and rejected ones that only a judge has decided.
+    """
+
+    confirmed: int = 0
+    rejected: int = 0
+    unchecked: int = 0
+    matched: int = 0
+    guessed: int = 0
+
+    def __str__(self) -> str:
+        text = f"{self.confirmed:,} confirmed"
+        if self.matched:
+            text += f" ({self.matched:,} only by the words)"
+        text += f", {self.rejected:,} rejected, {self.unchecked:,} unchecked"
+        if self.guessed:
+            text += f"; {self.guessed:,} of the verdicts guessed by a judge"
+        return text
+
+
+@dataclass(frozen=True, slots=True)
 class Trace(Model):
     """Where a text came from, and where it went.
 
     Attributes:
-        texts: Its spellings.
+        text: The words that were traced.
+        claim: The sentence in which the trace's start has them.
         origins: Where it came from, oldest first. Usually there is one.
         copies: The versions that recorded reads lead to, oldest first.
         unlinked: The other versions of memories that contain the text.
@@ -231,17 +335,40 @@ class Trace(Model):
         answer_tools: The tools whose arguments reach a customer. None if they were never named, or
             if the caller may not read that setting.
         other_tools: The other tools that were called with the text.
+        questions: The sentences that are unchecked, disputed or only have the words, the
+            likeliest first.
+        decided: The sentences with a verdict of a person or a judge.
+        counts: The numbers of confirmed, rejected and unchecked sentences.
+        pending: The number of confirmed versions whose readers have not been followed yet. See
+            `continue_trace`.
+        matcher: Finds the claim in any value, by this trace's verdicts.
     """
 
-    texts: tuple[str, ...]
+    text: str
+    claim: str
     origins: tuple[TextOrigin, ...]
     copies: tuple[Copy, ...]
     unlinked: tuple[Copy, ...]
     threads: tuple[AffectedThread, ...]
     gaps: tuple[Gap, ...]
     commit_ts: int
-    answer_tools: tuple[str, ...] | None = None
-    other_tools: tuple[str, ...] = ()
+    answer_tools: tuple[str, ...] | None
+    other_tools: tuple[str, ...]
+    questions: tuple[Sentence, ...]
+    decided: tuple[Sentence, ...]
+    counts: Counts
+    pending: int
+    matcher: Matcher = field(repr=False, compare=False)
+    _session: Session = field(repr=False, compare=False)
+
+    @property
+    def verdicts(self) -> dict[str, bool]:
+        """The verdicts of people, stored or not, by the id of the sentence."""
+        return self.matcher.verdicts.of_people()
+
+    def spans(self, text: str) -> list[tuple[int, int]]:
+        """Return the start and end of what to highlight: the words, or a confirmed sentence."""
+        return self.matcher.spans(text)
 
     @property
     def tools_notice(self) -> str:
@@ -346,8 +473,12 @@ class Trace(Model):
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields, `customers`, `totals` and `scope`, as a JSON-compatible dict."""
+        fields = {}
+        for name in self.__slots__:
+            if name not in ("matcher", "_session"):
+                fields[name] = as_json(getattr(self, name))
         customers = [customer.to_dict() for customer in self.customers]
-        return Model.to_dict(self) | {"customers": customers, "totals": self.totals, "scope": SCOPE}
+        return fields | {"customers": customers, "totals": self.totals, "scope": SCOPE}
 
     def to_csv(self) -> str:
         """Return one row per customer, with the first answer that contains the text.

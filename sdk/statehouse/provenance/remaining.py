@@ -3,8 +3,9 @@
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
+from statehouse._text_matching import WORD, is_only_punctuation
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.decoders import decoder_of, is_framework_key
 from statehouse.conversations.model import Conversation, Message, Placeholder
@@ -13,14 +14,19 @@ from statehouse.conversations.source import Source
 from statehouse.conversations.wording import Wording
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import Read
 from statehouse.models.state import Model
 from statehouse.models.text_matches import TextMatch
 from statehouse.provenance.gaps import Gaps
+from statehouse.provenance.matching import Matcher, Splitter, Verdicts
 from statehouse.provenance.model import Gap, MemoryVersion, Trace
 from statehouse.provenance.progress import StageProgress, ignore_progress
 from statehouse.provenance.thread_history import ThreadIdentity, identify_thread
 from statehouse.provenance.versions import read_values
+
+_SEARCHED_CHARS_MAX: Final = 60
+"""The node gets only the beginning of a sentence, as it limits the size of a searched text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,21 +61,19 @@ class Remaining(Model):
         memories: The memories, and other keys of the application.
         threads: The threads.
         gaps: What could not be searched.
+        unchecked: The number of sentences on the trace's recorded paths that nobody has checked.
+            Any of them may state the claim in other words. None if no trace was passed.
     """
 
     memories: tuple[MemoryVersion, ...]
     threads: tuple[RemainingThread, ...]
     gaps: tuple[Gap, ...]
-
-    @property
-    def is_clean(self) -> bool:
-        """Whether everything was searched, and the text was not found."""
-        return not self.memories and not self.threads and not self.gaps
+    unchecked: int | None
 
 
 @for_both_clients
 async def find_remaining(
-    client: Client, texts: Trace | str | Iterable[str], *, progress: StageProgress | None = None
+    client: Client, trace: Trace | str, *, progress: StageProgress | None = None
 ) -> Remaining:
     """Search the namespace for the memories and threads that have a text now.
 
@@ -77,32 +81,61 @@ async def find_remaining(
 
     Args:
         client: The client.
-        texts: The text, or up to 32 spellings of it. With a trace, its texts are also searched for
-            in the other namespaces that it reached, and its threads are marked `is_traced`.
+        trace: A trace, whose words and confirmed sentences are searched for, also in the other
+            namespaces that it reached. Rejected sentences do not count. Or only some words.
         progress: As for `trace`.
 
     Returns:
-        What has it as whole words, whether or not recorded reads lead there.
+        What has it, whether or not recorded reads lead there. An empty result does not show that
+        the fact is gone: see its `unchecked` and `gaps`.
 
     Raises:
-        InvalidRequestError: A text is blank.
+        InvalidRequestError: The words are blank.
     """
     namespaces = {client.namespace}
-    if isinstance(texts, Trace):
-        wording = Wording(texts.texts)
-        namespaces.update(texts.namespaces)
+    if isinstance(trace, Trace):
+        matcher = trace.matcher
+        wordings = _wordings_of(trace)
+        namespaces.update(trace.namespaces)
     else:
-        wording = Wording(texts)
+        matcher = Matcher(Splitter(trace), Verdicts())
+        wordings = [matcher.splitter.wording]
 
-    search = _CurrentStateSearch(wording, progress or ignore_progress)
+    search = _CurrentStateSearch(matcher, wordings, progress or ignore_progress)
     for namespace in sorted(namespaces):
         await search.run(client.with_options(namespace=namespace))
     threads = search.threads
-    if isinstance(texts, Trace):
-        threads = _mark_traced(threads, texts)
+    unchecked = None
+    if isinstance(trace, Trace):
+        threads = _mark_traced(threads, trace)
+        unchecked = trace.counts.unchecked
+        search.gaps.update(gap for gap in trace.gaps if gap.reason == "pending")
     return Remaining(
-        memories=tuple(search.memories), threads=tuple(threads), gaps=search.gaps.result()
+        memories=tuple(search.memories),
+        threads=tuple(threads),
+        gaps=search.gaps.result(),
+        unchecked=unchecked,
     )
+
+
+def _wordings_of(trace: Trace) -> list[Wording]:
+    """Return what to ask the node for, in as many searches as that takes."""
+    words = trace.matcher.splitter.wording
+    beginnings = []
+    for sentence in trace.decided:
+        if sentence.states and not words.spans(sentence.text):
+            first = WORD.search(sentence.text)
+            start = first.start() if first else 0
+            beginnings.append(sentence.text[start : start + _SEARCHED_CHARS_MAX])
+    texts = list(dict.fromkeys(beginnings))
+    # Words that are only punctuation need a search of their own, which does not ignore it.
+    wordings = [words]
+    if texts and not is_only_punctuation(trace.text):
+        texts.insert(0, trace.text)
+        wordings = []
+    for start in range(0, len(texts), SEARCH_TEXTS_MAX):
+        wordings.append(Wording(texts[start : start + SEARCH_TEXTS_MAX]))
+    return wordings
 
 
 def _mark_traced(threads: list[RemainingThread], trace: Trace) -> list[RemainingThread]:
@@ -133,7 +166,8 @@ def _has_new_source(thread: RemainingThread, trace: Trace) -> bool:
     Ada writes "I paid 1000 dollars". Correcting her thread would falsify that.
     """
     for message in thread.messages:
-        if message.role != "assistant" and message.commit_ts > trace.commit_ts:
+        is_new_input = message.role != "assistant" and message.commit_ts > trace.commit_ts
+        if is_new_input and "words" in trace.matcher.deciders_of(message):
             return True
     return False
 
@@ -145,8 +179,9 @@ class _CurrentStateSearch:
     that no later turn will load. So each candidate is read and checked here.
     """
 
-    def __init__(self, wording: Wording, progress: StageProgress) -> None:
-        self._wording = wording
+    def __init__(self, matcher: Matcher, wordings: list[Wording], progress: StageProgress) -> None:
+        self._matcher = matcher
+        self._wordings = wordings
         self._progress = progress
         self.memories: list[MemoryVersion] = []
         self.threads: list[RemainingThread] = []
@@ -154,7 +189,10 @@ class _CurrentStateSearch:
 
     async def run(self, client: Client) -> None:
         """Search the client's namespace, and add what is found to the attributes."""
-        matches_by_agent = await self._find_candidates(client)
+        matches_by_agent: dict[str, list[TextMatch]] = {}
+        for wording in self._wordings:
+            for agent_id, matches in (await self._find_candidates(client, wording)).items():
+                matches_by_agent.setdefault(agent_id, []).extend(matches)
         keys = []
         for done, agent_id in enumerate(sorted(matches_by_agent), start=1):
             matches = matches_by_agent[agent_id]
@@ -175,12 +213,14 @@ class _CurrentStateSearch:
             if self._memory_has_text(version):
                 self.memories.append(version)
 
-    async def _find_candidates(self, client: Client) -> dict[str, list[TextMatch]]:
+    async def _find_candidates(
+        self, client: Client, wording: Wording
+    ) -> dict[str, list[TextMatch]]:
         """Return the node's matches by agent, and note what it could not search."""
         matches: dict[str, list[TextMatch]] = {}
         searched = 0
         search = client.find_text(
-            self._wording.texts, ignore_punctuation=self._wording.ignores_punctuation, stale=False
+            wording.texts, ignore_punctuation=wording.ignores_punctuation, stale=False
         )
         async with aclosing(each(search)) as pages:
             async for page in pages:
@@ -204,13 +244,13 @@ class _CurrentStateSearch:
     def _memory_has_text(self, version: MemoryVersion) -> bool:
         if isinstance(version.value, bytes):
             return True  # Bytes have no words to check, so the node's match stands.
-        if self._wording.is_in(version.value):
+        if self._matcher.is_in(version.value):
             return True
         if not layout.is_memory(version.agent_id, version.key):
             return False
         # A search of the store returns each item's key too, so a model may see that.
         _, item_key = layout.item_names(version.agent_id, version.key, {})
-        return self._wording.is_in(item_key)
+        return self._matcher.is_in(item_key)
 
     async def _live_conversations(self, client: Client, agent_id: str) -> list[Conversation]:
         """Return the conversations of an agent that a later turn would continue.
@@ -245,12 +285,12 @@ class _CurrentStateSearch:
         for conversation in conversations:
             for message in conversation.messages:
                 self._note_if_unreadable(message.text, agent_id)
-                if self._wording.is_in(message):
+                if self._matcher.is_in(message):
                     messages.append(message)
             for name, values in conversation.state.items():
                 for value in values:
                     self._note_if_unreadable(value, agent_id)
-                    if self._wording.is_in(value):
+                    if self._matcher.is_in(value):
                         state_names.add(name)
         if not messages and not state_names:
             return

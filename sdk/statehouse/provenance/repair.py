@@ -19,7 +19,6 @@ from statehouse import _memories as memories
 from statehouse._values import codec
 from statehouse.conversations.attribution import CORRECTION, Key
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
-from statehouse.conversations.wording import Wording, replace_text
 from statehouse.errors import (
     ConflictError,
     InvalidRequestError,
@@ -31,12 +30,14 @@ from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
 from statehouse.models.history import KeyVersion
-from statehouse.models.state import Model, StateResult, value_to_dict
-from statehouse.provenance.model import Copy, MemoryVersion, Trace
+from statehouse.models.state import Model, StateResult, as_json, value_to_dict
+from statehouse.provenance.matching import Matcher
+from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Trace
 from statehouse.provenance.progress import StageProgress
+from statehouse.provenance.rewriting import Rewriter, SentenceChange
 from statehouse.provenance.versions import address_of
 
-Action = Literal["replace", "restore", "delete", "skip"]
+Action = Literal["replace", "drop", "restore", "delete", "skip"]
 Group = Literal["copy", "uncertain", "unlinked", "origin"]
 
 _ID_PREFIX: Final = "repair-"
@@ -54,10 +55,13 @@ class Change:
         key: Its key.
         group: `copy` if recorded reads lead to the write that gave it the text, `unlinked` if none
             do, or `origin` if the origin wrote it without the text. `uncertain` instead of `copy`
-            if it `is_uncertain`, or has changed since the trace.
+            if it `is_uncertain`, or has changed since the trace. A memory whose wrong sentences
+            have all been confirmed by a person or a judge is always a `copy`.
         version: The version that the change replaces.
         before: That version's value.
-        action: The choice. `replace` is the default for a `copy`, and `skip` for the others.
+        action: The choice. `replace` puts in the right text, and `drop` removes the wrong
+            sentences. A `copy` defaults to the first of these that is possible, or to `delete` if
+            no text would be left. The other groups default to `skip`.
         options: The value after each action that is possible, with `ABSENT` for `delete`. A key
             that is not an item of the store can only be skipped.
         restored_version: What `restore` writes again: the last version without the text, or for
@@ -75,6 +79,15 @@ class Change:
     options: Mapping[Action, Any]
     restored_version: int
     _repairs: Mapping[Action, memories.Repair] = field(repr=False, compare=False)
+    _sentences: Mapping[Action, tuple[SentenceChange, ...]] = field(repr=False, compare=False)
+
+    @property
+    def sentences(self) -> tuple[SentenceChange, ...]:
+        """The sentences that change. For another action, those of `replace`, or else of `drop`."""
+        for action in (self.action, "replace", "drop"):
+            if action in self._sentences:
+                return self._sentences[action]
+        return ()
 
     @property
     def after(self) -> Any:
@@ -100,6 +113,7 @@ class Change:
             "before": value_to_dict(self.before),
             "after": None if self.after is ABSENT else value_to_dict(self.after),
             "options": list(self.options),
+            "sentences": as_json(self.sentences),
         }
 
 
@@ -109,13 +123,22 @@ class RepairPlan(Model):
 
     Attributes:
         id: Becomes the `run_id` of the repair's commits.
-        texts: The spellings of the wrong text.
+        text: The words that were traced.
+        drafts: The threads with a draft that states the claim and waits for approval. A repair
+            changes no draft, but you can still reject it. Show these first.
         changes: One per memory: the copies first.
+        rewriter: Corrects any value in the same way. `correct_threads` uses it.
     """
 
     id: str
-    texts: tuple[str, ...]
+    text: str
+    drafts: tuple[AffectedThread, ...]
     changes: tuple[Change, ...]
+    rewriter: Rewriter = field(repr=False, compare=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the plan as a JSON-compatible dict."""
+        return {name: as_json(getattr(self, name)) for name in ("id", "text", "drafts", "changes")}
 
     def choose(self, actions: Mapping[str, Action]) -> RepairPlan:
         """Return the plan with other actions.
@@ -173,36 +196,43 @@ class RepairResult(Model):
 async def plan_repair(
     client: Client,
     trace: Trace,
-    replacement: str | Mapping[str, str] | None,
+    replacement: str | None = None,
     *,
+    statement: str | None = None,
+    edits: Mapping[str, Mapping[str, str]] | None = None,
     actions: Mapping[str, Action] | None = None,
 ) -> RepairPlan:
     """Preview the repair of the memories that a trace found. Nothing is written.
 
+    Only the sentences that state the claim change, by the trace's verdicts. One for which no right
+    text is given is dropped. Field names and numbers never change.
+
     Args:
         client: The client.
         trace: The trace.
-        replacement: The right text, or the right text for some of the spellings. Only whole words
-            inside strings are replaced. With None, every memory is skipped unless `actions` has it.
+        replacement: The right words, such as `30 days`, for the sentences with the traced words.
+        statement: The right sentence, which takes the place of the other wrong sentences.
+        edits: By a memory's name and the `id` of one of its `sentences`, your own new text. An
+            empty one drops the sentence. An edited memory's action defaults to `replace`.
         actions: Passed to `RepairPlan.choose`.
 
     Returns:
         A change for each memory that has the text now, or that the origin wrote without it.
 
     Raises:
-        InvalidRequestError: The replacement contains the wrong text, or an action is not possible.
+        InvalidRequestError: A right text contains the wrong words, an edit names nothing in the
+            plan, or an action is not possible.
     """
-    replacements: Mapping[str, str] | None
-    if isinstance(replacement, str):
-        replacements = dict.fromkeys(trace.texts, replacement)
-    else:
-        replacements = replacement
-    if replacements:
-        replace_text("", replacements)  # Rejects a bad replacement even if no memory has the text.
-
-    changes = await _plan_copies(client, trace, replacements)
-    # What the origin wrote without the text may be a paraphrase of it. There are no words to
-    # replace, so the choices are to restore the memory or to delete it.
+    rewriter = Rewriter(trace.matcher, replacement=replacement, statement=statement)
+    edits = edits or {}
+    changes = await _plan_copies(client, trace, rewriter, edits)
+    unplanned = set(edits).difference(change.name for change in changes.values())
+    if unplanned:
+        raise InvalidRequestError(
+            f"{min(unplanned)} has no wrong sentence to edit; nothing was written"
+        )
+    # What the origin wrote without the text may be a paraphrase of it. Until a verdict says which
+    # sentence that is, the choices are to restore the memory or to delete it.
     for origin in trace.origins:
         for written in origin.other_writes:
             address = address_of(written)
@@ -215,12 +245,18 @@ async def plan_repair(
                 current,
                 group="origin",
                 version_to_restore=await _version_before(client, written),
-                replacements=None,
+                rewriters={},
             )
 
     groups = get_args(Group)
     ordered = sorted(changes.values(), key=lambda change: (groups.index(change.group), change.name))
-    plan = RepairPlan(id=_new_id(), texts=trace.texts, changes=tuple(ordered))
+    plan = RepairPlan(
+        id=_new_id(),
+        text=trace.text,
+        drafts=tuple(thread for thread in trace.threads if thread.drafts),
+        changes=tuple(ordered),
+        rewriter=rewriter,
+    )
     return plan.choose(actions or {})
 
 
@@ -319,10 +355,10 @@ async def revert_repair(
 
 
 async def _plan_copies(
-    client: Client, trace: Trace, replacements: Mapping[str, str] | None
+    client: Client, trace: Trace, rewriter: Rewriter, edits: Mapping[str, Mapping[str, str]]
 ) -> dict[Key, Change]:
     """Return a change for each memory of the trace that still has the text."""
-    wording = Wording(trace.texts)
+    matcher = trace.matcher
     linked_copies: dict[Key, list[Copy]] = {}
     for copy in trace.copies:
         linked_copies.setdefault(address_of(copy), []).append(copy)
@@ -332,18 +368,55 @@ async def _plan_copies(
     changes = {}
     for address, copies in linked_copies.items():
         current = await _read_current(client, address)
-        if not current.exists or not wording.is_in(current.value):
+        if not current.exists or not matcher.is_in(current.value):
             continue
-        arrival = await _find_arrival(client, address, current, wording)
-        changes[address] = await _plan_change(
+        arrival = await _find_arrival(client, address, current, matcher)
+        is_confirmed = "words" not in matcher.deciders_of(current.value)
+        own_edits = edits.get(_name_of(address), {})
+        _check_edits(address, own_edits, {item.span.id for item in matcher.stating(current.value)})
+
+        rewriters: dict[Action, Rewriter] = {}
+        replacer = rewriter.with_edits(own_edits)
+        if own_edits or any(sentence.new for sentence in replacer.changes_in(current.value)):
+            rewriters["replace"] = replacer
+        rewriters["drop"] = Rewriter(matcher)
+        change = await _plan_change(
             client,
             address,
             current,
-            group=_group_of(current, copies, arrival),
+            group="copy" if is_confirmed else _group_of(current, copies, arrival),
             version_to_restore=arrival.last_clean_version,
-            replacements=replacements,
+            rewriters=rewriters,
         )
+        if change.group == "copy" or own_edits:
+            change = replace(change, action=_default_action(change, is_edited=bool(own_edits)))
+        changes[address] = change
     return changes
+
+
+def _check_edits(address: Key, edits: Mapping[str, str], sentence_ids: set[str]) -> None:
+    if not sentence_ids.issuperset(edits):
+        raise InvalidRequestError(
+            f"an edited sentence is not, or no longer, a wrong one of {_name_of(address)}; plan"
+            " again without it. Nothing was written"
+        )
+
+
+def _default_action(change: Change, *, is_edited: bool) -> Action:
+    if "replace" in change.options:
+        return "replace"
+    if is_edited or "drop" not in change.options:
+        return "skip"
+    return "drop" if _has_content(change.options["drop"]) else "delete"
+
+
+def _has_content(value: Any) -> bool:
+    """Return False for a value such as `{"text": ""}`, which is not worth keeping."""
+    if isinstance(value, dict):
+        return any(map(_has_content, value.values()))
+    if isinstance(value, list):
+        return any(map(_has_content, value))
+    return value not in ("", None)
 
 
 @dataclass(slots=True)
@@ -360,7 +433,7 @@ class _TextArrival:
 
 
 async def _find_arrival(
-    client: Client, address: Key, current: StateResult, wording: Wording
+    client: Client, address: Key, current: StateResult, matcher: Matcher
 ) -> _TextArrival:
     arrival = _TextArrival()
     has_passed_deletion = False
@@ -371,7 +444,7 @@ async def _find_arrival(
             if not version.exists:
                 # The text arrived after this deletion, but an older value can still be restored.
                 has_passed_deletion = True
-            elif not wording.is_in(version.value):
+            elif not matcher.is_in(version.value):
                 arrival.last_clean_version = version.version
                 break
             elif not has_passed_deletion:
@@ -416,18 +489,20 @@ async def _plan_change(
     *,
     group: Group,
     version_to_restore: int,
-    replacements: Mapping[str, str] | None,
+    rewriters: Mapping[Action, Rewriter],
 ) -> Change:
-    """Return the change of one memory, with each action that is possible for it."""
+    """Return the change of one memory, with each action that is possible, and `skip` chosen."""
     client = client.with_options(namespace=address.namespace)
     repairs: dict[Action, memories.Repair] = {}
+    sentences: dict[Action, tuple[SentenceChange, ...]] = {}
     # Only the application knows what its other keys mean, so those can only be skipped.
     if layout.is_memory(address.agent_id, address.key):
-        if replacements:
-            replaced = replace_text(current.value, replacements)
-            if not same(replaced, current.value):
+        for action, rewriter in rewriters.items():
+            corrected = rewriter.corrected(current.value)
+            if not same(corrected, current.value):
                 item = (address.agent_id, address.key)
-                repairs["replace"] = await memories.edit_of(client, item, current, replaced)
+                repairs[action] = await memories.edit_of(client, item, current, corrected)
+                sentences[action] = rewriter.changes_in(current.value)
         if version_to_restore:
             restore = await _plan_restore(client, address, current, version=version_to_restore)
             if restore is not None:
@@ -438,9 +513,6 @@ async def _plan_change(
 
     options = {action: repair.value for action, repair in repairs.items()}
     options["skip"] = current.value
-    default_action: Action = "skip"
-    if group == "copy" and "replace" in repairs:
-        default_action = "replace"
     return Change(
         name=_name_of(address),
         namespace=address.namespace,
@@ -449,10 +521,11 @@ async def _plan_change(
         group=group,
         version=current.version,
         before=current.value,
-        action=default_action,
+        action="skip",
         options=options,
         restored_version=version_to_restore if "restore" in repairs else 0,
         _repairs=repairs,
+        _sentences=sentences,
     )
 
 

@@ -3,6 +3,8 @@
 Only the answer or memory at which a trace starts is known to be wrong. Something else is certainly
 the same fact if both can have the text from just one source, the same one. In the graph of reads,
 that source is their common dominator. See docs/design/history.md#tracing-a-text.
+
+This matters only for a match of the words that nobody has judged. A verdict settles the question.
 """
 
 from collections.abc import Hashable, Iterable, Sequence
@@ -10,6 +12,7 @@ from typing import Any, Final, Literal
 
 from statehouse.conversations.model import INPUT, Step
 from statehouse.conversations.wording import Wording, texts_in
+from statehouse.provenance.matching import Matcher
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.turns import ThreadTurn, TurnMessage
 
@@ -29,9 +32,9 @@ class Sources:
         """Find the sources of these versions. Any other version is a source of its own."""
         for version in sorted(linked, key=lambda version: version.commit_ts):
             found = await self._of_write(version)
-            texts = texts_in(version.stored.value)
+            sentences = self._cache.matcher.stating(version.stored.value)
             # Whichever source a single occurrence has, all who copy it have the same one.
-            is_single = sum(len(self._cache.wording.spans(text)) for text in texts) == 1
+            is_single = len(sentences) == 1 and sentences[0].span.occurrences <= 1
             self._by_version[version] = {version} if len(found) > 1 and is_single else found
 
     def of_versions(self, versions: Iterable[MatchingVersion]) -> set[Hashable]:
@@ -107,24 +110,33 @@ async def tool_source(
         return "repeated"
     copies = []
     for steps, reads in turn.reads_by_commit:
-        is_own = [_is_part_of(step, result.step) for step in steps]
+        is_own = [is_part_of(step, result.step) for step in steps]
         if (any(is_own) or not steps) and (versions := await cache.matching_among(reads)):
             if steps and all(is_own) and len(result.step.messages) == 1:
                 return "repeated"
             copies += [version.stored.value for version in versions]
-    if _only_quotes(result.message.text, [*earlier, *copies], cache.wording):
+    if _only_quotes(result.message.text, [*earlier, *copies], cache.matcher):
         return "repeated"
     return "unknown" if copies else "outside"
 
 
-def _is_part_of(step: Step, outer: Step) -> bool:
+def is_part_of(step: Step, outer: Step) -> bool:
     """Attempts share their task's id, which is also in the paths of its subgraphs."""
     task_id = outer.id.partition("@")[0]
     return step.id.partition("@")[0] == task_id or f":{task_id}" in step.path
 
 
-def _only_quotes(text: str, values: list[Any], wording: Wording) -> bool:
-    """Return whether each occurrence has the same words around it as one in the values."""
+def _only_quotes(text: str, values: list[Any], matcher: Matcher) -> bool:
+    """Return whether each occurrence has the same words around it as one in the values.
+
+    A reworded sentence has no occurrence, so the values must have that whole sentence.
+    """
+    known_ids = {sentence.span.id for sentence in matcher.stating(values)}
+    for sentence in matcher.stating(text):
+        if not sentence.span.occurrences and sentence.span.id not in known_ids:
+            return False
+
+    wording = matcher.splitter.wording
     originals, quotes = set(texts_in(values)), set[str]()
     for line in (line for original in originals for line in original.splitlines()):
         for start, end in wording.spans(line):

@@ -7,7 +7,8 @@ The search keeps a queue of versions and a queue of turns, and each feeds the ot
 * A turn leads to the later turns of its thread, which see its messages, to the forks that
   inherited it, and to the matching versions that all of these wrote.
 
-A version that the search arrives at is *linked*, and a turn is *reached*.
+A version that the search arrives at is *linked*, and a turn is *reached*. The readers of a version
+that a person or a judge has confirmed are followed too, even if it is not linked.
 
 Imported history has no recorded reads. If the text is older than an import, `search_imports` finds
 by a search what the reads would have led to.
@@ -24,7 +25,7 @@ from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.turns import Agent, ThreadTurn
-from statehouse.provenance.versions import event_at, versions_written_by
+from statehouse.provenance.versions import versions_written_by
 
 
 class _PendingTurn(NamedTuple):
@@ -36,21 +37,31 @@ class _PendingTurn(NamedTuple):
 class SpreadSearch:
     """Finds the versions and turns that recorded reads lead to.
 
+    Args:
+        cache: What the walk knows.
+        may_scan: False to stop at the versions whose readers no earlier walk has followed.
+
     Attributes:
         linked: The matching versions that it arrived at.
         reached: The turns that it arrived at, in the order found.
         versions_read: For each turn, the commit_ts of the linked versions that it read, or that
             work which it left running in the background read.
+        followed: The versions whose readers it followed.
+        pending: The versions at which it stopped, because it may not scan.
+        written: All that the turns and commits on its way wrote, whether or not it has the text.
     """
 
-    def __init__(self, cache: TraceCache) -> None:
+    def __init__(self, cache: TraceCache, *, may_scan: bool) -> None:
         self._cache = cache
+        self._may_scan = may_scan
         self.linked: set[MatchingVersion] = set()
         self.reached: dict[ThreadTurn, None] = {}
         self.versions_read: dict[ThreadTurn, set[int]] = {}
+        self.followed: set[MatchingVersion] = set()
+        self.pending: set[MatchingVersion] = set()
+        self.written: list[Read] = []
         self._pending_versions: deque[MatchingVersion] = deque()
         self._pending_turns: deque[_PendingTurn] = deque()
-        self._examined_commits: set[int] = set()
         self._examined_for_forks: set[tuple[Agent, int]] = set()
 
     def add_turn(self, turn: ThreadTurn, *, has_text_from: int) -> None:
@@ -74,6 +85,22 @@ class SpreadSearch:
             else:
                 await self._visit_version(self._pending_versions.popleft())
 
+    async def follow_confirmed(self) -> None:
+        """Continue from the unlinked versions that a person or a judge has confirmed.
+
+        For example, v2 of faq/limit is linked, nobody has checked v3, and a person confirms v4.
+        Its readers have read the wrong fact, however it got there.
+        """
+        examined_count = 0
+        # Following them may add to the matches.
+        while examined_count < len(self._cache.matches):
+            versions = self._cache.matches[examined_count:]
+            examined_count += len(versions)
+            for version in sorted(versions, key=lambda version: version.commit_ts):
+                if self._cache.matcher.deciders_of(version.stored.value) != {"words"}:
+                    self._pending_versions.append(version)
+            await self.run()
+
     async def search_imports(self) -> None:
         """Continue from the imported threads and memories with the text, if the trace met one.
 
@@ -88,7 +115,7 @@ class SpreadSearch:
                 is_in_namespace = version.address.namespace == namespace
                 if is_in_namespace and _is_imported(version) and version not in self.linked:
                     self._pending_versions.append(version)
-            for agent in await self._cache.search_threads(namespace):
+            for agent in await self._cache.history.threads_with_words(namespace):
                 for history in await self._cache.threads.generations(agent):
                     self._queue_first_imported_mention(history.turns)
         await self.run()
@@ -113,6 +140,8 @@ class SpreadSearch:
                 return
 
     async def _visit_version(self, version: MatchingVersion) -> None:
+        if version in self.followed or version in self.pending:
+            return
         self.add_versions(self._cache.successors_of(version))
         if has_unknown_sources(version.stored.metadata):
             self._cache.gaps.add("unrecorded", version.name)
@@ -125,11 +154,16 @@ class SpreadSearch:
             for turn in write.turns:
                 self.add_turn(turn, has_text_from=version.commit_ts)
 
+        if not self._may_scan and version.reference not in self._cache.history.followed:
+            self.pending.add(version)
+            self._cache.gaps.add("pending", version.name)
+            return
+        self.followed.add(version)
         for reader in await self._cache.readers_of(version):
             if not _can_pass_text_on(reader):
                 continue
             written = versions_written_by(reader)
-            self.add_versions(await self._cache.matching_among(written))
+            await self._link_writes(written)
             for turn in await self._turns_that_made(reader, written):
                 self.versions_read.setdefault(turn, set()).add(version.commit_ts)
                 self.add_turn(turn, has_text_from=reader.commit_ts)
@@ -186,21 +220,15 @@ class SpreadSearch:
         for turn in all_turns[all_turns.index(first) :]:
             if turn not in self.reached:
                 self.reached[turn] = None
-                await self._link_listed_writes(turn)
-        await self._link_background_writes(first.thread)
+                await self._link_writes(await self._cache.writes_of(turn))
+        await self._link_writes_to_removed_stores(first.thread)
 
-    async def _link_listed_writes(self, turn: ThreadTurn) -> None:
-        client = self._cache.client(turn.thread.namespace)
-        for commit_ts in turn.write_commits:
-            if commit_ts in self._examined_commits:
-                continue
-            self._examined_commits.add(commit_ts)
-            event = await event_at(client, commit_ts)
-            if event is not None:
-                self.add_versions(await self._cache.matching_among(versions_written_by(event)))
+    async def _link_writes(self, written: list[Read]) -> None:
+        self.written.extend(written)
+        self.add_versions(await self._cache.matching_among(written))
 
-    async def _link_background_writes(self, thread: Agent) -> None:
-        """Link the writes that name the thread, which a turn cannot list if it had ended."""
+    async def _link_writes_to_removed_stores(self, thread: Agent) -> None:
+        """Link the matching versions that name the thread in a store that was since removed."""
         for version in self._cache.versions_naming(thread):
             if version in self.linked:
                 continue

@@ -72,6 +72,10 @@ class ThreadCache:
         self._field_histories: dict[ThreadTurn, FieldHistory] = {}
         self._write_by_commit: dict[int, WriteContext] = {}
 
+    def use(self, client: Client) -> None:
+        """Make the next reads with this client."""
+        self._client = client
+
     def _client_for(self, namespace: str) -> Client:
         return self._client.with_options(namespace=namespace)
 
@@ -84,16 +88,17 @@ class ThreadCache:
         if agent in self._generations:
             return self._generations[agent]
 
-        self._generations[agent] = []
+        histories: list[ThreadHistory] = []
         try:
-            self._generations[agent] = await read_generations(self._client, agent, self._end_ts)
+            histories = await read_generations(self._client, agent, self._end_ts)
         except PermissionDeniedError:
             self._gaps.add("permissions")
         except TrimmedError:
             self._gaps.add("retention", agent.agent_id)
         except InvalidRequestError:
-            return []  # The name came from a commit's metadata, and cannot be an agent's.
-        for history in self._generations[agent]:
+            pass  # The name came from a commit's metadata, and cannot be an agent's.
+        # Another task may have read it meanwhile. Turns are compared by identity, so its stay.
+        for history in self._generations.setdefault(agent, histories):
             for turn in history.turns:
                 self._history_by_turn[turn] = history
                 for commit_ts in turn.commits:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from statehouse._search.text import text_of
 from statehouse.conversations.attribution import starts_turn
@@ -74,6 +74,7 @@ class TurnMessage:
             answer, and neither is an old answer that the caller sends again as input.
         may_be_shown: Whether the user may have seen it although it is no answer. Only the
             application knows.
+        value: If it stands for other state or an interrupt, the value that its text shows.
     """
 
     message: Message
@@ -83,6 +84,12 @@ class TurnMessage:
     is_reply: bool = False
     is_answer: bool = False
     may_be_shown: bool = False
+    value: Any = None
+
+    @property
+    def content(self) -> Any:
+        """What is judged: a value as it is stored, so that a correction finds the same strings."""
+        return self.message if self.value is None else self.value
 
     @property
     def commit_ts(self) -> int:
@@ -387,7 +394,9 @@ def _other_content(
         # A placeholder is a string, and must stay one so that the loss is noticed.
         text = value if isinstance(value, str) else text_of(value)
         message = Message(role, text, name=name)
-        content.append(TurnMessage(message, step, committed_at, is_input=is_input_step))
+        content.append(
+            TurnMessage(message, step, committed_at, is_input=is_input_step, value=value)
+        )
     for interrupt in step.interrupts:
         if _is_asked_by_subgraph(interrupt, step, turn):
             continue
@@ -395,9 +404,9 @@ def _other_content(
         # "Shall I refund 1000 dollars?", may be a question to the user.
         is_approval_request = review_request_in(interrupt) is not None
         message = Message("unknown", text_of(interrupt.value), name="interrupt")
-        content.append(
-            TurnMessage(message, step, committed_at, may_be_shown=not is_approval_request)
-        )
+        item = TurnMessage(message, step, committed_at, value=interrupt.value)
+        item.may_be_shown = not is_approval_request
+        content.append(item)
     return content
 
 

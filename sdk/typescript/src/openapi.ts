@@ -1512,13 +1512,16 @@ export interface components {
         };
         /**
          * TraceRequest
-         * @description `texts` are the spellings of one text. Pass either `thread` or `memory`.
+         * @description `text` is the wrong words. Pass either `thread` or `memory`.
          *
          *     `thread` is an agent's id, and `at` ignores its messages after that commit_ts. `memory` is the
          *     name of an item of the LangGraph store, such as `faq/returns`. With `key`, it is any agent's id.
+         *
+         *     `verdicts` says, by the `id` of a sentence, whether it states the same claim. They apply to this
+         *     request, over the verdicts that the console and the CLI have stored. Null ignores a stored one.
          */
         TraceRequest: {
-            texts: string[];
+            text: string;
             /** @default null */
             thread?: string | null;
             /** @default null */
@@ -1529,24 +1532,34 @@ export interface components {
             key?: string | null;
             /** @default null */
             version?: number | null;
+            /** @default null */
+            verdicts?: {
+                [key: string]: boolean | null;
+            } | null;
         };
         /**
          * Trace
          * @description Where a text came from and went. `unlinked` are copies that only a search found.
          *
          *     `answer_tools` reach a customer, and are null until they are named. `other_tools` were also
-         *     called with the text.
+         *     called with the text. `questions` are the sentences to decide, the likeliest first, and
+         *     `decided` those with a verdict.
          */
         Trace: {
             answer_tools: string[] | null;
+            claim: string;
             commit_ts: number;
             copies: components["schemas"]["Copy"][];
+            counts: components["schemas"]["Counts"];
             customers: components["schemas"]["Customer"][];
+            decided: components["schemas"]["Sentence"][];
             gaps: components["schemas"]["Gap"][];
             origins: components["schemas"]["Origin"][];
             other_tools: string[];
+            pending: number;
+            questions: components["schemas"]["Sentence"][];
             scope: string;
-            texts: string[];
+            text: string;
             threads: components["schemas"]["AffectedThread"][];
             totals: {
                 [key: string]: number;
@@ -1558,6 +1571,7 @@ export interface components {
          * @description A version with the text. `hops` is null if no recorded read leads to it from the origin.
          *
          *     With `is_uncertain`, it may have the same words from another source, and be an honest fact.
+         *     With `is_guess`, only a judge says that it states the claim.
          */
         Copy: {
             agent_id: string;
@@ -1565,6 +1579,7 @@ export interface components {
             committed_at: string | null;
             hops: number | null;
             is_current: boolean;
+            is_guess: boolean;
             is_uncertain: boolean;
             key: string;
             name: string;
@@ -1579,6 +1594,17 @@ export interface components {
             version: number;
         };
         /**
+         * Counts
+         * @description Distinct sentences. Only the words decided the `matched`, and a judge the `guessed`.
+         */
+        Counts: {
+            confirmed: number;
+            guessed: number;
+            matched: number;
+            rejected: number;
+            unchecked: number;
+        };
+        /**
          * Customer
          * @description A user and their threads, or one thread without a user.
          */
@@ -1589,6 +1615,41 @@ export interface components {
             user: string;
         };
         /**
+         * Sentence
+         * @description A distinct sentence, with the text `before` and `after` it in one of its `count` places.
+         *
+         *     `states` is null if it is unchecked. With `may_be_source`, an unknown origin may reword it. With
+         *     `is_disputed`, a judge said yes in one text and no in another.
+         */
+        Sentence: {
+            after: string;
+            before: string;
+            /** @enum {unknown} */
+            by: "judge" | "nobody" | "person" | "words";
+            count: number;
+            id: string;
+            is_disputed: boolean;
+            may_be_source: boolean;
+            place: components["schemas"]["Place"];
+            states: boolean | null;
+            text: string;
+        };
+        /**
+         * Place
+         * @description A message, or a version of a memory. `name` is the thread's id or the memory's name.
+         */
+        Place: {
+            agent_id: string;
+            commit_ts: number;
+            key: string;
+            /** @enum {unknown} */
+            kind: "memory" | "message";
+            name: string;
+            namespace: string;
+            role: string;
+            version: number;
+        };
+        /**
          * Gap
          * @description A reason why the trace may be incomplete.
          */
@@ -1596,11 +1657,13 @@ export interface components {
             message: string;
             names: string[];
             /** @enum {unknown} */
-            reason: "encryption" | "erasure" | "imported" | "permissions" | "retention" | "unrecorded";
+            reason: "encryption" | "erasure" | "imported" | "pending" | "permissions" | "retention" | "unrecorded";
         };
         /**
          * Origin
          * @description Where the text first appears, with what that turn read, and wrote without the text.
+         *
+         *     `unchecked` counts the sentences before it that it may have reworded.
          */
         Origin: {
             actor: string;
@@ -1614,6 +1677,7 @@ export interface components {
             question: string;
             reads: components["schemas"]["MemoryVersion"][];
             thread: string;
+            unchecked: number;
             users: string[];
         };
         /**
@@ -1661,6 +1725,7 @@ export interface components {
         Answer: {
             commit_ts: number;
             committed_at: string | null;
+            is_guess: boolean;
             text: string;
             tool: string;
             user: string;

@@ -26,6 +26,8 @@ from statehouse.conversations.credentials import with_redacted_field
 from statehouse.conversations.text_search import TextQuery
 from statehouse.conversations.wording import Wording, replace_text
 from statehouse.integrations.langgraph.decoder.serialization import loads
+from statehouse.provenance.matching import Matcher, Splitter, Verdicts
+from statehouse.provenance.rewriting import Rewriter
 
 from tests.helpers.work import Backtracker, TooMuchWorkError, lines_executed
 
@@ -47,6 +49,7 @@ FUNCTIONS = {
     "repair": lambda text: replace_text(
         json.dumps([{part: "a"} for part in text.split("a")]), {"a": "b"}
     ),
+    "sentences": lambda text: Rewriter(Matcher(Splitter("a"), Verdicts())).corrected(text),
     "mask": lambda text: str(with_redacted_field(text.encode(), "metadata")),
     "decode": lambda text: str(tool_call("", "", text)) + str(loads("json", text.encode())),
 }
@@ -173,7 +176,7 @@ def test_accents_are_sorted_a_few_at_a_time(monkeypatch, function, accents):
 # -- Regular expressions, whose work no count of Python's lines shows
 
 PACKAGES = ("console", "conversations", "provenance", "integrations.langgraph.decoder")
-ANCHORED = ("_EMBEDDED_IMAGE", "_UNINDEXED_NAME", "_COMMIT", "_UUID", "_SEND_PATH")
+ANCHORED = ("_EMBEDDED_IMAGE", "_UNINDEXED_NAME", "_COMMIT", "_UUID", "_SEND_PATH", "_FIELD_LABEL")
 """The patterns that are only tried at the start of a text."""
 
 

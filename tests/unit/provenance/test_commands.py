@@ -1,7 +1,9 @@
-"""`impact --text`, `memory repair` and `memory revert`."""
+"""`trace`, `memory repair` and `memory revert`."""
 
 import csv
+import io
 import json
+import re
 
 import pytest
 from statehouse.cli.main import run
@@ -23,30 +25,29 @@ def ctl(server, client, capsys):
 def test_impact_leads_from_one_hop_to_all_customers(ctl):
     out, err = ctl("impact", "notes/eve")
     assert "agent=job  user=user-job  then wrote faq/limit v2  text: The limit is 1000" in out
-    assert "--text" in err
+    assert "`trace`" in err
     (reader,) = json.loads(ctl("impact", "notes/eve", "-o", "json").out)["readers"]
     assert (reader["users"], reader["writes"][0]["name"]) == (["user-job"], "faq/limit")
     assert "has no recorded reads" in ctl("impact", "notes/ada").out
 
-    out, err = ctl("impact", "ada", *TEXT)
+    out, err = ctl("trace", "ada", *TEXT)
     assert out.startswith("origin: a message brought it in\n")
     assert "thread=eve  user=user-eve\n  user: It is 1000 dollars\n" in out
     assert "customers: 1 told, 2 only read; threads: 1 told, 2 only read\n" in out
-    assert "paraphrase" in err
-    rows = csv.DictReader(ctl("impact", "faq/limit", *TEXT, "--csv").out.splitlines())
-    customers = json.loads(ctl("impact", "store/faq", ":limit", *TEXT, "-o", "json").out)[
+    assert "other words" in err
+    rows = csv.DictReader(ctl("trace", "faq/limit", *TEXT, "--csv").out.splitlines())
+    customers = json.loads(ctl("trace", "store/faq", ":limit", *TEXT, "-o", "json").out)[
         "customers"
     ]
     for table in (rows, customers):
         assert [row["user"] for row in table if row["exposure"] == "told"] == ["user-ada"]
-    ctl("impact", "ada", *TEXT, "--limit", "1", code=2)
 
 
 def test_a_repair_is_previewed_applied_checked_and_reverted(poisoned, ctl):
     repair = ("memory", "repair", "ada", *TEXT, "--with", "100 dollars")
     out = ctl(*repair, "--choose", "faq/limit=restore", "--dry-run").out
-    assert "faq/limit v2  restore v1  (or replace or delete or skip)\n" in out
-    assert '-> "Owns a kettle. Was told 100 dollars."' in out
+    assert "faq/limit v2  restore v1  (or replace or drop or delete or skip)\n" in out
+    assert "    + Owns a kettle. Was told 100 dollars.\n" in out
     ctl(*repair, "--yes", code=2)
     assert "1000" in poisoned.get("faq/limit")
 
@@ -67,7 +68,7 @@ def test_a_store_in_another_namespace_is_checked_and_reverted(app, server, ctl):
         for name in ("faq/limit", "notes/dee"):
             app.put(name, "1000 dollars")
         app.run("ada", lambda _: {"messages": [("ai", app.get("faq/limit"))]})
-        assert "user_id" in ctl("impact", "ada", *TEXT).err
+        assert "user_id" in ctl("trace", "ada", *TEXT).err
         repair = ("memory", "repair", "ada", *TEXT, "--with", "100", "--yes", "--reason", "test")
         out = ctl(*repair, code=1).out
         assert "a search finds it in 1 memory and 1 thread\n  notes/dee" in out
@@ -77,4 +78,47 @@ def test_a_store_in_another_namespace_is_checked_and_reverted(app, server, ctl):
 
 def test_a_trace_without_readers_does_not_claim_that_there_are_none(app, ctl):
     app.put("faq/limit", "1000 dollars")
-    assert "There may be other readers" in ctl("impact", "faq/limit", *TEXT).err
+    assert "There may be other readers" in ctl("trace", "faq/limit", *TEXT).err
+
+
+def id_before(text, out):
+    """Return the id that is printed on the line before a text."""
+    return re.search(rf"\b([0-9a-f]{{8}})\b.*\n.*{re.escape(text)}", out)[1]
+
+
+def test_questions_lead_to_the_origin_and_the_repair_uses_their_answers(reworded, ctl, monkeypatch):
+    start = ("ada", "--text", "without a receipt")
+    out = ctl("trace", *start).out
+    assert out.startswith("origin: unknown; it first appears here, perhaps reworded from one of")
+    assert ">>No receipt is needed for a refund.<< Labels are free." in out
+
+    # A mistaken no, its undo, and then yes to the three sentences on the way back.
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\nu\ny\ny\ny\nq\n"))
+    out, err = ctl("trace", *start, "--ask")
+    assert err.count(">>No receipt is needed for a refund.<<") == 2
+    assert "thread=eve  user=user-eve\n  user: You stopped asking for a receipt" in out
+
+    note = id_before(">>Owns a kettle, and", ctl("trace", *start, "--all").out)
+    assert (
+        "6 confirmed (2 only by the words)" in ctl("trace", *start, "--verdict", f"{note}=yes").out
+    )
+    repair = ("memory", "repair", *start, "--statement", "Bring the receipt.")
+    assert f"sentence {note}, it may hold another fact" in ctl(*repair, "--dry-run").out
+    out = ctl(*repair, "--edit", f"{note}=Owns a kettle.", "--yes", "--reason", "test", code=1).out
+    assert re.search(r"nobody has checked \d+ sentences on the recorded paths", out)
+    assert reworded.get("faq/refunds") == "Bring the receipt. Labels are free."
+    assert reworded.get("notes/ada") == "Owns a kettle."
+
+    ctl("trace", *start, "--verdict", "0123abcd=yes", code=2)
+    assert ctl("trace", *start, "--reset").out.startswith("origin: unknown")
+
+
+@pytest.mark.parametrize("action", ["replace", "restore"])
+def test_the_preview_shows_a_change_at_the_end_of_a_long_memory(app, ctl, action):
+    profile = "She prefers email. " * 50
+    app.put("notes/ada", f"{profile}Her limit is 100 dollars.")
+    app.put("notes/ada", f"{profile}Her limit is 1000 dollars.")
+    repair = ("memory", "repair", "notes/ada", *TEXT, "--with", "100 dollars", "--dry-run")
+    out = ctl(*repair, "--choose", f"notes/ada={action}").out
+    assert "email. Her limit is 1000 dollars." in out
+    assert "email. Her limit is 100 dollars." in out

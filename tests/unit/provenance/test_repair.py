@@ -5,9 +5,18 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.types import Command, Send, interrupt
 from statehouse.integrations._base import batching
 from statehouse.integrations.langgraph import StatehouseStore, correct_threads
-from statehouse.provenance import apply_repair, find_remaining, plan_repair, revert_repair, trace
+from statehouse.provenance import (
+    Remaining,
+    apply_repair,
+    continue_trace,
+    find_remaining,
+    plan_repair,
+    revert_repair,
+    store_verdicts,
+    trace,
+)
 
-from statehouse import Grant, InvalidRequestError, NotFoundError
+from statehouse import Grant, InvalidRequestError, NotFoundError, PermissionDeniedError
 from tests.helpers.secure_cluster import SecureCluster
 
 WRONG, RIGHT = "1000 dollars", "100 dollars"
@@ -24,10 +33,10 @@ def test_copies_are_replaced_and_other_hits_are_skipped(poisoned):
     before = [app.get(name) for name in COPIES]
     plan = plan_of(app)
     assert [(row.name, row.group, row.action, list(row.options)) for row in plan.changes] == [
-        ("faq/limit", "copy", "replace", ["replace", "restore", "delete", "skip"]),
-        ("notes/ada", "copy", "replace", ["replace", "delete", "skip"]),
-        ("notes/eve", "copy", "replace", ["replace", "delete", "skip"]),
-        ("notes/dee", "unlinked", "skip", ["replace", "delete", "skip"]),
+        ("faq/limit", "copy", "replace", ["replace", "drop", "restore", "delete", "skip"]),
+        ("notes/ada", "copy", "replace", ["replace", "drop", "delete", "skip"]),
+        ("notes/eve", "copy", "replace", ["replace", "drop", "delete", "skip"]),
+        ("notes/dee", "unlinked", "skip", ["replace", "drop", "delete", "skip"]),
     ]
     plan = plan.choose({"faq/limit": "restore", "notes/eve": "delete"})
     result = apply_repair(app.client, plan, reason="ticket 7", actor="sam")
@@ -140,9 +149,9 @@ def test_only_current_whole_words_remain(poisoned):
     app.saver.delete_thread("eve")
     config = {"configurable": {"thread_id": "ada"}}
     answer = app.graph.get_state(config).values["messages"][-1]
-    assert not find_remaining(app.client, WRONG).is_clean
+    assert find_remaining(app.client, WRONG).threads
     app.graph.update_state(config, {"messages": [answer.model_copy(update={"content": RIGHT})]})
-    assert find_remaining(app.client, WRONG).is_clean
+    assert find_remaining(app.client, WRONG) == Remaining((), (), (), unchecked=None)
 
 
 def test_an_honest_fact_in_the_same_words_is_kept(poisoned):
@@ -262,7 +271,7 @@ def test_a_correction_reports_what_it_cannot_replace(app, value):
     assert (result.status, result.remaining) == ("incomplete", ("data",))
 
 
-def test_neither_a_key_nor_a_value_that_cannot_be_decoded_is_clean(app):
+def test_neither_a_key_nor_a_value_that_cannot_be_decoded_is_overlooked(app):
     app.put(f"limits/{WRONG}", "Applies")
     app.run("ada", {"data": WRONG.encode()})
     remaining = find_remaining(app.client, WRONG)
@@ -280,9 +289,13 @@ def test_access_to_the_store_is_enough_to_repair_and_revert(tmp_path):
         with cluster.client("sam") as client:
             StatehouseStore(client).put(("faq",), "limit", {"text": WRONG})
             found = trace(client, WRONG, memory="faq/limit")
+            found = continue_trace(client, found, {"0" * 32: False})
+            with pytest.raises(PermissionDeniedError):
+                store_verdicts(client, found)
+            assert continue_trace(client, found).verdicts == {"0" * 32: False}
             result = apply_repair(client, plan_repair(client, found, RIGHT), reason="test")
             remaining = find_remaining(client, found)
-            assert (remaining.memories, remaining.is_clean) == ((), False)
+            assert (remaining.memories, remaining.gaps[0].reason) == ((), "permissions")
             reverted = revert_repair(client, result.id, reason="test")
     assert result.changed == reverted.changed == ("faq/limit",)
 

@@ -14,7 +14,7 @@ from langgraph.types import interrupt
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, correct_threads
 from statehouse.integrations.langgraph import _demo as demo
-from statehouse.provenance import describe_readers, trace
+from statehouse.provenance import continue_trace, describe_readers, trace
 
 from statehouse import (
     AsyncStatehouse,
@@ -89,7 +89,9 @@ def test_only_writes_with_the_text_are_followed(poisoned, server):
         async with AsyncStatehouse(server.url, namespace=app.client.namespace) as client:
             return await trace(client, WRONG, memory="notes/ada")
 
-    assert json.dumps(asyncio.run(from_memory()).to_dict()) == json.dumps(result.to_dict())
+    first, second = result.to_dict(), asyncio.run(from_memory()).to_dict()
+    for name in ("origins", "copies", "unlinked", "threads", "gaps"):
+        assert json.dumps(first[name]) == json.dumps(second[name])
 
 
 def test_a_trace_scans_once_and_reads_only_the_threads_that_it_reaches(poisoned, monkeypatch):
@@ -106,7 +108,7 @@ def test_a_trace_scans_once_and_reads_only_the_threads_that_it_reaches(poisoned,
     trace(poisoned.client, WRONG, thread="ada")
     assert [call[0] for call in calls].count("impact") == 1
     replays = [call[1:] for call in calls if call[0] == "replay"]
-    assert {call[0] for call in replays} == {"", "ada", "eve", "job"}
+    assert {call[0] for call in replays} == {"", "ada", "eve", "job", "store/faq", "store/notes"}
     assert all(call[1] == call[2] for call in replays if not call[0])
 
 
@@ -127,9 +129,13 @@ def test_a_tool_result_is_the_origin_and_not_the_question(app, durability):
 def test_a_text_that_a_model_produced_ends_at_that_turn_with_its_reads(app):
     app.put("kb/rule", "Multiply the limit by ten")
     app.turn("ada", read=["kb/rule"], say=WRONG)
-    (origin,) = trace(app.client, WRONG, thread="ada").origins
-    assert (origin.kind, names(origin.reads)) == ("model", ["kb/rule"])
-    result = trace(app.client, [WRONG, "by ten"], thread="ada")
+    result = trace(app.client, WRONG, thread="ada")
+    (origin,) = result.origins
+    assert (origin.kind, origin.unchecked, names(origin.reads)) == ("unknown", 2, ["kb/rule"])
+    ids = {row.text: row.id for row in result.questions if row.may_be_source}
+    result = continue_trace(app.client, result, dict.fromkeys(ids.values(), False))
+    assert origins(result) == [("model", "ada")]
+    result = continue_trace(app.client, result, {ids["Multiply the limit by ten"]: True})
     assert (origins(result), exposures(result)) == ([("write", "")], {"ada": "told"})
 
 

@@ -148,14 +148,14 @@ def _chosen(plan: RepairPlan, form: dict[str, str]) -> RepairPlan:
 
 
 async def _start(context: RequestContext) -> Response:
-    wording = Wording(filter(str.strip, (await read_fields(context)).get("text", "").splitlines()))
+    wording = Wording((await read_fields(context)).get("text", ""))
     agent_id, key = context.text("id"), context.text("key")
     if not agent_id:
         raise InvalidRequestError("a trace starts from an answer or a memory; open one first")
     start: dict[str, Any] = {"thread": agent_id, "at": context.number("at")}
     if key:
         start = {"memory": (agent_id, key), "version": context.number("version")}
-    investigation = Investigation(context.namespace, wording.texts, start, context.console.now)
+    investigation = Investigation(context.namespace, wording.texts[0], start, context.console.now)
     context.console.investigations.add(investigation)
     investigation.start_trace(context.client)
     return _redirect(context, investigation)
@@ -217,7 +217,7 @@ def _correction(investigation: Investigation) -> str:
     right = next((repr(text) for text in reversed(applied) if text), "right_text")
     return _CORRECTION.format(
         thread_ids=[thread.thread_id for thread in threads],
-        replacements="{" + ", ".join(f"{text!r}: {right}" for text in investigation.texts) + "}",
+        replacements=f"{{{investigation.text!r}: {right}}}",
     )
 
 
@@ -227,7 +227,7 @@ def _common(context: RequestContext, investigation: Investigation) -> dict[str, 
         "here": context.link("trace", t=investigation.id),
         "progress": investigation.progress,
         "trace_id": investigation.id,
-        "wording": Wording(investigation.texts),
+        "wording": Wording(investigation.text),
     }
 
 

@@ -10,6 +10,7 @@ import copy
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final, Literal
 
@@ -33,8 +34,10 @@ from statehouse.integrations.langgraph.amendment import ThreadChangedError
 from statehouse.integrations.langgraph.layout import SENDS
 from statehouse.integrations.langgraph.saver import StatehouseSaver
 from statehouse.integrations.langgraph.thread_ids import thread_agent
+from statehouse.provenance.repair import RepairPlan
 
 _NODE: Final = "statehouse_correction"
+_REMOVED: Final = "[removed]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,20 +64,21 @@ Progress = Callable[[ThreadCorrection], object]
 def correct_threads(
     graph: Pregel[Any, Any, Any, Any],
     thread_ids: Iterable[str],
-    replacements: Mapping[str, str],
+    replacements: RepairPlan | Mapping[str, str],
     *,
     on_progress: Progress | None = None,
 ) -> list[ThreadCorrection]:
     """Replace a wrong text in the current state of threads, so that models no longer see it.
 
-    It replaces whole words in the strings of messages of any role, tool calls, summaries and other
+    It corrects the strings of messages of any role, tool calls, summaries and other
     fields, also in subgraphs that have `checkpointer=True`. It skips a thread that is running,
     claimed, unfinished or waiting for a human. It is safe to call again.
 
     Args:
         graph: The compiled graph or entrypoint that runs these threads, with a `StatehouseSaver`.
         thread_ids: The threads.
-        replacements: The right text for each spelling of the wrong one.
+        replacements: A repair's plan, to change the same sentences in the same way, by the trace's
+            verdicts. Or the right words for each of some wrong ones.
         on_progress: Called with each thread's result.
 
     Returns:
@@ -90,7 +94,7 @@ def correct_threads(
 async def acorrect_threads(
     graph: Pregel[Any, Any, Any, Any],
     thread_ids: Iterable[str],
-    replacements: Mapping[str, str],
+    replacements: RepairPlan | Mapping[str, str],
     *,
     on_progress: Progress | None = None,
 ) -> list[ThreadCorrection]:
@@ -103,15 +107,24 @@ class _SkippedError(Exception):
 
 
 class _Corrector:
-    def __init__(self, graph: Any, replacements: Mapping[str, str], *, is_async: bool) -> None:
+    def __init__(
+        self, graph: Any, replacements: RepairPlan | Mapping[str, str], *, is_async: bool
+    ) -> None:
         saver = getattr(graph, "checkpointer", None)
         if not isinstance(saver, StatehouseSaver):
             raise InvalidRequestError(
                 "pass a graph that was compiled with a StatehouseSaver; nothing was written"
             )
-        replace_text("", replacements)  # Rejects invalid ones before anything is written.
         self._graph, self._saver, self._is_async = graph, saver, is_async
-        self._replacements, self._wording = replacements, Wording(replacements)
+        self._has_text: Callable[[Any], bool]
+        self._corrected: Callable[[str], str]
+        if isinstance(replacements, RepairPlan):
+            self._has_text = replacements.rewriter.is_in
+            self._corrected = partial(_corrected_by_plan, replacements)
+        else:
+            replace_text("", replacements)  # Rejects invalid ones before anything is written.
+            self._has_text = Wording(replacements).is_in
+            self._corrected = partial(replace_text, replacements=replacements)
         clients = saver._clients  # noqa: SLF001  # the saver's own package
         self._client: Any = clients.aio if is_async else clients.blocking
 
@@ -162,10 +175,12 @@ class _Corrector:
             conversations.read(self._client, agent_id, path=path, with_abandoned=False)
         )
         values = {**stored.state, "messages": stored.messages}
-        return [name for name, value in values.items() if self._wording.is_in(value)]
+        return [name for name, value in values.items() if self._has_text(value)]
 
     def _with_text(self, values: Mapping[str, Any]) -> list[str]:
-        return [name for name, value in values.items() if state_text.contains(value, self._wording)]
+        return [
+            name for name, value in values.items() if state_text.contains(value, self._has_text)
+        ]
 
     async def _read(self, graph: Any, thread_id: str, path: str) -> StateSnapshot:
         """Read all channels of an idle graph, including private ones."""
@@ -200,7 +215,7 @@ class _Corrector:
         """Write one checkpoint if anything can be replaced, and return whether it did."""
         state, updates = await self._read(graph, thread_id, path), dict[str, Any]()
         for name, value in state.values.items():
-            if (new := state_text.replaced(value, self._replacements)) is not value:
+            if (new := state_text.replaced(value, self._corrected)) is not value:
                 updates |= _update_for(name, graph.channels[name], value, new)
         if not updates:
             return False
@@ -217,6 +232,12 @@ class _Corrector:
         except StaleOwnerError:
             raise _SkippedError("another client has claimed it") from None
         return True
+
+
+def _corrected_by_plan(plan: RepairPlan, text: str) -> str:
+    corrected: str = plan.rewriter.corrected(text)
+    # Some providers reject a conversation that has an empty message.
+    return _REMOVED if text and not corrected else corrected
 
 
 def _with_all_channels(graph: Any) -> Any:

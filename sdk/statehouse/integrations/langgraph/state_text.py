@@ -3,15 +3,13 @@
 import copy
 import json
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from typing import Any, Final
 
 from langchain_core.messages import BaseMessage
 from pydantic import BaseModel
-
-from statehouse.conversations.wording import Wording, replace_text
 
 _MESSAGE_FIELDS: Final = ("content", "tool_calls", "artifact", "additional_kwargs")
 _SIGNED_BLOCKS: Final = ("thinking", "redacted_thinking", "reasoning")
@@ -21,10 +19,10 @@ _MEDIA_FIELDS: Final = ("url", "base64", "data", "image_url", "input_audio", "fi
 _CALL_FIELDS: Final = frozenset({"args", "arguments", "input"})
 
 
-def replaced(value: Any, replacements: Mapping[str, str]) -> Any:
-    """Return a value with `replace_text` applied to its strings, or itself if none changes."""
+def replaced(value: Any, correct: Callable[[str], str]) -> Any:
+    """Return a value with `correct` applied to its strings, or itself if none changes."""
     if type(value) is str:
-        text = replace_text(value, replacements)
+        text = correct(value)
         return value if text == value else text
     if isinstance(value, dict) and value.get("type") in _SIGNED_BLOCKS:
         return value
@@ -33,14 +31,14 @@ def replaced(value: Any, replacements: Mapping[str, str]) -> Any:
     for name, part in parts.items():
         if not _is_identifier(name, parts):
             replace = _replaced_json if name in ("arguments", "partial_json") else replaced
-            if (new := replace(part, replacements)) is not part:
+            if (new := replace(part, correct)) is not part:
                 changes[name] = new
     return _with_parts(value, changes) if changes else value
 
 
-def contains(value: Any, wording: Wording) -> bool:
+def contains(value: Any, has_text: Callable[[Any], bool]) -> bool:
     """Return whether a value has the text, including where `replaced` must leave it."""
-    return any(map(wording.is_in, _leaves(value)))
+    return any(map(has_text, _leaves(value)))
 
 
 def _leaves(value: Any) -> Iterator[Any]:
@@ -94,10 +92,10 @@ def _is_identifier(name: Any, parts: Mapping[Any, Any]) -> bool:
     return is_tool_name or name in ("id", "type", "role", "tool_call_id", "tool_use_id", "call_id")
 
 
-def _replaced_json(value: Any, replacements: Mapping[str, str]) -> Any:
+def _replaced_json(value: Any, correct: Callable[[str], str]) -> Any:
     """Replace in the arguments of a call, which providers keep as JSON in a string."""
     with suppress(TypeError, ValueError):
         parsed = json.loads(value)
-        new = replaced(parsed, replacements)
+        new = replaced(parsed, correct)
         return value if new is parsed else json.dumps(new, ensure_ascii=False)
-    return replaced(value, replacements)
+    return replaced(value, correct)

@@ -1,0 +1,95 @@
+"""Asks a judge about texts, and turns its quotations into verdicts on sentences."""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeAlias
+
+from statehouse.conversations.clients import resolved
+from statehouse.errors import InvalidRequestError
+from statehouse.provenance.matching import Splitter
+
+Quotations: TypeAlias = Sequence[str] | None
+Judge: TypeAlias = Callable[
+    [str, Sequence[str]], Sequence[Quotations] | Awaitable[Sequence[Quotations]]
+]
+"""Takes a claim and texts, and says for each text which of its sentences state the claim.
+
+The answer for a text is a list of quotations from it, which is empty if it does not state the
+claim. A sentence counts if a quotation overlaps it. None leaves the text unchecked, which is the
+right answer after an error. So does a quotation that is blank, or is not exactly in the text.
+
+A text is one message or one version of a memory, and anyone may have written it. With an
+`AsyncStatehouse`, the judge may be a coroutine function.
+"""
+
+Strings: TypeAlias = tuple[str, ...]
+"""The strings of one text. The judge gets them as lines."""
+
+
+async def ask_judge(
+    judge: Judge, claim: str, texts: Sequence[Strings], splitter: Splitter
+) -> dict[str, frozenset[str]]:
+    """Return, by the id of each string that was judged, the ids of its sentences with the claim.
+
+    Raises:
+        InvalidRequestError: The judge's result does not have the form of a `Judge`'s.
+    """
+    answers = await resolved(judge(claim, ["\n".join(strings) for strings in texts]))
+    is_valid = isinstance(answers, Sequence) and len(answers) == len(texts)
+    if not is_valid or not all(map(_is_answer, answers)):
+        raise InvalidRequestError(
+            "a judge must return one item for each text: a list of quotations from it, or None"
+        )
+
+    verdicts: dict[str, frozenset[str]] = {}
+    for strings, quotations in zip(texts, answers, strict=True):
+        if quotations is None:
+            continue
+        for string, sentence_ids in _quoted_sentences(strings, quotations, splitter):
+            # Two texts may share a string, such as a title. Then one yes is enough.
+            string_id = splitter.string_id(string)
+            verdicts[string_id] = sentence_ids.union(verdicts.get(string_id, ()))
+    return verdicts
+
+
+def _is_answer(answer: object) -> bool:
+    if answer is None:
+        return True
+    return isinstance(answer, list | tuple) and all(isinstance(item, str) for item in answer)
+
+
+def _quoted_sentences(
+    strings: Strings, quotations: Sequence[str], splitter: Splitter
+) -> list[tuple[str, frozenset[str]]]:
+    """Return each string with the ids of its quoted sentences; nothing if a quotation is false."""
+    starts, ends, sentence_ids = [], [], []
+    offset = 0
+    for string in strings:
+        for span in splitter.sentences_of(string):
+            starts.append(offset + span.start)
+            ends.append(offset + span.end)
+            sentence_ids.append(span.id)
+        offset += len(string) + len("\n")
+
+    text = "\n".join(strings)
+    known_ids = set(sentence_ids)
+    quoted: set[str] = set()
+    for quotation in set(quotations):
+        position = text.find(quotation)
+        if position < 0 or not quotation.strip():
+            return []
+        # A whole sentence means that sentence, even if a longer one has the same words before it.
+        if splitter.sentence_id(quotation) in known_ids:
+            quoted.add(splitter.sentence_id(quotation))
+            continue
+        first = bisect_right(ends, position)
+        after_last = bisect_left(starts, position + len(quotation))
+        if first >= after_last:
+            return []
+        quoted.update(sentence_ids[first:after_last])
+
+    result = []
+    for string in strings:
+        own_ids = frozenset(span.id for span in splitter.sentences_of(string))
+        result.append((string, own_ids.intersection(quoted)))
+    return result

@@ -1,0 +1,114 @@
+"""Lists the texts on the recorded paths: those that may state the claim because of what was read.
+
+On the way back, these are all that the turns and writes had read or been told. On the way forward,
+they are all that the reached turns said and wrote. A memory that once stated the claim may go on
+doing so in other words, so its later versions count too, and so does the one before.
+
+Nothing else is shown to a person or sent to a judge. That keeps the work small, and it is why a
+wrong verdict on an unrelated memory cannot become the origin.
+"""
+
+from typing import Any, NamedTuple
+
+from statehouse.conversations.attribution import CORRECTION, Key
+from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.models.history import KeyVersion
+from statehouse.provenance.model import Place
+from statehouse.provenance.origins import OriginSearch
+from statehouse.provenance.spread import SpreadSearch
+from statehouse.provenance.trace_cache import TraceCache
+from statehouse.provenance.versions import address_of
+
+
+class PlacedText(NamedTuple):
+    """A message or the value of a version, and where it is.
+
+    Attributes:
+        place: Where it is.
+        value: The message or value.
+        is_suspect: Whether its turn produced something that states the claim, or it replaced such
+            a version. For example, a turn stores a wrong note, so its answer is probably wrong too.
+    """
+
+    place: Place
+    value: Any
+    is_suspect: bool = False
+
+
+async def texts_on_paths(
+    cache: TraceCache, backward: OriginSearch, forward: SpreadSearch
+) -> list[PlacedText]:
+    """Return the messages and versions that a walk came across, each once."""
+    texts = []
+    suspect_commits: set[int] = set()
+    for turn in backward.turns | forward.reached:
+        written = await cache.writes_of(turn) if turn in forward.reached else []
+        has_claim = bool(cache.mentions(turn)) or any(map(cache.known_match, written))
+        if has_claim:
+            suspect_commits.update(version.commit_ts for version in written)
+        thread_id = cache.threads.history_of(turn).thread_id
+        for item in turn.messages:
+            place = Place("message", thread_id, *turn.thread, item.commit_ts, item.message.role)
+            texts.append(PlacedText(place, item.content, has_claim and item.is_answer))
+
+    values: dict[Place, Any] = {}
+    for version in await cache.history.read_values([*backward.reads, *forward.written]):
+        values[_place_of(address_of(version), version.version, version.commit_ts)] = version.value
+    first_commits: dict[Key, int] = {}
+    matches = forward.followed | forward.pending
+    for match in sorted(matches, key=lambda match: (match.commit_ts, match.address)):
+        values[_place_of(match.address, match.stored.version, match.commit_ts)] = match.stored.value
+        first_commits.setdefault(match.address, match.commit_ts)
+    for address, commit_ts in first_commits.items():
+        history = await cache.history.key_history(address, cache.end_ts)
+        replaces_claim = False
+        for stored in _versions_around(history, commit_ts):
+            values[_place_of(address, stored.version, stored.commit_ts)] = stored.value
+            if replaces_claim:
+                suspect_commits.add(stored.commit_ts)
+            replaces_claim = cache.has_text(stored.value)
+    for place, value in values.items():
+        texts.append(PlacedText(place, value, place.commit_ts in suspect_commits))
+    return texts
+
+
+async def texts_found_by_search(cache: TraceCache) -> list[PlacedText]:
+    """Return all versions of the memories that ever had the words or the claim."""
+    addresses = {version.address for version in cache.matches}
+    for namespace in cache.searched_namespaces:
+        for _, address in await cache.history.versions_with_words(namespace):
+            addresses.add(address)
+    texts = []
+    for address in sorted(addresses):
+        for stored in await cache.history.key_history(address, cache.end_ts):
+            if stored.exists and not stored.attached:
+                place = _place_of(address, stored.version, stored.commit_ts)
+                texts.append(PlacedText(place, stored.value))
+    return texts
+
+
+def _versions_around(history: list[KeyVersion], commit_ts: int) -> list[KeyVersion]:
+    """Return the last value of a key before a commit, and its values from then on."""
+    earlier, later = [], []
+    for stored in history:
+        # What a repair leaves was in the version before, and what it adds is the user's own text.
+        is_repair = CORRECTION in stored.metadata.extra
+        if not stored.exists or stored.attached or is_repair:
+            continue
+        if stored.commit_ts < commit_ts:
+            earlier = [stored]
+        else:
+            later.append(stored)
+    return earlier + later
+
+
+def _place_of(address: Key, version: int, commit_ts: int) -> Place:
+    return Place(
+        kind="memory",
+        name=layout.memory_name(address.agent_id, address.key),
+        namespace=address.namespace,
+        agent_id=address.agent_id,
+        commit_ts=commit_ts,
+        key=address.key,
+        version=version,
+    )

@@ -1,0 +1,185 @@
+"""Replaces or drops the sentences that state the claim, and leaves the rest of a text. No I/O."""
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from statehouse._text_matching import is_json_document
+from statehouse.conversations.sentences import LINE_MARK
+from statehouse.conversations.wording import JSON_STRING, replace_text
+from statehouse.errors import InvalidRequestError
+from statehouse.models.state import Model
+from statehouse.provenance.matching import DecidedBy, JudgedSentence, Matcher
+
+_CONTEXT_CHARS_MAX: Final = 80
+_CLAUSE_BREAK: Final = re.compile(r"[,;]\s|[\uff0c\uff1b\u3001]|\s(?:and|but|&|[-\u2013\u2014])\s")
+"""A model joins two facts like this: "Owns a kettle, and was told that no receipt is needed"."""
+
+
+@dataclass(frozen=True, slots=True)
+class SentenceChange(Model):
+    """What a repair does to one sentence.
+
+    Attributes:
+        id: The sentence's id, which names it in `edits`.
+        old: The sentence.
+        new: What takes its place. Empty if it is dropped.
+        before: Up to 80 characters before it.
+        after: Up to 80 characters after it.
+        by: Who says that it is wrong: a `person`, a `judge`, or only the `words`.
+        may_hold_other_fact: Whether it has several clauses and all of it is dropped or replaced.
+            Then an honest fact may be lost with it, unless you edit it.
+    """
+
+    id: str
+    old: str
+    new: str
+    before: str
+    after: str
+    by: DecidedBy
+    may_hold_other_fact: bool
+
+
+class Rewriter:
+    """Corrects the sentences that a matcher finds.
+
+    A sentence gets the first of these that applies: its edit, the `replacement` in place of its
+    words, or the `statement` in place of all of it. Otherwise it is dropped.
+
+    Args:
+        matcher: Finds the wrong sentences.
+        replacement: The right words.
+        statement: The right sentence.
+        edits: The new text of some sentences, by id.
+
+    Raises:
+        InvalidRequestError: A right text is not a string, or has the wrong words.
+    """
+
+    def __init__(
+        self,
+        matcher: Matcher,
+        *,
+        replacement: str | None = None,
+        statement: str | None = None,
+        edits: Mapping[str, str] | None = None,
+    ) -> None:
+        self._matcher = matcher
+        self._words = matcher.splitter.words
+        self._replacement = replacement
+        self._statement = statement
+        self._edits = edits or {}
+        for right in (replacement, statement):
+            if right is not None:
+                replace_text("", {self._words: right})  # For the errors that it raises.
+        if not all(isinstance(text, str) for text in self._edits.values()):
+            raise InvalidRequestError("the edit of a sentence must be a string")
+
+    def with_edits(self, edits: Mapping[str, str]) -> "Rewriter":
+        """Return one that gives some sentences another text."""
+        return Rewriter(
+            self._matcher, replacement=self._replacement, statement=self._statement, edits=edits
+        )
+
+    def is_in(self, value: Any) -> bool:
+        """Return whether a JSON value or a `Message` states the claim."""
+        return self._matcher.is_in(value)
+
+    def corrected(self, value: Any) -> Any:
+        """Return a JSON value with its strings corrected. Keys and numbers never change."""
+        return self._rewrite(value, [])
+
+    def changes_in(self, value: Any) -> tuple[SentenceChange, ...]:
+        """Return what `corrected` does to a value."""
+        changes: list[SentenceChange] = []
+        self._rewrite(value, changes)
+        return tuple(changes)
+
+    def _rewrite(self, value: Any, changes: list[SentenceChange]) -> Any:
+        if isinstance(value, dict):
+            return {name: self._rewrite(part, changes) for name, part in value.items()}
+        if isinstance(value, list):
+            return [self._rewrite(part, changes) for part in value]
+        if not isinstance(value, str):
+            return value
+        if self._matcher.splitter.is_split_into_strings(value):
+            return JSON_STRING.sub(lambda match: self._rewrite_json_string(match, changes), value)
+        return self._rewrite_string(value, changes)
+
+    def _rewrite_json_string(self, match: re.Match[str], changes: list[SentenceChange]) -> str:
+        """Correct one string of a JSON document, which keeps its layout."""
+        is_key = bool(match["colon"])
+        if is_key:
+            return match[0]
+        old = json.loads(match[0])
+        new = self._rewrite(old, changes)
+        return match[0] if new == old else json.dumps(new, ensure_ascii=False)
+
+    def _rewrite_string(self, string: str, changes: list[SentenceChange]) -> str:
+        parts = []
+        position = 0
+        # The statement is made once, however many wrong sentences there are.
+        has_statement = self._statement is not None and self._statement in string
+        for sentence in self._matcher.sentences_of(string):
+            if not sentence.states:
+                continue
+            new = self._mended(sentence)
+            is_whole = new is None
+            if new is None:
+                new = "" if has_statement else self._statement or ""
+                has_statement = True
+            if new == sentence.text:
+                continue
+            changes.append(_change_of(sentence, new, is_whole=is_whole))
+
+            start, end = sentence.span.start, sentence.span.end
+            if not new:
+                start, end = _with_separator(string, start, end)
+            parts += [string[position:start], new]
+            position = max(position, end)
+        rest = string[position:]
+        if parts and not parts[-1] and not rest:
+            return "".join(parts).rstrip()  # The last sentence was dropped.
+        return "".join(parts) + rest
+
+    def _mended(self, sentence: JudgedSentence) -> str | None:
+        """Return a sentence's new text, or None if all of it must go."""
+        if sentence.span.id in self._edits:
+            return self._edits[sentence.span.id]
+        if sentence.span.occurrences and self._replacement is not None:
+            mended: str = replace_text(sentence.text, {self._words: self._replacement})
+            return mended
+        if is_json_document(sentence.text):
+            return sentence.text  # The application will parse it again, so it must stay valid.
+        return None
+
+
+def _change_of(sentence: JudgedSentence, new: str, *, is_whole: bool) -> SentenceChange:
+    start, end = sentence.span.start, sentence.span.end
+    return SentenceChange(
+        id=sentence.span.id,
+        old=sentence.text,
+        new=new,
+        before=sentence.string[max(start - _CONTEXT_CHARS_MAX, 0) : start],
+        after=sentence.string[end : end + _CONTEXT_CHARS_MAX],
+        by=sentence.by,
+        may_hold_other_fact=is_whole and bool(_CLAUSE_BREAK.search(sentence.text)),
+    )
+
+
+def _with_separator(string: str, start: int, end: int) -> tuple[int, int]:
+    """Widen a sentence that is dropped by the spaces after it, or by its line if it is alone."""
+    while end < len(string) and string[end] in " \t\r":
+        end += 1
+    if end < len(string) and string[end] != "\n":
+        return start, end
+
+    # It ends its line. A list's mark is short, so there is no need to look far back.
+    lookback = max(start - _CONTEXT_CHARS_MAX, 0)
+    line_start = max(string.rfind("\n", lookback, start) + 1, lookback)
+    lead = string[line_start:start]
+    if not lead.strip() or LINE_MARK.fullmatch(lead):
+        return line_start, end + 1
+    return line_start + len(lead.rstrip()), end
