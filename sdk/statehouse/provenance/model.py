@@ -7,14 +7,11 @@ import io
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from statehouse.conversations.model import Message
 from statehouse.models.state import Model, as_json, value_to_dict
 from statehouse.provenance.matching import DecidedBy, Matcher
-
-if TYPE_CHECKING:
-    from statehouse.provenance.tracing import Session
 
 Exposure = Literal["told", "unknown", "waiting", "read"]
 OriginKind = Literal["message", "tool", "model", "write", "unknown"]
@@ -359,7 +356,8 @@ class Trace(Model):
     counts: Counts
     pending: int
     matcher: Matcher = field(repr=False, compare=False)
-    _session: Session = field(repr=False, compare=False)
+    # A `tracing.Session`. That module builds on this one, so it cannot be named here.
+    _session: Any = field(repr=False, compare=False)
 
     @property
     def verdicts(self) -> dict[str, bool]:

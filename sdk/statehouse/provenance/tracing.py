@@ -136,7 +136,7 @@ async def continue_trace(
     Raises:
         InvalidRequestError: `verdicts` has something else than the ids of sentences and booleans.
     """
-    session = trace._session  # noqa: SLF001
+    session: Session = trace._session  # noqa: SLF001
     session.history.use(client, progress)
     await session.take_verdicts(verdicts or {})
     return await session.run(judge, may_scan=follow)

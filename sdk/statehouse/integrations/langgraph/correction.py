@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, Protocol
 
 from langgraph.channels import BaseChannel
 from langgraph.pregel import NodeBuilder, Pregel
@@ -34,7 +34,6 @@ from statehouse.integrations.langgraph.amendment import ThreadChangedError
 from statehouse.integrations.langgraph.layout import SENDS
 from statehouse.integrations.langgraph.saver import StatehouseSaver
 from statehouse.integrations.langgraph.thread_ids import thread_agent
-from statehouse.provenance.repair import RepairPlan
 
 _NODE: Final = "statehouse_correction"
 _REMOVED: Final = "[removed]"
@@ -56,6 +55,19 @@ class ThreadCorrection:
     status: Literal["corrected", "unchanged", "incomplete", "skipped"]
     reason: str = ""
     remaining: tuple[str, ...] = ()
+
+
+class _Rewriter(Protocol):
+    def is_in(self, value: Any) -> bool: ...
+    def corrected(self, value: Any) -> Any: ...
+
+
+class RepairPlan(Protocol):
+    """The part of a `statehouse.provenance.RepairPlan` that is needed here, one layer below it."""
+
+    @property
+    def rewriter(self) -> _Rewriter:
+        """Finds and corrects the wrong sentences."""
 
 
 Progress = Callable[[ThreadCorrection], object]
@@ -118,7 +130,11 @@ class _Corrector:
         self._graph, self._saver, self._is_async = graph, saver, is_async
         self._has_text: Callable[[Any], bool]
         self._corrected: Callable[[str], str]
-        if isinstance(replacements, RepairPlan):
+        if not isinstance(replacements, Mapping):
+            if not hasattr(replacements, "rewriter"):
+                raise InvalidRequestError(
+                    "pass a repair's plan, or a dict of wrong and right words; nothing was written"
+                )
             self._has_text = replacements.rewriter.is_in
             self._corrected = partial(_corrected_by_plan, replacements)
         else:
