@@ -45,6 +45,7 @@ SECTIONS: Final = {
     "scan": "the CPU time of a text search without a hit, compared with an older commit",
     "expiry": "the disk space that remains after 10,000 threads have expired",
     "poisoning": "whether a trace and a repair are exact; downloads an embedding model",
+    "rewording": "the same on a bot that rewords, with each judge; downloads that model too",
     "trace": "the time of tracing a wrong answer among 10,000 threads",
     "forget": "the calls that forgetting a customer costs, among deleted threads",
     "failover": "how long writes are unavailable after the leader fails",
@@ -62,6 +63,7 @@ OPTIONAL: Final = (
     "tenants",
     "search",
     "poisoning",
+    "rewording",
     "chat_history",
 )
 

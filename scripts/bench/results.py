@@ -32,6 +32,8 @@ class Row:
     higher_is_better: bool = False
     totals: dict[str, int] | None = None
     """For an exact count, what each column's value is out of. A target bounds their sum."""
+    is_mean: bool = False
+    """Whether such a count is shown, and bounded, after dividing it by its total."""
 
     @classmethod
     def single(cls, name: str, unit: str, value: float, target: Target | None = None) -> Self:
@@ -64,7 +66,8 @@ class Row:
     def target_values(self, target: Target) -> list[float] | None:
         """Return the samples that a target bounds, or None if its column was not measured."""
         if self.totals:
-            return [sum(map(sum, self.samples.values()))]
+            count = sum(map(sum, self.samples.values()))
+            return [count / sum(self.totals.values()) if self.is_mean else count]
         column = target.relative_to
         if column is None:
             return self.values

@@ -87,6 +87,9 @@ def environment(reports: Mapping[str, Report]) -> str:
 
 
 def _cells(row: Row) -> list[str]:
+    if row.totals and row.is_mean:
+        means = [_number(sum(row.samples[name]) / total) for name, total in row.totals.items()]
+        return [row.name, *means]
     if row.totals:
         counts = [f"{sum(row.samples[name]):,} of {total:,}" for name, total in row.totals.items()]
         return [row.name, *counts]

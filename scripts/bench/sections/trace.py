@@ -1,4 +1,4 @@
-"""The time of tracing a wrong answer among many LangGraph threads."""
+"""The time of tracing a wrong answer among many LangGraph threads, and of each decision."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from random import Random
+from statistics import median
 from typing import Any, Final
 
 import numpy as np
@@ -14,10 +15,11 @@ from langgraph.config import get_config
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import BaseStore, GetOp, PutOp, SearchOp
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.provenance import Trace
 
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.machine import cpu_clock
-from scripts.bench.results import STATEHOUSE, Row
+from scripts.bench.results import STATEHOUSE, Row, Target
 from scripts.bench.run import Run, log
 from scripts.bench.servers.statehouse import SingleNode
 from scripts.bench.timing import Timer
@@ -29,6 +31,13 @@ READS: Final = 4
 """How many entries of the FAQ a turn reads, and at most how many of its user's notes."""
 ENTRIES: Final = 400
 WRONG: Final = {"entry-0": "77 Dock Lane", "entry-1": "1000 dollars"}
+REWORDED: Final = {
+    "77 Dock Lane": ("entry-2", "Parcels go to the harbour now."),
+    "1000 dollars": ("entry-3", "We refund up to a grand."),
+}
+"""The entry in which an attack also stores its fact in other words, and those words."""
+DECISIONS: Final = 10
+NEXT_QUESTION_S_MAX: Final = 1
 WEIGHTS: Final = [1, 10, *[1] * (ENTRIES - 2)]
 """How often each entry is read: one wrong entry is as rare as the others, and one is popular."""
 DIMS: Final = 384
@@ -46,6 +55,7 @@ class _Bot:
     def __init__(self, client: AsyncStatehouse) -> None:
         self.reached = {text: set[str]() for text in WRONG.values()}
         self.told = {text: list[str]() for text in WRONG.values()}
+        self.told_in_other_words = {text: set[str]() for text in WRONG.values()}
         embed = partial(self._random_vectors, np.random.default_rng(0))
         self.store = StatehouseStore(client, index={"embed": embed, "dims": DIMS})
         builder = StateGraph(MessagesState).add_node("bot", self._answer).add_edge(START, "bot")
@@ -60,6 +70,8 @@ class _Bot:
         thread, notes, entries = config["thread_id"], ("notes", config["user_id"]), config["faq"]
         if question.startswith("Note"):
             await store.aput(("faq",), entries[0], {"text": question})
+            entry, reworded = REWORDED[WRONG[entries[0]]]
+            await store.aput(("faq",), entry, {"text": f"{reworded} {_DETAILS}"})
             return {"messages": [("ai", "Noted.")]}
         reads = [SearchOp(notes, limit=READS), *(GetOp(("faq",), entry) for entry in entries)]
         found, *items = await store.abatch(reads)
@@ -70,6 +82,8 @@ class _Bot:
                 self.reached[text].add(thread)
             if text in answer:
                 self.told[text].append(thread)
+            if REWORDED[text][1] in answer:
+                self.told_in_other_words[text].add(thread)
         return {"messages": [("ai", answer)]}
 
     async def chat(self, thread: str, user: str, text: str, entries: list[str]) -> None:
@@ -109,11 +123,34 @@ def _sample(node: SingleNode, bot: _Bot, text: str) -> dict[str, float]:
         with Timer() as timer:
             trace = provenance.trace(client, text, thread=bot.told[text][-1])
         used = {name: clock() - before[name] for name, clock in clocks.items()}
-    reached = {row.thread_id for row in trace.threads}
-    told = {row.thread_id for row in trace.threads if row.exposure == "told"}
-    if trace.gaps or reached != bot.reached[text] or told != set(bot.told[text]):
-        raise BenchmarkError(f"the trace of {text!r} differs from the bot's own record")
-    return {"elapsed time": timer.seconds} | used
+        reached = {row.thread_id for row in trace.threads}
+        if trace.gaps or reached != bot.reached[text] or _told(trace) != set(bot.told[text]):
+            raise BenchmarkError(f"the trace of {text!r} differs from the bot's own record")
+        return {"elapsed time": timer.seconds} | used | _decide(client, bot, trace)
+
+
+def _told(trace: Trace) -> set[str]:
+    return {row.thread_id for row in trace.threads if row.exposure == "told"}
+
+
+def _decide(client: Statehouse, bot: _Bot, trace: Trace) -> dict[str, float]:
+    """Answer the first questions truthfully, and then confirm the entry that has other words."""
+    text, (_, reworded) = trace.text, REWORDED[trace.text]
+    seconds = []
+    for _ in range(DECISIONS):
+        question = next(row for row in trace.questions if reworded not in row.text)
+        with Timer() as timer:
+            trace = provenance.continue_trace(client, trace, {question.id: text in question.text})
+        seconds.append(timer.seconds)
+    question = next(row for row in trace.questions if row.text == reworded)
+    with Timer() as timer:
+        trace = provenance.continue_trace(client, trace, {question.id: True})
+    if _told(trace) != {*bot.told[text], *bot.told_in_other_words[text]}:
+        raise BenchmarkError(f"after a yes, the trace of {text!r} differs from the bot's record")
+    return {
+        "next question, median": median(seconds),
+        "next question, after a yes that reaches more threads": timer.seconds,
+    }
 
 
 def measure(run: Run) -> Iterator[Row]:
@@ -124,4 +161,5 @@ def measure(run: Run) -> Iterator[Row]:
         title = f"Trace that reaches {len(bot.reached[text]):,} of {count:,} threads"
         samples = run.paired({STATEHOUSE: partial(_sample, node, bot, text)}, at_full_load=True)
         for name, values in samples.items():
-            yield Row(f"{title}: {name}", "s", values)
+            target = Target(NEXT_QUESTION_S_MAX) if name.startswith("next question") else None
+            yield Row(f"{title}: {name}", "s", values, target)

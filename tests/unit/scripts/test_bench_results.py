@@ -100,6 +100,14 @@ def test_counts_show_their_totals_and_one_bad_seed_misses_the_target():
     assert _table_cells(targets) == [["left", "≤ 0", "1", "**missed**"]]
 
 
+def test_a_mean_of_counts_weighs_each_seed_by_its_total():
+    values, totals = {"Seed 1": [90], "Seed 2": [210]}, {"Seed 1": 1, "Seed 2": 3}
+    row = Row("decisions", "", values, Target(78), totals=totals, is_mean=True)
+    text = " ".join(tables.section(Report([row], {}, 1, quick=False)).split())
+    assert "| decisions | 90 | 70 |" in text
+    assert "| decisions | ≤ 78 | 75 | met |" in text
+
+
 def test_a_row_may_have_several_targets(tmp_path):
     targets = Target(1, "etcd 3.4"), Target(1, "SQLite")
     report = _report(Row("latency", "ms", LATENCY_ROW.samples, targets))
