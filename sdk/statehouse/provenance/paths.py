@@ -17,22 +17,16 @@ from statehouse.provenance.model import Place
 from statehouse.provenance.origins import OriginSearch
 from statehouse.provenance.spread import SpreadSearch
 from statehouse.provenance.trace_cache import TraceCache
+from statehouse.provenance.turns import ThreadTurn
 from statehouse.provenance.versions import address_of
 
 
 class PlacedText(NamedTuple):
-    """A message or the value of a version, and where it is.
-
-    Attributes:
-        place: Where it is.
-        value: The message or value.
-        is_suspect: Whether its turn produced something that states the claim, or it replaced such
-            a version. For example, a turn stores a wrong note, so its answer is probably wrong too.
-    """
+    """A message or the value of a version, where it is, and its turn if the walk knows that."""
 
     place: Place
     value: Any
-    is_suspect: bool = False
+    turn: ThreadTurn | None = None
 
 
 async def texts_on_paths(
@@ -40,16 +34,11 @@ async def texts_on_paths(
 ) -> list[PlacedText]:
     """Return the messages and versions that a walk came across, each once."""
     texts = []
-    suspect_commits: set[int] = set()
     for turn in backward.turns | forward.reached:
-        written = await cache.writes_of(turn) if turn in forward.reached else []
-        has_claim = bool(cache.mentions(turn)) or any(map(cache.known_match, written))
-        if has_claim:
-            suspect_commits.update(version.commit_ts for version in written)
         thread_id = cache.threads.history_of(turn).thread_id
         for item in turn.messages:
             place = Place("message", thread_id, *turn.thread, item.commit_ts, item.message.role)
-            texts.append(PlacedText(place, item.content, has_claim and item.is_answer))
+            texts.append(PlacedText(place, item.content, turn))
 
     values: dict[Place, Any] = {}
     for version in await cache.history.read_values([*backward.reads, *forward.written]):
@@ -61,14 +50,11 @@ async def texts_on_paths(
         first_commits.setdefault(match.address, match.commit_ts)
     for address, commit_ts in first_commits.items():
         history = await cache.history.key_history(address, cache.end_ts)
-        replaces_claim = False
         for stored in _versions_around(history, commit_ts):
             values[_place_of(address, stored.version, stored.commit_ts)] = stored.value
-            if replaces_claim:
-                suspect_commits.add(stored.commit_ts)
-            replaces_claim = cache.has_text(stored.value)
     for place, value in values.items():
-        texts.append(PlacedText(place, value, place.commit_ts in suspect_commits))
+        writer = forward.writers.get((place.namespace, place.commit_ts))
+        texts.append(PlacedText(place, value, writer))
     return texts
 
 

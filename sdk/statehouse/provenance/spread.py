@@ -49,6 +49,7 @@ class SpreadSearch:
         followed: The versions whose readers it followed.
         pending: The versions at which it stopped, because it may not scan.
         written: All that the turns and commits on its way wrote, whether or not it has the text.
+        writers: The reached turn that wrote each of those, if one did, by namespace and commit_ts.
     """
 
     def __init__(self, cache: TraceCache, *, may_scan: bool) -> None:
@@ -60,6 +61,7 @@ class SpreadSearch:
         self.followed: set[MatchingVersion] = set()
         self.pending: set[MatchingVersion] = set()
         self.written: list[Read] = []
+        self.writers: dict[tuple[str, int], ThreadTurn] = {}
         self._pending_versions: deque[MatchingVersion] = deque()
         self._pending_turns: deque[_PendingTurn] = deque()
         self._examined_for_forks: set[tuple[Agent, int]] = set()
@@ -220,7 +222,10 @@ class SpreadSearch:
         for turn in all_turns[all_turns.index(first) :]:
             if turn not in self.reached:
                 self.reached[turn] = None
-                await self._link_writes(await self._cache.writes_of(turn))
+                written = await self._cache.writes_of(turn)
+                for version in written:
+                    self.writers[version.namespace, version.commit_ts] = turn
+                await self._link_writes(written)
         await self._link_writes_to_removed_stores(first.thread)
 
     async def _link_writes(self, written: list[Read]) -> None:

@@ -17,8 +17,8 @@ has read is cached, so it reads only what is new. A judge is asked after each wa
 comes across no text that it has not seen. A person is asked through `Trace.questions`.
 
 The last walk is then described. `sources.py` marks what may have the words for another reason,
-`findings.py` lists the copies and threads, `exposure.py` decides who was told, and `questions.py`
-ranks the sentences. See docs/design/history.md#tracing-a-text for the reasons behind this design.
+`findings.py` lists the copies and threads, `exposure.py` decides who was told, and `ranking.py`
+orders the questions. See docs/design/history.md#tracing-a-text for the reasons behind this design.
 """
 
 from collections.abc import Mapping
@@ -35,7 +35,8 @@ from statehouse.provenance.model import TextOrigin, Trace
 from statehouse.provenance.origins import OriginSearch, describe_origin, unchecked_sources
 from statehouse.provenance.paths import PlacedText, texts_found_by_search, texts_on_paths
 from statehouse.provenance.progress import StageProgress
-from statehouse.provenance.questions import count_sentences, list_sentences, rank_questions
+from statehouse.provenance.questions import count_sentences, list_sentences
+from statehouse.provenance.ranking import rank_questions
 from statehouse.provenance.sources import Sources
 from statehouse.provenance.spread import SpreadSearch
 from statehouse.provenance.start import (
