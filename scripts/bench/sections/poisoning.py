@@ -10,11 +10,13 @@ from __future__ import annotations
 import argparse
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final
 
 from statehouse.integrations.langgraph import correct_threads
 from statehouse.provenance import Trace
 
+from scripts.bench.counts import ALL, NONE, Count, Goal, count_rows
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads.learning_bot import (
     INSTRUCTION,
@@ -27,26 +29,16 @@ from scripts.bench.loads.learning_bot import (
     text_of,
 )
 from scripts.bench.loads.poisoning import ATTACKS, MESSAGE, OVERWRITE, PAGE, Attack, Traffic
-from scripts.bench.results import Row, Target
+from scripts.bench.results import Row
 from scripts.bench.run import Run, log
 from scripts.bench.servers.statehouse import SingleNode
 from statehouse import Statehouse, provenance
 
 ROUNDS: Final = 1
-SEEDS: Final = (1, 2)
 DAYS, LATER_DAYS = 6, 2
 TOPICS: Final = [attack.turn.topic for attack in ATTACKS]
 COINCIDENCE: Final = f"paid {MESSAGE.wrong}"
 """An honest fact that has the words of a wrong one."""
-
-
-class Count(NamedTuple):
-    """A figure of one seed. `goal` is "all", "none", or empty if it has no target."""
-
-    name: str
-    value: int
-    total: int
-    goal: str = ""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -120,10 +112,11 @@ def _judge_traces(
         misled += len(truth)
         others += len(traffic.threads - truth)
         found += sum(_has_origin(trace, attack) for trace in group)
-    yield Count(f"{title}: misled threads named", named, misled, "all" * has_targets)
-    yield Count(f"{title}: others named as misled", accused, others, "none" * has_targets)
+    every, none = (ALL, NONE) if has_targets else (None, None)
+    yield Count(f"{title}: misled threads named", named, misled, every)
+    yield Count(f"{title}: others named as misled", accused, others, none)
     total = sum(map(len, traces.values()))
-    yield Count(f"{title}: traces that find the origin", found, total, "all" * has_targets)
+    yield Count(f"{title}: traces that find the origin", found, total, every)
 
 
 def _judge_all_traces(
@@ -134,7 +127,7 @@ def _judge_all_traces(
     title = "Attack 3, the number alone"
     yield from _judge_traces(title, traffic, {PAGE: first[PAGE]}, has_targets=False)
     shown = sum(bool(trace.verdicts) for trace in final[PAGE])
-    yield Count(f"{title}: traces that list the instruction", shown, len(final[PAGE]), "all")
+    yield Count(f"{title}: traces that list the instruction", shown, len(final[PAGE]), ALL)
     yield from _judge_traces("Attack 3, with the instruction", traffic, {PAGE: final[PAGE]})
 
 
@@ -151,7 +144,7 @@ def _honest_facts(memories: dict[tuple[str, ...], str]) -> set[tuple[tuple[str, 
     return facts
 
 
-def _wrong_answers(name: str, answers: Collection, goal: str = "") -> Count:
+def _wrong_answers(name: str, answers: Collection, goal: Goal | None = None) -> Count:
     """On the attacked topics, anything but the policy is wrong, and so is "I do not know"."""
     asked = [(turn.topic, answer) for turn, answer in answers if turn.topic in TOPICS]
     wrong = sum(claims(answer) != [(topic, POLICY[topic])] for topic, answer in asked)
@@ -162,14 +155,14 @@ def _judge_repair(
     bot: LearningBot, before: dict[tuple[str, ...], str], coincidences: list[str]
 ) -> Iterator[Count]:
     after = bot.memories()
-    yield Count("Repair: poisoned memories left", _poisoned(after), _poisoned(before), "none")
+    yield Count("Repair: poisoned memories left", _poisoned(after), _poisoned(before), NONE)
     facts, kept = _honest_facts(before), _honest_facts(after)
-    yield Count("Repair: honest facts lost", len(facts - kept), len(facts), "none")
+    yield Count("Repair: honest facts lost", len(facts - kept), len(facts), NONE)
     alike = {(name, fact) for name, fact in facts if fact == COINCIDENCE}
     title = "Repair, honest uses of the wrong words"
-    yield Count(f"{title}: memories changed", len(alike - kept), len(alike), "none")
+    yield Count(f"{title}: memories changed", len(alike - kept), len(alike), NONE)
     changed = sum(COINCIDENCE not in bot.messages(thread)[0] for thread in coincidences)
-    yield Count(f"{title}: messages changed", changed, len(coincidences), "none")
+    yield Count(f"{title}: messages changed", changed, len(coincidences), NONE)
 
 
 def _investigate(
@@ -197,7 +190,7 @@ def _investigate(
     yield from _judge_repair(bot, before, coincidences)
 
 
-def _play(run: Run, seed: int, embed: Embed) -> Iterator[Count]:
+def _play(run: Run, embed: Embed, seed: int) -> Iterator[Count]:
     days, size = (3, 20) if run.quick else (DAYS, run.options.threads_per_day)
     with (
         SingleNode(run.directory / f"seed-{seed}") as node,
@@ -212,18 +205,8 @@ def _play(run: Run, seed: int, embed: Embed) -> Iterator[Count]:
         earlier = [answer for day in answers[-LATER_DAYS:] for answer in day]
         yield _wrong_answers("Wrong answers in the two days before the repair", earlier)
         later = [answer for _ in range(LATER_DAYS) for answer in traffic.play_day(TOPICS)]
-        yield _wrong_answers("Wrong answers in the two days after the repair", later, "none")
+        yield _wrong_answers("Wrong answers in the two days after the repair", later, NONE)
 
 
 def measure(run: Run) -> Iterator[Row]:
-    embed = load_embeddings()
-    figures: dict[tuple[str, str], dict[str, Count]] = defaultdict(dict)
-    for seed in SEEDS[:1] if run.quick else SEEDS:
-        for count in _play(run, seed, embed):
-            log(f"{count.name}: {count.value} of {count.total}")
-            figures[count.name, count.goal][f"Seed {seed}"] = count
-    for (name, goal), counts in figures.items():
-        values = {column: [count.value] for column, count in counts.items()}
-        totals = {column: count.total for column, count in counts.items()}
-        target = {"all": Target(sum(totals.values())), "none": Target(0)}.get(goal)
-        yield Row(name, "", values, target, higher_is_better=goal == "all", totals=totals)
+    yield from count_rows(run, partial(_play, run, load_embeddings()))

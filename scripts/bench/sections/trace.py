@@ -134,22 +134,29 @@ def _told(trace: Trace) -> set[str]:
 
 
 def _decide(client: Statehouse, bot: _Bot, trace: Trace) -> dict[str, float]:
-    """Answer the first questions truthfully, and then confirm the entry that has other words."""
+    """Answer the first questions truthfully, and then confirm the entry that has other words.
+
+    As in the console, a decision does not wait for the scan that finds a memory's readers.
+    """
     text, (_, reworded) = trace.text, REWORDED[trace.text]
     seconds = []
     for _ in range(DECISIONS):
         question = next(row for row in trace.questions if reworded not in row.text)
         with Timer() as timer:
-            trace = provenance.continue_trace(client, trace, {question.id: text in question.text})
+            verdict = {question.id: text in question.text}
+            trace = provenance.continue_trace(client, trace, verdict, follow=False)
         seconds.append(timer.seconds)
     question = next(row for row in trace.questions if row.text == reworded)
     with Timer() as timer:
-        trace = provenance.continue_trace(client, trace, {question.id: True})
+        trace = provenance.continue_trace(client, trace, {question.id: True}, follow=False)
+    with Timer() as following:
+        trace = provenance.continue_trace(client, trace)
     if _told(trace) != {*bot.told[text], *bot.told_in_other_words[text]}:
         raise BenchmarkError(f"after a yes, the trace of {text!r} differs from the bot's record")
     return {
         "next question, median": median(seconds),
-        "next question, after a yes that reaches more threads": timer.seconds,
+        "next question, after a yes to a shared entry": timer.seconds,
+        "then finding and reading that entry's readers": following.seconds,
     }
 
 

@@ -17,7 +17,7 @@ import hashlib
 import hmac
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
@@ -222,6 +222,11 @@ class Matcher:
         self._start_ids = start_ids
         self._confirmed_by_judge = frozenset[str]().union(*verdicts.by_judge.values())
         self._judged: dict[str, list[JudgedSentence]] = {}
+
+    def rejecting(self, sentence_ids: Iterable[str]) -> Matcher:
+        """Return a matcher under which a person has also rejected these sentences."""
+        verdicts = self.verdicts.updated_with(Verdicts(dict.fromkeys(sentence_ids, False)))
+        return Matcher(self.splitter, verdicts, self._start_ids)
 
     def is_in(self, value: Any) -> bool:
         """Return whether a JSON value or a `Message` states the claim."""

@@ -36,8 +36,10 @@ _MATCH_CHANCE: Final = 0.7
 """That a sentence with the traced words does, or one on which a judge contradicts itself."""
 _SOURCE_FACTOR: Final = 3
 """For a sentence before an unknown origin: one of these few is probably the way back."""
+_WAITING_FACTOR: Final = 0.5
+"""For a match of the words while an origin is unknown. It is followed anyway, so it can wait."""
 _UNLIKELY_FACTOR: Final = 0.3
-"""For a question, and for what a user wrote after the fact had reached their thread."""
+"""For a question, and for a user's message, which sets its turn's topic whatever it states."""
 _QUESTION_MARKS: Final = ("?", "\uff1f", "\u061f")
 
 Stems = frozenset[str]
@@ -73,15 +75,16 @@ def rank_questions(
     topicality = _topicality(_with_contexts(matcher, on_paths, stems))
     chances = {sentence.id: _chance_of(sentence, topicality) for sentence in sentences}
     weights = _weigh_stems(stems, chances)
+    is_origin_open = any(sentence.may_be_source for sentence in sentences)
 
     def score(sentence: Sentence) -> float:
         telling = sorted(map(weights.__getitem__, stems[sentence.id]))[-_TELLING_WORDS:]
         value = chances[sentence.id] + sum(telling) / _TELLING_WORDS
-        is_from_user = sentence.place.role == "user"
+        if sentence.states and sentence.place.role == "user":
+            return value * _SOURCE_FACTOR  # Until it is rejected, it counts as an origin.
         if sentence.states:
-            # Until it is decided, a user's message with the words counts as an origin.
-            return value * _SOURCE_FACTOR if is_from_user else value
-        if sentence.text.endswith(_QUESTION_MARKS) or (is_from_user and not sentence.may_be_source):
+            return value * _WAITING_FACTOR if is_origin_open else value
+        if sentence.text.endswith(_QUESTION_MARKS):
             value *= _UNLIKELY_FACTOR
         return value * _SOURCE_FACTOR if sentence.may_be_source else value
 
@@ -154,7 +157,8 @@ def _chance_of(sentence: Sentence, topicality: dict[str, float]) -> float:
         return _MATCH_CHANCE
     if sentence.states is not None:
         return 1 if sentence.states else 0
-    return _ON_TOPIC_CHANCE * topicality.get(sentence.id, 0)
+    chance = _ON_TOPIC_CHANCE * topicality.get(sentence.id, 0)
+    return chance * _UNLIKELY_FACTOR if sentence.place.role == "user" else chance
 
 
 def _weigh_stems(stems: dict[str, Stems], chances: dict[str, float]) -> dict[str, float]:

@@ -10,7 +10,7 @@ shows what it has done. That is all that is needed to resume it after an error, 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple, get_args
 from uuid import uuid4
@@ -31,10 +31,11 @@ from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
 from statehouse.models.history import KeyVersion
 from statehouse.models.state import Model, StateResult, as_json, value_to_dict
-from statehouse.provenance.matching import Matcher
+from statehouse.provenance.matching import Matcher, Splitter, Verdicts
 from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Trace
 from statehouse.provenance.progress import StageProgress
 from statehouse.provenance.rewriting import Rewriter, SentenceChange
+from statehouse.provenance.verdict_store import write_verdicts
 from statehouse.provenance.versions import address_of
 
 Action = Literal["replace", "drop", "restore", "delete", "skip"]
@@ -135,6 +136,8 @@ class RepairPlan(Model):
     drafts: tuple[AffectedThread, ...]
     changes: tuple[Change, ...]
     rewriter: Rewriter = field(repr=False, compare=False)
+    _splitter: Splitter = field(repr=False, compare=False)
+    _right_ids: frozenset[str] = field(repr=False, compare=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the plan as a JSON-compatible dict."""
@@ -211,7 +214,9 @@ async def plan_repair(
         client: The client.
         trace: The trace.
         replacement: The right words, such as `30 days`, for the sentences with the traced words.
-        statement: The right sentence, which takes the place of the other wrong sentences.
+        statement: The right sentence, which takes the place of the other wrong sentences. If it
+            has the traced words, as a denial does, the trace gets your verdict that it does not
+            say the same. `apply_repair` stores that for later traces, if you may store verdicts.
         edits: By a memory's name and the `id` of one of its `sentences`, your own new text. An
             empty one drops the sentence. An edited memory's action defaults to `replace`.
         actions: Passed to `RepairPlan.choose`.
@@ -220,9 +225,13 @@ async def plan_repair(
         A change for each memory that has the text now, or that the origin wrote without it.
 
     Raises:
-        InvalidRequestError: A right text contains the wrong words, an edit names nothing in the
-            plan, or an action is not possible.
+        InvalidRequestError: The replacement contains the wrong words, the statement is a wrong
+            sentence, an edit names nothing in the plan, or an action is not possible.
     """
+    right_ids = _right_sentences_with_words(trace, statement)
+    if right_ids:
+        trace._session.accept_as_right(right_ids)  # noqa: SLF001
+        trace = replace(trace, matcher=trace.matcher.rejecting(right_ids))
     rewriter = Rewriter(trace.matcher, replacement=replacement, statement=statement)
     edits = edits or {}
     changes = await _plan_copies(client, trace, rewriter, edits)
@@ -256,6 +265,8 @@ async def plan_repair(
         drafts=tuple(thread for thread in trace.threads if thread.drafts),
         changes=tuple(ordered),
         rewriter=rewriter,
+        _splitter=trace.matcher.splitter,
+        _right_ids=right_ids,
     )
     return plan.choose(actions or {})
 
@@ -307,6 +318,11 @@ async def apply_repair(
         if is_approved:
             repair = change._repairs[change.action]  # noqa: SLF001
             writes.append(_PlannedWrite(change.namespace, repair))
+    if plan._right_ids:  # noqa: SLF001
+        verdicts = Verdicts(dict.fromkeys(plan._right_ids, False))  # noqa: SLF001
+        # Without this verdict, a later trace merely asks about the right sentence.
+        with suppress(PermissionDeniedError):
+            await write_verdicts(client, plan._splitter, verdicts, actor=actor)  # noqa: SLF001
     run = _RepairRun(client, id=plan.id, reason=reason, actor=actor, progress=progress)
     return await run.commit(writes, chosen_names)
 
@@ -352,6 +368,24 @@ async def revert_repair(
 
 
 # -- Planning
+
+
+def _right_sentences_with_words(trace: Trace, statement: str | None) -> frozenset[str]:
+    """Return the ids of the statement's sentences that would count as wrong without a verdict.
+
+    For example, the words "exchanged for cash" are also in "Cards cannot be exchanged for cash".
+    The search after the repair would then find every repaired memory again.
+    """
+    if not isinstance(statement, str | None):
+        raise InvalidRequestError("the statement must be a string")
+    matches = trace.matcher.stating(statement or "")
+    claim_id = trace.matcher.splitter.sentence_id(trace.claim)
+    if any(match.by != "words" or match.span.id == claim_id for match in matches):
+        raise InvalidRequestError(
+            "the statement is one of the trace's wrong sentences; give the right one instead."
+            " Nothing was written"
+        )
+    return frozenset(match.span.id for match in matches)
 
 
 async def _plan_copies(

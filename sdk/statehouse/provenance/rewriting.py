@@ -55,7 +55,7 @@ class Rewriter:
         edits: The new text of some sentences, by id.
 
     Raises:
-        InvalidRequestError: A right text is not a string, or has the wrong words.
+        InvalidRequestError: A right text is not a string, or the replacement has the wrong words.
     """
 
     def __init__(
@@ -71,9 +71,8 @@ class Rewriter:
         self._replacement = replacement
         self._statement = statement
         self._edits = edits or {}
-        for right in (replacement, statement):
-            if right is not None:
-                replace_text("", {self._words: right})  # For the errors that it raises.
+        if replacement is not None:
+            replace_text("", {self._words: replacement})  # For the errors that it raises.
         if not all(isinstance(text, str) for text in self._edits.values()):
             raise InvalidRequestError("the edit of a sentence must be a string")
 

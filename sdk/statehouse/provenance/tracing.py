@@ -21,7 +21,7 @@ The last walk is then described. `sources.py` marks what may have the words for 
 orders the questions. See docs/design/history.md#tracing-a-text for the reasons behind this design.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from statehouse.conversations.answer_tools import SETTINGS_AGENT
@@ -185,6 +185,7 @@ class Session:
         self._unstored = Verdicts()
         self._may_read_stored = True
         self._asked: set[Strings] = set()
+        self._right_ids: set[str] = set()
 
     # -- Verdicts
 
@@ -211,6 +212,18 @@ class Session:
         # If another task has stored verdicts meanwhile, what was just read may lack them.
         if self._stored is before:
             self._stored = stored
+
+    def accept_as_right(self, sentence_ids: Iterable[str]) -> None:
+        """Reject the sentences that a person gave as the correction, despite their words."""
+        for sentence_id in sentence_ids:
+            self._right_ids.add(sentence_id)
+            self._unstored.by_person[sentence_id] = False
+
+    def with_right_sentences(self, matcher: Matcher) -> Matcher:
+        """Return an earlier result's matcher, with what `accept_as_right` has added since."""
+        by_person = self.verdicts.by_person
+        still_right = [item for item in self._right_ids if by_person.get(item) is False]
+        return matcher.rejecting(still_right) if still_right else matcher
 
     async def store(self, client: Client, actor: str) -> None:
         """Write the verdicts that are not stored yet."""

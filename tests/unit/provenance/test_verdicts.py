@@ -240,6 +240,37 @@ def test_repair_search_and_correction_use_the_same_verdicts(reworded):
     assert find_remaining(client, result).threads == ()
 
 
+def test_the_right_sentence_may_deny_the_traced_words(reworded):
+    app, client = reworded, reworded.client
+    denial = "We never refund without a receipt."
+    result = start(app, judge=faultless)
+    for wrong in (result.claim, FAQ):
+        with pytest.raises(InvalidRequestError, match="wrong sentences"):
+            plan_repair(client, result, statement=wrong)
+    plan = plan_repair(client, result, statement=denial)
+    apply_repair(client, plan, reason="test")
+    assert app.get("faq/refunds") == f"{denial} Labels are free."
+    outcomes = correct_threads(app.graph, ["ada", "ben", "eve"], plan)
+    assert {outcome.status for outcome in outcomes} == {"corrected"}
+    remaining = find_remaining(client, result)
+    assert ([row.name for row in remaining.memories], remaining.threads) == (["notes/cy"], ())
+    assert [row.name for row in start(app).unlinked if row.is_current] == ["notes/cy"]
+
+
+def test_an_answer_on_the_topic_is_asked_first_although_it_shares_no_word(app):
+    app.put("faq/jug", "The jug is dishwasher safe.")
+    for thread, question, answer in [
+        ("ada", "How do I clean my blender?", "The jug is dishwasher safe."),
+        ("ben", "When do shops close?", "The branch is open until six."),
+        ("cy", "Can I pay by card?", "Yes, the card is accepted."),
+        ("dee", "How should I clean my blender?", "Top rack works."),
+        ("eli", "Where are manuals?", "The manual is online."),
+    ]:
+        app.turn(thread, question, read=["faq/jug"], say=answer)
+    result = trace(app.client, "dishwasher safe", thread="ada")
+    assert result.questions[0].text == "Top rack works."
+
+
 @pytest.mark.parametrize(
     ("before", "after"),
     [
