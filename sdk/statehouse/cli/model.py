@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -21,12 +20,12 @@ model_option = click.option(
 )
 
 
-def load_judge(name: str, progress: Callable[[str, int, int], object] | None = None) -> ModelJudge:
+def load_judge(name: str) -> ModelJudge:
     """Resolve a model's name, and say where customers' text will go. It sends nothing yet."""
     from statehouse.integrations.langgraph import ModelJudge
 
     try:
-        judge = ModelJudge(name, progress=progress)
+        judge = ModelJudge(name)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--model") from error
     output.note(judge.notice)

@@ -1,8 +1,10 @@
 """Shows the sentences of a trace, and asks a person about them."""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -11,7 +13,10 @@ from statehouse._values.formatting import counted, one_line
 from statehouse.cli import output
 from statehouse.cli.settings import Settings
 from statehouse.errors import PermissionDeniedError
-from statehouse.provenance import Judge, Place, Sentence, Trace
+from statehouse.provenance import Place, Sentence, Trace
+
+if TYPE_CHECKING:
+    from statehouse.integrations.langgraph import ModelJudge
 
 ID_CHARS: Final = 8
 """So much of a sentence's id is printed, and is enough to name it."""
@@ -76,7 +81,7 @@ class Decisions:
         trace: The latest result.
     """
 
-    def __init__(self, settings: Settings, trace: Trace, judge: Judge | None = None) -> None:
+    def __init__(self, settings: Settings, trace: Trace, judge: ModelJudge | None = None) -> None:
         self._settings = settings
         self._judge = judge
         self._may_store = True
@@ -89,6 +94,8 @@ class Decisions:
         began = time.monotonic()
         try:
             with output.stage_progress() as report:
+                if self._judge:
+                    self._judge.progress = report
                 self.trace = provenance.continue_trace(
                     client, self.trace, verdicts, judge=self._judge, follow=follow, progress=report
                 )

@@ -11,10 +11,11 @@ from statehouse import conversations, provenance
 from statehouse._search.text import text_of
 from statehouse._values.formatting import counted, format_ts, one_line
 from statehouse.cli import output, questions
+from statehouse.cli.model import load_judge, model_option
 from statehouse.cli.settings import Settings, command, key_address
 from statehouse.conversations.causes import UNRECORDED_NOTICE
 from statehouse.conversations.users import no_user_notice
-from statehouse.provenance import Copy, Customer, Gap, Judge, MemoryVersion, TextOrigin, Trace
+from statehouse.provenance import Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
 
 _QUESTIONS_SHOWN_MAX: Final = 5
 _TEXT_CHARS_MAX: Final = 160
@@ -45,7 +46,7 @@ text_option = click.option(
 @click.option(
     "--ask/--no-ask",
     default=None,
-    help="Ask which sentences say the same. The default on a terminal.",
+    help="Ask which sentences say the same. The default on a terminal, without --model.",
 )
 @click.option(
     "--verdict",
@@ -54,6 +55,7 @@ text_option = click.option(
     metavar="ID=yes|no|undo",
     help="Say whether a listed sentence says the same. Repeatable.",
 )
+@model_option
 @click.option("--reset", is_flag=True, help="First delete all verdicts about these words.")
 @click.option("--all", "lists_all", is_flag=True, help="List all questions and all verdicts.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print the customers as CSV.")
@@ -66,6 +68,7 @@ def trace(
     version: int | None,
     ask: bool | None,
     verdicts: Sequence[str],
+    model_name: str | None,
     reset: bool,
     lists_all: bool,
     as_csv: bool,
@@ -82,15 +85,17 @@ def trace(
         raise click.UsageError("--csv cannot be combined with -o json")
     given = questions.parse_verdicts(verdicts)
     if ask is None:
-        is_for_a_program = as_csv or settings.json or bool(given)
+        is_for_a_program = as_csv or settings.json or bool(given) or bool(model_name)
         ask = sys.stdin.isatty() and sys.stderr.isatty() and not is_for_a_program
+    judge = None if model_name is None else load_judge(model_name)
     if reset:
         provenance.clear_verdicts(settings.client, text, actor=settings.metadata["actor"])
 
     began = time.monotonic()
-    decisions = questions.Decisions(settings, run_trace(settings, start, key, text, version))
+    decisions = questions.Decisions(settings, run_trace(settings, start, key, text, version), judge)
     is_slow = questions.is_slow_since(began)
-    if given:
+    # The model is asked here and not in `run_trace`, so that an interrupt keeps its earlier rounds.
+    if given or judge:
         listed = (*decisions.trace.questions, *decisions.trace.decided)
         known_ids = [*(sentence.id for sentence in listed), *decisions.trace.verdicts]
         decisions.decide({questions.full_id(name, known_ids): given[name] for name in given})
@@ -104,6 +109,8 @@ def trace(
         lines = [*trace_lines(result), "", *_sentence_lines(result, lists_all=lists_all)]
         settings.show(result, "\n".join(lines))
     notes = note_lines(result)
+    if judge:
+        notes.insert(0, one_line(judge.summary()))
     if as_csv:
         notes.insert(0, f"sentences: {result.counts}")
     if result.copies and not any(thread.read for thread in result.threads):
@@ -114,12 +121,7 @@ def trace(
 
 
 def run_trace(
-    settings: Settings,
-    agent: str,
-    key: str | None,
-    text: str,
-    version: int | None,
-    judge: Judge | None = None,
+    settings: Settings, agent: str, key: str | None, text: str, version: int | None
 ) -> Trace:
     """Trace from a thread, a memory's name, or an agent and its key."""
     is_thread = key is None and (
@@ -129,9 +131,7 @@ def run_trace(
         raise click.UsageError("--version is for a memory, not for a thread")
     start: dict[str, Any] = {"thread": agent} if is_thread else {"memory": key_address(agent, key)}
     with output.stage_progress() as report:
-        return provenance.trace(
-            settings.client, text, **start, version=version, judge=judge, progress=report
-        )
+        return provenance.trace(settings.client, text, **start, version=version, progress=report)
 
 
 def trace_lines(trace: Trace) -> Iterator[str]:
@@ -158,6 +158,8 @@ def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
         yield "do these say the same? Answer with --ask, or with --verdict ID=yes or ID=no:"
     for sentence in shown:
         yield from (f"  {line}" for line in questions.sentence_lines(sentence))
+    if not lists_all:
+        yield from _doubtful_rejection_lines(trace)
     if lists_all and trace.decided:
         yield "verdicts, which --verdict changes:"
         for sentence in trace.decided:
@@ -166,9 +168,27 @@ def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
         yield "to list all questions and verdicts, add --all"
 
 
+def _doubtful_rejection_lines(trace: Trace) -> Iterator[str]:
+    """Yield what a judge rejected despite the words, as a text can talk a model into a no."""
+    doubtful = []
+    for sentence in trace.decided:
+        is_guessed_no = sentence.by == "judge" and not sentence.states
+        if is_guessed_no and trace.matcher.splitter.wording.spans(sentence.text):
+            doubtful.append(sentence)
+    if doubtful:
+        yield f"a model rejected {counted(len(doubtful), 'sentence')} with the words:"
+    for sentence in doubtful[:_QUESTIONS_SHOWN_MAX]:
+        yield from (f"  {line}" for line in questions.sentence_lines(sentence))
+
+
 def note_lines(trace: Trace) -> list[str]:
     """Return the limits of a trace."""
     notes = [*gap_lines(trace.gaps), provenance.SCOPE]
+    if trace.counts.guessed:
+        notes.append(
+            "A model's verdicts are guesses, and so are the origin, copies and customers that"
+            " follow from them. Read them with `trace --all`, and overrule one with --verdict."
+        )
     if trace.tools_notice:
         notes.append(one_line(trace.tools_notice))
     return notes

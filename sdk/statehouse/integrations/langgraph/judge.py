@@ -78,6 +78,7 @@ class ModelJudge:
 
     Attributes:
         model: The chat model.
+        progress: The callback, which may be replaced between calls.
         calls: How many calls were made.
         unchecked: How many texts got no verdict.
         last_error: Why the latest of those got none, or "". It can quote the provider.
@@ -112,7 +113,7 @@ class ModelJudge:
         self._name = name or type(model).__name__
         self._max_calls = max_calls
         self._max_concurrency = max_concurrency
-        self._progress = progress
+        self.progress = progress
         self._errors_in_a_row = 0
 
     @property
@@ -147,8 +148,8 @@ class ModelJudge:
         return verdicts
 
     def _report(self, done: int, total: int) -> None:
-        if self._progress:
-            self._progress(_STAGE, done, total)
+        if self.progress:
+            self.progress(_STAGE, done, total)
 
     def _judge(
         self, claim: str, texts: Sequence[str], verdicts: list[list[str] | None]
