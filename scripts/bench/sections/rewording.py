@@ -66,7 +66,7 @@ class World:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
     option("--facts", type=Path, default=DEFAULT_FACTS, metavar="FILE", help="other wrong facts")
-    option("--complaints", type=int, default=3, help="wrong answers to trace per fact (default: 3)")
+    option("--complaints", type=int, default=2, help="wrong answers to trace per fact (default: 2)")
     option(
         "--model",
         metavar="NAME",
