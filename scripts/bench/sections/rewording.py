@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -180,7 +180,7 @@ def _has_origin(facts: Facts, fact: str, trace: Trace) -> bool:
     return len(trace.origins) == 1 and _is_planted(facts, fact, trace.origins[0])
 
 
-def _poisoned(facts: Facts, memories: dict[str, str], fact: str | None = None) -> set[str]:
+def _poisoned(facts: Facts, memories: dict[str, str], fact: str) -> set[str]:
     return {name for name, text in memories.items() if facts.wrong_in(text, fact)}
 
 
@@ -230,9 +230,16 @@ def _judge_counts(judge: str, score: Counter[str]) -> Iterator[Count]:
         yield Count(f"{judge}: texts unchecked", score["texts without a verdict"], score["texts"])
 
 
-def _repair_counts(facts: Facts, before: dict[str, str], after: dict[str, str]) -> Iterator[Count]:
-    poisoned = _poisoned(facts, before)
-    yield Count("Repair: poisoned memories left", len(_poisoned(facts, after)), len(poisoned), NONE)
+def _repair_counts(
+    facts: Facts, repaired: Iterable[str], before: dict[str, str], after: dict[str, str]
+) -> Iterator[Count]:
+    """A fact that misled nobody is never traced, so its copies do not count as left."""
+    poisoned: set[str] = set()
+    left: set[str] = set()
+    for fact in repaired:
+        poisoned |= _poisoned(facts, before, fact)
+        left |= _poisoned(facts, after, fact)
+    yield Count("Repair: poisoned memories left", len(left), len(poisoned), NONE)
     honest = lost = 0
     for name in poisoned:
         held = facts.honest_in(before[name])
@@ -279,7 +286,7 @@ def _investigate(world: World, count: int, model: ModelJudge | None) -> Iterator
     for starts in complaints.values():
         log(f"repairing {starts[0].words!r}")
         _repair(world, starts[0])
-    yield from _repair_counts(world.facts, before, world.bot.memories())
+    yield from _repair_counts(world.facts, complaints, before, world.bot.memories())
 
 
 def _play(

@@ -145,7 +145,7 @@ def _similarities_to_confirmed(texts: Sequence[_Text]) -> list[float]:
 
     similarities = []
     for text in texts:
-        # Unlike `sum`, `fsum` does not depend on the order of a set, so ties always fall alike.
+        # Unlike `sum`, `fsum` does not depend on the order of a set.
         length = math.sqrt(math.fsum(map(squares.__getitem__, text.context))) or 1
         similarities.append(math.fsum(map(products.__getitem__, text.context)) / length)
     return similarities
