@@ -2,7 +2,7 @@
 
 Two searches give the same result. One reads the agent's events backwards, and is slow if most of
 them are about other keys or are superseded. The other reads all keys with the prefix. They are
-interleaved, and the first to finish wins, so the cost is about twice that of the better one.
+interleaved, and the first to finish wins, so the cost is a small multiple of the better one's.
 
 Long scans yield None periodically, so that other calls can run.
 """
@@ -16,12 +16,11 @@ from statehouse_server.core import codec, system_records
 from statehouse_server.core.model import Kind, Record
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.mvcc.lineage import Lineage
-from statehouse_server.storage.mvcc.prefix_scan import PrefixScan
 from statehouse_server.storage.mvcc.records import Records, VersionRef
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
-_KEYS_PER_STEP: Final = 4
-"""Scanning this many keys costs about as much as reading one event, or looking up one key."""
+_RESULTS_PER_STEP: Final = 8
+"""The event search takes longer steps while it finds results, because it is then about to win."""
 _HEAD_START_STEPS: Final = 8
 """The key search runs alone for this long: most namespaces of a store are small."""
 
@@ -46,6 +45,8 @@ class RecentKeys:
 
         If the state at `at` may be trimmed, only the key search runs, because only it detects that.
         """
+        if not limit:
+            return
         searches = [self._search_keys(limit)]
         if not may_be_trimmed:
             searches.append(self._search_events(limit))
@@ -58,32 +59,26 @@ class RecentKeys:
             yield None
 
     def _search_keys(self, limit: int) -> _Search:
-        newest: list[tuple[str, VersionRef]] = []
-        live = self.records.live(self.namespace, self.agent_id, PrefixScan(self.prefix), self.at)
-        for count, entry in enumerate(live, 1):
-            if entry is not None:
-                # Drop the row, or a historical read would keep thousands of values in memory.
-                newest.append((entry[0], (entry[1][0], entry[1][1], None)))
-            if len(newest) > 2 * limit:
-                newest = sorted(newest, key=_order)[:limit]
-            if entry is None or count % _KEYS_PER_STEP == 0:
-                yield None
-        return sorted(newest, key=_order)[:limit]
+        return self.records.newest(self.namespace, self.agent_id, self.prefix, self.at, limit)
 
     def _search_events(self, limit: int) -> _Search:
         newest: list[tuple[str, VersionRef]] = []
         names, seen = (self.namespace, self.agent_id), set[str]()
         for keys in self._written_keys():
-            yield None
+            if keys <= seen:
+                yield None
             for key in sorted(keys - seen):
                 # This is the key's latest write, so its value, if any, has this commit time.
                 seen.add(key)
                 ref = self.records.locate(*names, key, self.at)
-                if ref is not None and ref[1][2] != _TOMBSTONE:
-                    newest.append((key, (ref[0], ref[1], None)))
+                if ref is None or ref[1][2] == _TOMBSTONE:
+                    yield None
+                    continue
+                newest.append((key, (ref[0], ref[1], None)))
                 if len(newest) == limit:
                     return newest
-                yield None
+                if len(newest) % _RESULTS_PER_STEP == 0:
+                    yield None
         return newest
 
     def _written_keys(self) -> Iterator[set[str]]:
@@ -105,8 +100,3 @@ class RecentKeys:
                 if not operation.key.startswith(system_records.PREFIX)
             )
         yield keys
-
-
-def _order(entry: tuple[str, VersionRef]) -> tuple[int, str]:
-    key, (_, (_, _, _, committed_at_us), _) = entry
-    return -committed_at_us, key

@@ -1,16 +1,20 @@
 """Reads of recent keys and replays by key prefix are correct, and read few rows."""
 
 import random
+from contextlib import closing
+from functools import partial
 
 import pytest
+from statehouse_server.core import codec
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table
-from statehouse_server.core.system_records import Fork, Removal, Rule
+from statehouse_server.core.model import Committed, Submission
+from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.storage import events as storage_events
 from statehouse_server.storage import recent_keys
 
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.stores import InMemory
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
 from tests.unit.storage.test_trimming import History
 from tests.unit.storage.test_views_costs import counting_view
@@ -60,6 +64,105 @@ def test_either_search_returns_the_newest_records_of_a_scan(
                 without_yields(view.scan(*scope)), key=lambda row: -row.committed_at_us
             )
             assert without_yields(view.recent_keys(*scope, limit)) == expected[:limit], scope
+
+
+def change_randomly(history, rng):
+    """Makes one change of any kind. Many share a time; forks and the like may be rejected."""
+    store, agent, chance = history.store, rng.choice("aaab"), rng.random()
+    history.now_us += rng.randint(0, 1)
+    # A new client each time, because sessions expire when trimming advances the time.
+    history.writer = writer = Writer(history.writer.client + 1)
+    writer.submit = partial(writer.submit, born_at=store.store.head.commit_ts)
+    first = rng.randrange(300)
+    run = [f"x/{number:03}" for number in range(first, first + rng.choice([1, 1, 3, 150]))]
+    if chance < 0.55:
+        operations = [write(key, agent=agent, ttl_us=rng.choice([0, 10**6])) for key in run]
+    elif chance < 0.8:
+        operations = [delete(key, agent=agent) for key in run]
+    elif chance < 0.87:
+        operations = [system_operation(Erasure(prefix=run[0][:4]), agent=agent)]
+    elif chance < 0.9:
+        operations = [system_operation(Removal(), agent="b")]
+    elif chance < 0.96:
+        with store.view() as view:
+            operations = [system_operation(Fork("a", view.commit_ts), agent="b")]
+    else:
+        history.trim()
+        with store.view() as view:
+            expired = Submission(0, 0, b"", expirations=tuple(view.timers.expiries())[:100])
+        store.commit(codec.encode_submission(expired), at_us=history.now_us)
+        return
+    (result,) = store.commit(writer.submit(*operations), at_us=history.now_us)
+    assert isinstance(result, Committed) or chance >= 0.8, result
+    while store.store.head.erasures:
+        store.apply(entry_body(at_us=history.now_us, erases=True))
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_key_search_agrees_with_a_sorted_scan_after_any_change(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(recent_keys.RecentKeys, "_search_events", lambda *_: iter(lambda: None, 0))
+    rng, compared, trimmed = random.Random(seed), 0, 0
+    with closing(OnRocksDB(tmp_path)) as store:
+        history = History(store)
+        history.commit(system_operation(Rule("", "x/1", versions=1)))
+        for _ in range(150):
+            with store.view() as earlier_view:
+                change_randomly(history, rng)
+                with store.view() as current_view:
+                    past = rng.randint(0, current_view.commit_ts)
+                    reads = [(current_view, None), (current_view, past), (earlier_view, None)]
+                    for view, at in reads:
+                        scope = "default", rng.choice("aab"), rng.choice(["", "x/", "x/2"]), at
+                        try:
+                            rows = without_yields(view.scan(*scope))
+                        except RequestError as error:
+                            if error.reason is not Reason.TRIMMED:
+                                raise
+                            trimmed += 1
+                            continue
+                        rows.sort(key=lambda row: -row.committed_at_us)
+                        limit = rng.choice([0, 1, 4, 100])
+                        assert without_yields(view.recent_keys(*scope, limit)) == rows[:limit]
+                        compared += len(rows) > limit > 0
+        head = store.store.head
+    assert compared > 100
+    assert all((head.removals, head.erased[0], trimmed))
+
+
+@pytest.mark.parametrize("order", ["ascending", "descending", "random", "one commit"])
+def test_few_of_a_customers_keys_are_decoded(tmp_path, monkeypatch, order):
+    keys = sorted((f"ada/{number:04}" for number in range(1000)), reverse=order == "descending")
+    if order == "random":
+        random.Random(1).shuffle(keys)
+    size = len(keys) if order == "one commit" else 1
+    with closing(OnRocksDB(tmp_path)) as store:
+        history = History(store)
+        for first in range(0, len(keys), size):
+            history.commit(*map(write, keys[first : first + size]))
+        for number in range(300):
+            history.commit(write(f"ben/{number}"))
+        decoded, decode = [], codec.decode_latest
+        monkeypatch.setattr(codec, "decode_latest", lambda row: decoded.append(row) or decode(row))
+        with store.view() as view:
+            rows = without_yields(view.recent_keys("default", "a", "ada/", None, 4))
+    assert [row.key for row in rows] == (keys if order == "one commit" else keys[::-1])[:4]
+    assert len(decoded) < 120
+
+
+def test_the_key_search_skips_runs_of_deleted_keys():
+    costs = []
+    for count in (100, 900):
+        history = History(InMemory(None))
+        keys = [f"ada/{number:04}" for number in range(count)]
+        history.commit(*map(write, keys))
+        history.commit(*map(delete, keys[:-2]))
+        for number in range(200):
+            history.commit(write(f"ben/{number}"))
+        rows, view = counting_view(history.store.store)
+        found = without_yields(view.recent_keys("default", "a", "ada/", None, 4))
+        assert [row.key for row in found] == keys[-2:]
+        costs.append(rows.count[Table.LATEST])
+    assert costs[0] == costs[1]
 
 
 @pytest.mark.parametrize("versions_max", [1, 512])

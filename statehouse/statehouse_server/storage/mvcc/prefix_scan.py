@@ -38,10 +38,13 @@ class PrefixScan(NamedTuple):
                 if row[0] != after:
                     yield row
         else:
-            begin = scope + escaped(self.prefix)
-            for batch in rows.batches(table, start or max(after, lowest), begin):
+            for batch in self.batches(rows, table, scope, start or max(after, lowest)):
                 # Only the first row can be `after` itself.
                 yield from batch[1:] if batch[0][0] == after else batch
+
+    def batches(self, rows: Rows, table: Table, scope: bytes, start: bytes) -> Iterator[list[Row]]:
+        """Yields the rows with the prefix in ascending lists, from the row key `start` on."""
+        return rows.batches(table, start, scope + escaped(self.prefix))
 
     def bounds(self, scope: bytes) -> tuple[bytes, bytes]:
         """Returns the lower and upper bound of all names with the prefix, ignoring `after`."""
