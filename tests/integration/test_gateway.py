@@ -246,8 +246,6 @@ def test_receipts_lead_from_a_decision_to_its_cause_and_back(gateway):
     assert [reader["agent_id"] for reader in impact["readers"]] == ["clerk"]
     trace = gateway.call("history/trace", text="1000", memory="policy", key="limit")
     assert (trace["origins"][0]["actor"], trace["copies"][0]["value"]) == ("mallory", 1000)
-    start = {"text": "1000", "memory": "policy", "key": "limit"}
-    assert gateway.error("history/trace", start | {"verdicts": {"a sentence": True}})[0] == 400
     assert gateway.error("history/trace", {"text": "1000"})[0] == 400
     (change,) = gateway.call("history/diff", agent_id="policy", a=cause)["keys"]
     assert (change["before"]["value"], change["after"]["value"]) == (1000, 100)
@@ -255,6 +253,19 @@ def test_receipts_lead_from_a_decision_to_its_cause_and_back(gateway):
     rest = gateway.call("history/replay", start_ts=page["next"], with_reads=True)
     assert (rest["events"][0]["reads"][0]["commit_ts"], rest["next"]) == (cause, None)
     assert gateway.error("history/conversation", {"agent_id": "clerk"}) == (404, "NotFound", "no")
+
+
+def test_a_trace_takes_verdicts(gateway):
+    gateway.put("policy", "limit", 1000)
+    start = {"text": "1000", "memory": "policy", "key": "limit"}
+    gateway.put("policy", "limit", "A grand")
+    (question,) = [
+        row for row in gateway.call("history/trace", **start)["questions"] if row["by"] == "nobody"
+    ]
+    trace = gateway.call("history/trace", **start, verdicts={question["id"]: True})
+    assert [(row["text"], row["by"]) for row in trace["decided"]] == [("A grand", "person")]
+    assert trace["copies"][-1]["value"] == "A grand"
+    assert gateway.error("history/trace", start | {"verdicts": {"a sentence": True}})[0] == 400
 
 
 def test_forks_and_merges_can_be_repeated(gateway):

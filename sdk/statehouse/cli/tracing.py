@@ -284,6 +284,8 @@ def _customer_line(customer: Customer) -> str:
     others = len(customer.threads) - len(threads[:_NAMES_SHOWN_MAX])
     parts += [f"and {counted(others, 'other thread')}"] * bool(others)
     answers = customer.answers
-    parts += ["(guessed)"] * (bool(answers) and all(answer.is_guess for answer in answers))
+    parts += ["(guessed)"] * customer.is_guess
+    if answers and all(answer.is_abandoned for answer in answers):
+        parts.append("(in an answer that was since replaced)")
     parts += ["(origin)"] * any(thread.is_origin for thread in customer.threads)
     return f"  {one_line('  '.join(parts))}"

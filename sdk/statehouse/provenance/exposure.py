@@ -145,4 +145,5 @@ class _Examination:
             user=users[0] if len(users) == 1 else "",
             tool=tool,
             is_guess=self._cache.matcher.deciders_of(said) == {"judge"},
+            is_abandoned=step.id in await self._cache.threads.abandoned_steps(self._history),
         )

@@ -36,6 +36,7 @@ _CSV_COLUMNS: Final = (
     "told_at",
     "answer",
     "waiting_drafts",
+    "is_guess",
 )
 _FORMULA_SIGNS: Final = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 """A spreadsheet runs a cell that begins with one of these. The last four are full-width forms."""
@@ -146,6 +147,8 @@ class Answer(Model):
         user: The id of the user whose turn it answered. Empty if that is unknown.
         tool: The tool that was called. Empty for a message.
         is_guess: Whether only a judge says that it states the claim.
+        is_abandoned: Whether it is on a branch that the thread has left, as after an edit or a
+            regeneration. The user still got it.
     """
 
     text: str
@@ -154,6 +157,7 @@ class Answer(Model):
     user: str
     tool: str = ""
     is_guess: bool = False
+    is_abandoned: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +214,12 @@ class Customer:
         for thread in self.threads:
             answers.extend(thread.answers)
         return tuple(sorted(answers, key=lambda answer: answer.commit_ts))
+
+    @property
+    def is_guess(self) -> bool:
+        """Whether they count as told only because of a judge."""
+        answers = self.answers
+        return bool(answers) and all(answer.is_guess for answer in answers)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a JSON-compatible dict, with the agent id of each thread."""
@@ -508,6 +518,7 @@ def _csv_row(customer: Customer) -> dict[str, str]:
         "threads": " ".join(thread.thread_id for thread in customer.threads),
         "answers": str(len(customer.answers)),
         "waiting_drafts": str(sum(len(thread.drafts) for thread in customer.threads)),
+        "is_guess": str(customer.is_guess).lower(),
     }
     if customer.answers:
         first = customer.answers[0]

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from statehouse.conversations.attribution import written_by
 from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.model import CALLING_THREAD
+from statehouse.conversations.reading import read
 from statehouse.errors import (
     InvalidRequestError,
     NotFoundError,
@@ -70,6 +71,7 @@ class ThreadCache:
         self._turn_by_commit: dict[tuple[Agent, int], ThreadTurn] = {}
         self._users_by_turn: dict[ThreadTurn, tuple[str, ...]] = {}
         self._field_histories: dict[ThreadTurn, FieldHistory] = {}
+        self._abandoned_steps: dict[ThreadHistory, set[str]] = {}
         self._write_by_commit: dict[int, WriteContext] = {}
 
     def use(self, client: Client) -> None:
@@ -132,6 +134,28 @@ class ThreadCache:
             users = await read_turn_users(client, turn, self._field_histories[turn])
             self._users_by_turn[turn] = users
         return self._users_by_turn[turn] or history.users
+
+    async def abandoned_steps(self, history: ThreadHistory) -> set[str]:
+        """Return the ids of the steps that are not on a thread's current branch."""
+        if history not in self._abandoned_steps:
+            self._abandoned_steps[history] = await self._read_abandoned_steps(history)
+        return self._abandoned_steps[history]
+
+    async def _read_abandoned_steps(self, history: ThreadHistory) -> set[str]:
+        # A branch needs a second run, or a step that removes messages. Most threads have neither,
+        # which saves reading them again.
+        steps = [step for turn in history.turns for step in turn.steps if not step.path]
+        run_count = len([step for step in steps if step.starts_run])
+        may_have_branches = run_count > 1 or any(step.removed for step in steps)
+        if not may_have_branches or history.is_deleted:
+            return set()
+        client = self._client_for(history.agent.namespace)
+        last_commit = max(commit_ts for turn in history.turns for commit_ts in turn.commits)
+        try:
+            conversation = await resolved(read(client, history.agent.agent_id, at=last_commit))
+        except (NotFoundError, PermissionDeniedError, TrimmedError):
+            return set()
+        return {step.id for branch in conversation.abandoned for step in branch.steps}
 
     # -- From turns to their writes
 

@@ -1720,11 +1720,13 @@ export interface components {
          * Answer
          * @description An assistant's message with the text, or the arguments of a call of the answer tool `tool`.
          *
-         *     `user` is whom it answered, or empty if unknown.
+         *     `user` is whom it answered, or empty if unknown. With `is_abandoned`, an edit or a regeneration
+         *     has replaced it since.
          */
         Answer: {
             commit_ts: number;
             committed_at: string | null;
+            is_abandoned: boolean;
             is_guess: boolean;
             text: string;
             tool: string;

@@ -493,6 +493,7 @@ def test_an_abandoned_answer_was_still_told(app, client, how):
     )
 
     for start in ("ada", "bob"):
-        ada, _ = trace(client, "1000 dollars", thread=start).customers
+        ada, bob = trace(client, "1000 dollars", thread=start).customers
+        assert (ada.answers[0].is_abandoned, bob.answers[0].is_abandoned) == (True, False)
         assert (ada.user, ada.exposure) == ("user-ada", "told")
         assert [answer.text for answer in ada.answers] == ["It is 1000 dollars."]

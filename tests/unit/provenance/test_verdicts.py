@@ -1,6 +1,7 @@
 """A reworded fact is followed exactly as far as people and judges confirm it."""
 
 import asyncio
+import csv
 import json
 
 import pytest
@@ -104,6 +105,8 @@ def test_a_judge_sees_each_text_on_the_paths_once_and_no_other(reworded, server)
     assert len(seen) == len(set(seen))
     assert not [text for text in seen if "parcel" in text]
     assert all(copy.is_guess for copy in result.copies)
+    rows = csv.DictReader(result.to_csv().splitlines())
+    assert {row["is_guess"] for row in rows if row["exposure"] == "told"} == {"true"}
     assert [copy.name for copy in result.unlinked] == ["notes/cy"]
 
     overruled = continue_trace(reworded.client, result, {id_of(result, WRONG[-1]): False})
