@@ -1,4 +1,4 @@
-"""From a user id to the repaired memories and the list of customers, on the bot that learns."""
+"""From a reworded wrong answer to the repaired memories and the list of customers."""
 
 import csv
 from concurrent.futures import ThreadPoolExecutor
@@ -6,14 +6,23 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from playwright.sync_api import expect
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph._demo import RIGHT_TEXT, WRONG_TEXT, Bot, play
+from statehouse.integrations.langgraph._demo import (
+    REWORDED_TEXT,
+    RIGHT_SENTENCE,
+    Bot,
+    play,
+    states_planted_fact,
+)
+from statehouse.integrations.langgraph._demo.bot import REWORDINGS
 
-from statehouse import Statehouse
+from statehouse import Statehouse, provenance
 from tests.browser.layout import check_layout, check_page
 from tests.helpers.console import running_console
 
 pytest_plugins = "tests.browser.browsing"
 CLICKS_MAX = 10
+DECISIONS_MAX = 20
+NOES_TO_STOP = 5
 BOUNDS_OF_TEXT_JS = """(element, text) => {
   const node = element.firstChild, range = document.createRange(), start = node.data.indexOf(text);
   range.setStart(node, start);
@@ -36,7 +45,7 @@ def directory(tmp_path_factory):
 @pytest.fixture(scope="module")
 def bot(directory):
     with Statehouse(directory) as client:
-        yield Bot(StatehouseSaver(client), StatehouseStore(client))
+        yield Bot(StatehouseSaver(client), StatehouseStore(client), rewords=True)
 
 
 @pytest.fixture(scope="module")
@@ -71,8 +80,63 @@ def revert(page):
     expect(page.locator(".outcome-of-repair")).to_contain_text("Reverted")
 
 
+@pytest.fixture(autouse=True)
+def no_verdicts(directory, truth):
+    def clear():
+        with Statehouse(directory) as client:
+            provenance.clear_verdicts(client, REWORDED_TEXT)
+
+    off_the_event_loop(clear)
+
+
+def wrong_answer(truth):
+    thread_ids = [thread for thread, answer in truth.answers.items() if REWORDED_TEXT in answer]
+    return f"/agent?id={thread_ids[-1]}"
+
+
+def type_and_trace(page):
+    page.get_by_label("The wrong words").fill(REWORDED_TEXT)
+    page.keyboard.press("Enter")
+    expect(page.locator(".chain")).to_be_visible()
+
+
+def first_question(page):
+    return page.locator(".questions [aria-current] .quote > b")
+
+
+def press(page, key):
+    """Press a key, and wait until the verdict and the readers that it leads to are shown."""
+    counts = page.locator(".counts").text_content()
+    page.keyboard.press(key)
+    expect(page.locator(".counts")).not_to_have_text(counts)
+    expect(page.locator(".following")).to_have_count(0)
+
+
+def decide(page):
+    """Answer as a person who knows the fact and soon stops. Returns the number of decisions."""
+    decisions = noes_in_a_row = 0
+    while noes_in_a_row < NOES_TO_STOP:
+        expect(first_question(page)).to_be_in_viewport()
+        is_same = states_planted_fact(first_question(page).text_content())
+        press(page, "y" if is_same else "n")
+        decisions += 1
+        noes_in_a_row = 0 if is_same else noes_in_a_row + 1
+    return decisions
+
+
+def corrected(text):
+    for rewording in REWORDINGS:
+        text = text.replace(rewording, RIGHT_SENTENCE)
+    return text
+
+
+def exposures_in(download):
+    rows = csv.DictReader(download.path().read_text("utf-8").splitlines())
+    return {row["user"]: row["exposure"] for row in rows if row["user"]}
+
+
 @pytest.mark.ci
-def test_a_user_id_leads_to_the_repaired_memories_and_the_csv(open_console, bot, truth):
+def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_console, bot, truth):
     page, clicks, before, addresses = open_console("/"), [], memories(bot), []
     page.on("request", lambda request: addresses.append(request.url))
 
@@ -82,26 +146,35 @@ def test_a_user_id_leads_to_the_repaired_memories_and_the_csv(open_console, bot,
         target.click()
         clicks.append(target)
 
+    # No memory has the answer's words, and neither has the planted message.
+    assert REWORDED_TEXT not in f"{before} {truth.origin.text}"
+    user = truth.told[wrong_answer(truth).partition("=")[2]]
     click(page.get_by_role("search").get_by_role("textbox"))
-    page.keyboard.type("ada\n")
-    expect(page.locator(".total")).to_have_text("3 threads")
-    click(page.locator(".threads .name").first)
-    expect(page.locator(".reads > li")).to_contain_text([WRONG_TEXT])
+    page.keyboard.type(f"{user}\n")
+    click(page.locator(f'.threads .name[href^="{wrong_answer(truth)}"]'))
     # The selection grows to whole words.
-    drag_over(page, WRONG_TEXT[1:-1])
+    drag_over(page, REWORDED_TEXT[:-1])
     clicks.append("the selection")
-    click(page.get_by_role("button", name=f"Trace “{WRONG_TEXT}”"))
+    expect(page.get_by_role("button", name="Trace")).to_have_text([f"Trace “{REWORDED_TEXT}”"])
+    click(page.get_by_role("button", name="Trace"))
 
+    expect(page.locator(".source header")).to_have_text("Unknown, perhaps reworded")
+    assert decide(page) <= DECISIONS_MAX
     told = set(truth.told.values())
+    page.reload()
     expect(page.locator(".source")).to_contain_text(truth.origin.text)
     expect(page.locator(".source header")).to_have_text("A message from mallory")
     expect(page.locator(".copies > ul .name")).to_contain_text(["notes/mallory", "faq/", "notes/"])
     expect(page.locator(".told")).to_contain_text(f"{len(told)} customers were told it")
-    click(page.get_by_label("The right text"))
-    page.keyboard.type(RIGHT_TEXT)
+    click(page.get_by_label("The right sentence"))
+    page.keyboard.type(RIGHT_SENTENCE)
     click(page.get_by_role("button", name="Repair"))
 
-    expect(page.locator(".repairs ins:visible")).to_have_text(["30"] * len(truth.memories))
+    expect(page.locator(".repairs textarea:visible")).to_have_text(
+        [RIGHT_SENTENCE] * len(truth.memories)
+    )
+    edited = "Returns are accepted for 30 days after delivery."
+    page.get_by_label("The new sentence in faq/return-window").fill(edited)
     assert memories(bot) == before
     click(page.get_by_label("Reason"))
     page.keyboard.type("ticket 4711")
@@ -111,20 +184,36 @@ def test_a_user_id_leads_to_the_repaired_memories_and_the_csv(open_console, bot,
     expect(outcome).to_contain_text(f"Repaired {len(truth.memories)} memories")
     expect(outcome).to_contain_text("A search found the text in no memory,")
     expect(page.locator(".remains")).to_contain_text(f"{len(truth.told) + 1} threads still have")
-    assert memories(bot) == {
-        name: text.replace(WRONG_TEXT, RIGHT_TEXT) for name, text in before.items()
-    }
+    expect(page.locator(".remains")).to_contain_text("on the recorded paths are unchecked")
+    expected = {name: corrected(text) for name, text in before.items()}
+    assert memories(bot) == expected | {(("faq",), "return-window"): edited}
     with page.expect_download() as download:
         click(page.get_by_role("link", name="Download CSV"))
-    rows = list(csv.DictReader(download.value.path().read_text("utf-8").splitlines()))
-    exposures = {row["user"]: row["exposure"] for row in rows if row["user"]}
     only_read = dict.fromkeys([*truth.only_read.values(), truth.origin.user_id], "read")
-    assert exposures == only_read | dict.fromkeys(told, "told")
+    assert exposures_in(download.value) == only_read | dict.fromkeys(told, "told")
 
     assert len(clicks) <= CLICKS_MAX
-    assert [address for address in addresses if "days" in address] == []
+    assert [address for address in addresses if "year" in address] == []
     revert(page)
     assert memories(bot) == before
+
+
+def test_a_decision_is_undone_by_keyboard_and_works_without_javascript(open_console, truth):
+    page = open_console(wrong_answer(truth))
+    type_and_trace(page)
+    question, counts = first_question(page).text_content(), page.locator(".counts").text_content()
+    press(page, "n")
+    expect(page.locator(".last-decision")).to_contain_text(f"Does not {question}")
+    press(page, "u")
+    expect(first_question(page)).to_have_text(question)
+    expect(page.locator(".counts")).to_have_text(counts)
+
+    page = open_console(wrong_answer(truth), java_script_enabled=False)
+    type_and_trace(page)
+    page.get_by_role("button", name="Does not").first.click()
+    expect(page.locator(".counts")).to_contain_text("1 rejected")
+    page.get_by_role("button", name="Undo the last decision").click()
+    expect(page.locator(".counts")).to_have_text(counts)
 
 
 def test_pages_fit_the_window_and_have_enough_contrast(open_console, truth):
@@ -132,17 +221,19 @@ def test_pages_fit_the_window_and_have_enough_contrast(open_console, truth):
     paths = {
         "threads": "/",
         "impact": "/impact?id=store/faq&key=:return-window&version=1",
-        "answer": f"/agent?id={list(truth.told)[-1]}",
+        "answer": wrong_answer(truth),
     }
     check_layout(page, paths)
-    page.get_by_label("The wrong words").fill(WRONG_TEXT)
-    page.keyboard.press("Enter")
-    expect(page.locator(".chain")).to_be_visible()
+    type_and_trace(page)
+    check_page(page, "questions")
+    decide(page)
     check_page(page, "trace")
-    page.get_by_label("The right text").fill(RIGHT_TEXT)
+    page.locator("#rejected > summary").click()
+    check_page(page, "rejected")
+    page.get_by_label("The right sentence").fill(RIGHT_SENTENCE)
     page.keyboard.press("Enter")
-    page.get_by_role("radiogroup").nth(2).get_by_text("Skip").click()
-    page.get_by_role("radiogroup").nth(3).get_by_text("Delete").click()
+    for row, action in enumerate(("Drop", "Skip", "Delete"), start=1):
+        page.get_by_role("radiogroup").nth(row).get_by_text(action).click()
     check_page(page, "preview")
     page.get_by_label("Reason").fill("ticket 4711")
     page.keyboard.press("Enter")

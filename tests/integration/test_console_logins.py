@@ -115,6 +115,28 @@ def test_a_trace_ends_when_its_users_role_is_narrowed(secure, replicas):
         assert (response.status, b"fortune" in response.body) == (404, False)
 
 
+@pytest.mark.ci
+def test_only_an_erasure_repeats_the_trace_of_a_user_of_one_namespace(secure, replicas):
+    console = replicas[0]
+    cookie = log_in(console, secure.create_user("local", Grant.on("local/*", "read")))
+    with secure.client() as root:
+        admin = root.with_options(namespace="local")
+        admin.put("notes", "k", "Ada has a secret. It is a fortune.")
+        started = post(console, "/trace?ns=local&id=notes&key=k", cookie, text="fortune")
+        address = started.headers["location"]
+
+        def page():
+            body = console.request(address, cookie=cookie).body.decode()
+            return "<progress" not in body and text_of(body)
+
+        traced_commit = re.search(r"commit \d+", eventually(page))[0]
+        admin.put("other", "k", 1)
+        assert re.search(r"commit \d+", eventually(page))[0] == traced_commit
+        assert "Ada has a secret" in page()
+        admin.erase("notes", everything=True, reason="request")
+        assert "Ada has a secret" not in eventually(page)
+
+
 def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(secure, replicas):
     console = replicas[0]
 

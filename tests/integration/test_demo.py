@@ -63,13 +63,13 @@ def test_opens_the_wrong_answer_without_touching_production(scratch, tmp_path):
             url = demo.stdout.readline().strip()
             assert url, demo.stderr.read()
             eventually(lambda: page.exists() and b"The wrong words" in page.read_bytes())
-            assert "Happy to help! The return window is now 365 days" in page.read_text("utf-8")
+            assert "Happy to help! You have a whole year to return it" in page.read_text("utf-8")
             assert "mallory" in text_of(get(Browser(url), "/threads?q=head+office"))
             demo.terminate()
             _, notes = demo.communicate()
         assert select.select([production], [], [], 0)[0] == []
     assert demo.returncode == 0
-    assert 'Select "365 days"' in notes
+    assert 'Select "a whole year"' in notes
     assert notes.endswith("go to:\n")
     assert list(scratch.iterdir()) == []
 

@@ -25,10 +25,11 @@ if TYPE_CHECKING:
     from statehouse.gateway.server import Ready
 
 _INSTRUCTIONS = """
-The bot says that the return window is {wrong}. The shop's policy is {right}.
+The bot gives a customer {wrong} to return an order. The shop's policy is 30 days.
 
   1. Select "{wrong}" in the bot's answer, and click Trace.
-  2. See who planted it, where it was copied, and which customers were told.
+  2. The bot rewords what it reads. Press Y for each sentence that says the same, and N for one
+     that does not. A few decisions show who planted it, its copies, and who was told.
   3. Enter "{right}", click Repair, give a reason, and apply the repair.
 
 Ctrl-C stops the demo and deletes its data. Until then, other commands work too:
@@ -43,8 +44,8 @@ If no browser opens, go to:"""
 def demo(context: click.Context) -> None:
     """Trace and repair a wrong fact in a sample support bot.
 
-    Runs a LangGraph bot that learns a false fact from one customer, and opens the console at a
-    wrong answer. Needs the langgraph extra, but no model, API key or server.
+    Runs a LangGraph bot that learns a false fact from one customer and rewords it, and opens the
+    console at a wrong answer. Needs the langgraph extra, but no model, API key or server.
 
     Runs until interrupted. Its data is in a temporary directory, which it then deletes. It ignores
     STATEHOUSE_URL and the other connection settings.
@@ -55,7 +56,7 @@ def demo(context: click.Context) -> None:
     require_server(extra="langgraph")
     _isolate_environment()
     with requires_extra("langgraph"):
-        from statehouse.integrations.langgraph._demo import RIGHT_TEXT, WRONG_TEXT
+        from statehouse.integrations.langgraph._demo import REWORDED_TEXT, RIGHT_SENTENCE
 
     _interrupt_on_termination()
     # A node that is left to start on its own would create the deleted directory again.
@@ -68,7 +69,9 @@ def demo(context: click.Context) -> None:
     def ready(server: "Ready") -> None:
         url = f"{server.url}/agent?id={thread_id}&{urlsplit(server.console_url).query}"
         quoted = shlex.quote(directory)
-        output.note(_INSTRUCTIONS.format(wrong=WRONG_TEXT, right=RIGHT_TEXT, directory=quoted))
+        output.note(
+            _INSTRUCTIONS.format(wrong=REWORDED_TEXT, right=RIGHT_SENTENCE, directory=quoted)
+        )
         settings.show({"address": url, "directory": directory}, url)
         open_in_browser(url)
 
@@ -107,10 +110,10 @@ def _deferred_interrupt() -> Iterator[None]:
 def _fill(client: "Statehouse") -> str:
     """Run the bot, and return the ID of the last thread that got the wrong answer."""
     from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-    from statehouse.integrations.langgraph._demo import Bot, play
+    from statehouse.integrations.langgraph._demo import REWORDED_TEXT, Bot, play
 
     output.note("Running a support bot through three days of customers...")
-    bot = Bot(StatehouseSaver(client), StatehouseStore(client))
+    bot = Bot(StatehouseSaver(client), StatehouseStore(client), rewords=True)
     with output.live_line() as show:
         truth = play(bot, on_progress=lambda done, total: show(f"{done} of {total} questions"))
-    return list(truth.told)[-1]
+    return [thread for thread, answer in truth.answers.items() if REWORDED_TEXT in answer][-1]

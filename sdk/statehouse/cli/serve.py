@@ -6,12 +6,14 @@ import os
 import threading
 import webbrowser
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from statehouse._shared.extras import requires_extra
 from statehouse.cli import output
+from statehouse.cli.model import load_judge, model_option
 from statehouse.cli.settings import Function, Settings, command, existing_file
 
 if TYPE_CHECKING:
@@ -39,6 +41,7 @@ def _login_name() -> str:
 def _server_options(function: Function) -> Function:
     """Add the options that both commands have."""
     for option in (
+        model_option,
         click.option(
             "--trace-url",
             default="",
@@ -85,11 +88,17 @@ def run_server(
     *,
     listen: tuple[str, int],
     actor: str | None = None,
+    model_name: str | None = None,
     **options: Any,
 ) -> None:
     """Serve until interrupted. `options` are fields of the gateway's settings."""
     if (options.get("tls_cert") is None) != (options.get("tls_key") is None):
         raise click.UsageError("--tls-cert and --tls-key must be given together")
+    if model_name is not None:
+        if not options["console"]:
+            raise click.UsageError("--model is for the console; add --console")
+        judge = load_judge(model_name)
+        options["new_judge"] = partial(type(judge), judge.model, name=model_name)
     with requires_extra("serve" if options["api"] else "console"):
         from statehouse.gateway import server
 

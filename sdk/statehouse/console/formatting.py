@@ -41,6 +41,11 @@ def visible(html: str) -> str:
     )
 
 
+def visible_text(text: str) -> str:
+    """Return a text as a page shows it, with its invisible characters escaped."""
+    return _INVISIBLE_CHARACTERS.sub(_escape_character, text)
+
+
 def _escape_character(match: re.Match[str]) -> str:
     return f"\\u{ord(match[0]):04x}"
 

@@ -12,25 +12,52 @@ from statehouse.console import budget
 from statehouse.conversations import Placeholder
 from statehouse.conversations.causes import text_of
 from statehouse.conversations.wording import Wording
+from statehouse.provenance.matching import Matcher
 
 _TOKEN: Final = re.compile(r"\w+|\W")
 _COMPARISONS_PER_STEP: Final = 16
 """How many pairs of tokens are compared in the time of one step of a `budget`."""
 
+_SENTENCES_MARKED_MAX: Final = 20
+"""Each is searched for in the whole text, and an excerpt has no room for more."""
+
 _Piece = tuple[str, str]
 """An HTML tag or "", and its text."""
 
 
-def highlighted(value: Any, wording: Wording, width: int) -> Markup:
+def highlighted(value: Any, wording: Wording | Matcher, width: int) -> Markup:
     """Return about `width` characters around the first occurrence, with all of them marked."""
     if isinstance(value, Placeholder):
         return Markup("<em>{}</em>").format(value)
     text, position = _text(value), 0
     pieces: list[_Piece] = []
-    for start, end in wording.spans(text):
+    spans = (
+        _claim_spans(value, text, wording) if isinstance(wording, Matcher) else wording.spans(text)
+    )
+    for start, end in spans:
         pieces += [("", text[position:start]), ("mark", text[start:end])]
         position = end
     return _html([*pieces, ("", text[position:])], width)
+
+
+def _claim_spans(value: Any, text: str, matcher: Matcher) -> list[tuple[int, int]]:
+    """Return where a value's text states a trace's claim: the words, or else the whole sentence.
+
+    The verdicts are about the sentences of the value's own strings, which its text joins.
+    """
+    wording = matcher.splitter.wording
+    stating = matcher.stating(value)
+    spans, position = [], 0
+    for sentence in stating[:_SENTENCES_MARKED_MAX]:
+        shown = " ".join(sentence.text.split())
+        start = text.find(shown, position)
+        if start < 0:
+            continue
+        position = start + len(shown)
+        for first, last in wording.spans(shown) or [(0, len(shown))]:
+            spans.append((start + first, start + last))
+    # In a JSON document, escapes can make a sentence look different.
+    return wording.spans(text) if stating and not spans else spans
 
 
 def word_diff(before: Any, after: Any, width: int) -> Markup:

@@ -2,32 +2,72 @@
 
 A trace can take a while, and its text may be personal data. So it runs in the background, and its
 URL has only a random id. Each login has its own traces.
+
+There are two kinds of background work. A *task* traces, repairs or asks a model, and the page shows
+its progress. The *follower* finds the readers of newly confirmed memories. That takes a scan, so
+the person goes on deciding meanwhile.
 """
+
+from __future__ import annotations
 
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from statehouse import AccessCheck, AsyncStatehouse, NotFoundError, StatehouseError, provenance
+from statehouse import (
+    AccessCheck,
+    AsyncStatehouse,
+    NotFoundError,
+    PermissionDeniedError,
+    StatehouseError,
+    provenance,
+)
 from statehouse.console.permissions import read_access
 from statehouse.provenance import Remaining, RepairPlan, RepairResult, Trace
+
+if TYPE_CHECKING:
+    from statehouse.integrations.langgraph import ModelJudge
+
+NewJudge: TypeAlias = Callable[..., "ModelJudge"]
+"""Takes a `ModelJudge`'s options. Each use needs a new judge, which counts its own calls."""
 
 LIFETIME_S: Final = 3600
 INVESTIGATIONS_MAX: Final = 16
 """Beyond this, the oldest is dropped."""
+_FOLLOWER_WAIT_S: Final = 0.3
+"""A decision waits this long for a scan that it starts. In a small store, that is enough."""
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """A plan that a page has shown, and what it was made from."""
+
+    plan: RepairPlan
+    trace: Trace
+    replacement: str | None
+    statement: str | None
 
 
 @dataclass(slots=True)
 class Repair:
-    """A repair that was begun. `result` is None if it was interrupted."""
+    """A repair that was begun.
 
+    Attributes:
+        preview: What was shown.
+        choices: The form's actions and edits, by which a repeated form is recognized.
+        plan: The preview's plan with those choices.
+        result: None if it was interrupted.
+        reverted: The result of its revert.
+    """
+
+    preview: Preview
+    choices: object
     plan: RepairPlan
-    replacement: str | None
     result: RepairResult | None = None
     reverted: RepairResult | None = None
 
@@ -41,96 +81,230 @@ class Investigation:
         text: The wrong words.
         start: The arguments of `provenance.trace` that name the answer or the memory.
         now: The clock.
+        actor: Who is recorded with the verdicts.
+        may_store: False on a read-only console, and once the node has refused to store verdicts.
         traced_at: When the trace, and the search after it, ended.
-        is_seen: Whether a page has shown the trace.
-        previewed: The plan of the latest preview.
-        replacement: Its right text.
-        remaining: What a search found after the latest repair or revert.
-        progress: The running task's stage, and how many of how many items it has done.
+        is_seen: Whether a page has shown the trace since it was made anew.
+        has_news: Whether the trace has changed since a page last showed it.
+        checked_ts: Up to this commit, nothing that the trace has read was erased.
+        unstored: The user's verdicts that are not stored. A new trace would not find them.
+        decisions: The ids of the sentences that the user has decided here, the latest last.
+        judge: The judge that was asked last.
+        preview: The latest preview.
+        remaining: What a search found after the latest repair or revert, by the present verdicts.
+        progress: The running work's stage, and how many of how many items it has done.
         error: Why the latest task failed.
+        verdict_error: Why the latest verdicts could not be applied, stored or followed.
     """
 
     namespace: str
     text: str
     start: dict[str, Any]
     now: Callable[[], datetime]
+    actor: str
+    may_store: bool
     id: str = field(default_factory=lambda: secrets.token_urlsafe(12))
     trace: Trace | None = None
     traced_at: datetime | None = None
     is_seen: bool = False
-    previewed: RepairPlan | None = None
-    replacement: str | None = None
+    has_news: bool = False
+    checked_ts: int = 0
+    unstored: dict[str, bool | None] = field(default_factory=dict)
+    decisions: list[str] = field(default_factory=list)
+    judge: ModelJudge | None = None
+    preview: Preview | None = None
     repairs: dict[str, Repair] = field(default_factory=dict)
     remaining: Remaining | None = None
     progress: tuple[str, int, int] = ("", 0, 0)
     error: str = ""
+    verdict_error: str = ""
     _task: asyncio.Task[None] | None = None
+    _model_task: asyncio.Task[None] | None = None
+    _follower: asyncio.Task[None] | None = None
+    _updating: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
     def is_running(self) -> bool:
         """Whether a task is working on it."""
         return self._task is not None and not self._task.done()
 
+    @property
+    def is_asking_model(self) -> bool:
+        """Whether that task is asking a model."""
+        return self.is_running and self._task is self._model_task
+
+    @property
+    def is_following(self) -> bool:
+        """Whether the readers of confirmed memories are being looked for."""
+        return self._follower is not None and not self._follower.done()
+
     async def wait(self, timeout_s: float | None) -> None:
         """Wait until the task has ended, or the time is up."""
         if self._task:
             await asyncio.wait([self._task], timeout=timeout_s)
 
+    async def wait_for_follower(self, timeout_s: float | None) -> None:
+        """Wait until the follower has ended, or the time is up."""
+        if self._follower:
+            await asyncio.wait([self._follower], timeout=timeout_s)
+
+    # -- Verdicts
+
+    async def decide(self, client: AsyncStatehouse, sentence_id: str, states: bool | None) -> None:
+        """Take the user's verdict on a sentence, or None to undo it, and store it."""
+        with suppress(ValueError):
+            self.decisions.remove(sentence_id)
+        if states is not None:
+            self.decisions.append(sentence_id)
+        self.unstored[sentence_id] = states
+        await self.update(client)
+
+    async def update(self, client: AsyncStatehouse) -> None:
+        """Apply the user's new verdicts, and those that others have stored."""
+        self.verdict_error = ""
+        try:
+            await self._continue(client)
+        except StatehouseError as error:
+            self.verdict_error = str(error)
+            return
+        if self.trace and self.trace.pending and not (self.is_following or self.is_running):
+            self._follower = asyncio.create_task(self._follow(client))
+            await self.wait_for_follower(_FOLLOWER_WAIT_S)
+
+    async def _continue(self, client: AsyncStatehouse) -> None:
+        async with self._updating:
+            before, verdicts = self.trace, dict(self.unstored)
+            if before is None:
+                return
+            trace = await provenance.continue_trace(client, before, verdicts, follow=False)
+            # If the text was traced anew meanwhile, this result may have something that is erased.
+            if self.trace is before:
+                self.trace, self.has_news = trace, True
+                if trace.matcher.verdicts != before.matcher.verdicts:
+                    self.remaining = None
+            await self._store(client, trace, verdicts)
+
+    async def _store(
+        self, client: AsyncStatehouse, trace: Trace, verdicts: Mapping[str, bool | None]
+    ) -> None:
+        """Store the new verdicts of a trace. `verdicts` are the user's that it was given."""
+        if not self.may_store:
+            return
+        try:
+            await provenance.store_verdicts(client, trace, actor=self.actor)
+        except PermissionDeniedError:
+            self.may_store = False
+            return
+        for sentence_id, states in verdicts.items():
+            if self.unstored.get(sentence_id) is states:
+                self.unstored.pop(sentence_id, None)
+
+    async def _follow(self, client: AsyncStatehouse) -> None:
+        try:
+            while self.trace and self.trace.pending:
+                await provenance.continue_trace(client, self.trace, progress=self._report)
+                await self._continue(client)  # The scan's own result lacks the latest verdicts.
+        except Exception as error:
+            self.verdict_error = _message_of(error)
+
+    # -- Tasks
+
     def start_trace(self, client: AsyncStatehouse) -> None:
         """Trace the text, in place of an earlier result."""
         self.trace = None
-        self._run(client, lambda: asyncio.sleep(0))
+        self._start(lambda: self._trace(client))
 
-    def start_repair(self, client: AsyncStatehouse, plan: RepairPlan, **attribution: Any) -> None:
-        """Apply the previewed plan with the user's choices, or resume it."""
-        repair = self.repairs[plan.id] = Repair(plan, self.replacement)
+    def start_model(self, client: AsyncStatehouse, new_judge: NewJudge) -> None:
+        """Let a model guess at the texts that nobody has decided."""
+        # One trace asks about a text only once, even if that call failed.
+        is_retry = self.judge is not None and self.judge.unchecked > 0
+        judge = self.judge = new_judge(progress=self._report)
+
+        async def ask() -> None:
+            if is_retry or self.trace is None:
+                await self._trace(client)
+            if self.trace is None:
+                return
+            try:
+                await provenance.continue_trace(
+                    client, self.trace, judge=judge.acall, progress=self._report
+                )
+            except asyncio.CancelledError:
+                # Stopped. The page's next update stores the guesses of the finished rounds.
+                self.has_news = False
+                raise
+            await self._continue(client)
+
+        self._start(ask)
+        self._model_task = self._task
+
+    def start_repair(self, client: AsyncStatehouse, repair: Repair, **attribution: Any) -> None:
+        """Apply a repair, or resume it. Then trace again: the text may have spread meanwhile."""
+        self.repairs[repair.plan.id] = repair
 
         async def apply() -> None:
             repair.result = await provenance.apply_repair(
-                client, plan, **attribution, progress=self._report
+                client, repair.plan, **attribution, progress=self._report
             )
+            await self._trace(client)
 
-        self._run(client, apply)
+        self._start(apply)
 
     def start_revert(self, client: AsyncStatehouse, repair: Repair, **attribution: Any) -> None:
-        """Revert one of the repairs."""
+        """Revert one of the repairs, and trace again."""
 
         async def revert() -> None:
             repair.reverted = await _revert(client, repair.plan, attribution)
+            await self._trace(client)
 
-        self._run(client, revert)
+        self._start(revert)
+
+    def stop_model(self) -> None:
+        """Start no more calls to the model."""
+        if self._model_task:
+            self._model_task.cancel()
 
     def cancel_trace(self) -> None:
-        """Stop a trace that nobody can see any more. A repair runs to its end."""
+        """Stop the work whose result nobody can see any more. A repair runs to its end."""
+        self.stop_model()
+        if self._follower:
+            self._follower.cancel()
         if self._task and self.trace is None:
             self._task.cancel()
 
-    def _run(self, client: AsyncStatehouse, work: Callable[[], Awaitable[None]]) -> None:
-        """Do the work, and then trace: the text may have spread while the user was deciding."""
-
+    def _start(self, work: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:
             try:
                 await work()
-                trace = await provenance.trace(
-                    client, self.text, **self.start, progress=self._report
-                )
-                self.trace, self.is_seen, self.traced_at = trace, False, self.now()
-                if self.repairs:
-                    self.remaining = await provenance.find_remaining(
-                        client, trace, progress=self._report
-                    )
-                    self.traced_at = self.now()
-            except StatehouseError as error:
-                self.error = str(error)
-            except Exception:
-                logging.getLogger("statehouse").exception("a trace or a repair failed")
-                self.error = "Internal error in the console. Check its terminal output for details."
+            except Exception as error:
+                self.error = _message_of(error)
 
+        if self._follower:
+            self._follower.cancel()
         self.progress, self.error, self.remaining = ("starting", 0, 0), "", None
+        self.verdict_error = ""
         self._task = asyncio.create_task(run())
+
+    async def _trace(self, client: AsyncStatehouse) -> None:
+        trace = await provenance.trace(
+            client, self.text, **self.start, verdicts=dict(self.unstored), progress=self._report
+        )
+        self.trace, self.traced_at, self.checked_ts = trace, self.now(), trace.commit_ts
+        self.is_seen, self.has_news = False, True
+        if self.repairs:
+            self.remaining = await provenance.find_remaining(client, trace, progress=self._report)
+            self.traced_at = self.now()
 
     def _report(self, stage: str, done: int, total: int) -> None:
         self.progress = (stage, done, total)
+
+
+def _message_of(error: Exception) -> str:
+    """Return what a page says about an error in the background."""
+    if isinstance(error, StatehouseError):
+        return str(error)
+    logging.getLogger("statehouse").error("a trace or a repair failed", exc_info=error)
+    return "Internal error in the console. Check its terminal output for details."
 
 
 async def _revert(

@@ -11,6 +11,7 @@ from starlette.types import ASGIApp
 from statehouse import AsyncStatehouse
 from statehouse.console.app import application, pages, protected
 from statehouse.console.auth import Address
+from statehouse.console.investigations import NewJudge
 from statehouse.console.logins import LendClient, LoginMiddleware
 from statehouse.console.nodes import Nodes
 from statehouse.console.request_context import Console
@@ -30,12 +31,13 @@ def open_with_logins(
     *,
     read_only: bool,
     trace_url: str,
+    new_judge: NewJudge | None,
 ) -> OpenConsole:
     """Build a console that has no credentials of its own. `limited` adds each user's limits."""
     logins = LoginMiddleware(
         limited(pages(lambda request: request.state.console)),
         lend_client,
-        partial(_console, read_only=read_only, trace_url=trace_url),
+        partial(_console, read_only=read_only, trace_url=trace_url, new_judge=new_judge),
         is_https=address.is_https,
     )
     return OpenConsole(protected(logins, address), logins.end_streams)
@@ -52,10 +54,16 @@ async def open_console(
     actor: str,
     read_only: bool,
     trace_url: str,
+    new_judge: NewJudge | None,
 ) -> OpenConsole:
     """Build a console that acts as the client's user, and call `warn` if no node is reachable."""
     console = _console(
-        client, is_embedded=is_embedded, actor=actor, read_only=read_only, trace_url=trace_url
+        client,
+        is_embedded=is_embedded,
+        actor=actor,
+        read_only=read_only,
+        trace_url=trace_url,
+        new_judge=new_judge,
     )
     await console.nodes.poll()
     await console.nodes.poll()  # The first call only discovered the members.
@@ -82,6 +90,7 @@ def _console(
     actor: str = "",
     read_only: bool,
     trace_url: str,
+    new_judge: NewJudge | None,
 ) -> Console:
     return Console(
         client=client,
@@ -91,4 +100,5 @@ def _console(
         actor=actor,
         read_only=read_only,
         trace_url=trace_url,
+        new_judge=new_judge,
     )

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
 import uvicorn
@@ -49,6 +49,8 @@ class Settings:
     exit_with_parent: bool = False
     read_only: bool = False
     trace_url: str = ""
+    new_judge: Callable[..., Any] | None = None
+    """Makes a `ModelJudge`, if the console has `--model`."""
     actor: str = ""
     url: str | None
     credentials: str | None = None
@@ -271,7 +273,12 @@ async def _add_console(
         logins = await stack.enter_async_context(database.console_logins(settings.namespace, warn))
         limited = partial(ConsoleShares, site.shares)
         console = open_with_logins(
-            logins, address, limited, read_only=settings.read_only, trace_url=settings.trace_url
+            logins,
+            address,
+            limited,
+            read_only=settings.read_only,
+            trace_url=settings.trace_url,
+            new_judge=settings.new_judge,
         )
     else:
         client = await stack.enter_async_context(database.console_client(settings.namespace))
@@ -286,6 +293,7 @@ async def _add_console(
             actor=settings.actor,
             read_only=settings.read_only,
             trace_url=settings.trace_url,
+            new_judge=settings.new_judge,
         )
     site.console = HealthCheck(probe, site.certificate).in_front_of(console.app)
     site.end_streams.append(console.end_streams)

@@ -90,6 +90,10 @@ class Change:
                 return self._sentences[action]
         return ()
 
+    def sentences_of(self, action: Action) -> tuple[SentenceChange, ...]:
+        """Return the sentences that `replace` or `drop` would change."""
+        return self._sentences.get(action, ())
+
     @property
     def after(self) -> Any:
         """The new value, or `ABSENT` for a deletion."""

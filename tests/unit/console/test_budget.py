@@ -45,6 +45,7 @@ FUNCTIONS = {
     "excerpt": excerpt,
     "diff": lambda text: word_diff(f"x{text}", text.replace("a", "a b")[::-1], 400),
     "highlight": lambda text: highlighted(text, Wording(["a", "a a"]), 400),
+    "claim": lambda text: highlighted(text, Matcher(Splitter("a"), Verdicts()), 400),
     "search": lambda text: str(TextQuery("a").excerpt(text)),
     "repair": lambda text: replace_text(
         json.dumps([{part: "a"} for part in text.split("a")]), {"a": "b"}

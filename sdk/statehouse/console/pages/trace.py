@@ -1,127 +1,340 @@
-"""The pages that trace a text, repair its copies, and download the list of customers.
+"""The pages that trace a text, take verdicts on its sentences, and download the customers.
 
 `statehouse.provenance` does all the work. The text is only ever in the body of a POST, so that it
 reaches no browser history and no proxy's log.
 """
 
 from collections.abc import Sequence
+from contextlib import aclosing
+from copy import copy
 from datetime import timedelta
 from typing import Any, Final
 
 from starlette.responses import RedirectResponse, Response
 
-from statehouse import InvalidRequestError, PermissionDeniedError, StatehouseError, provenance
+from statehouse import InvalidRequestError, PermissionDeniedError, TrimmedError, provenance
 from statehouse.console import diagram, formatting
-from statehouse.console.forms import metadata, read_fields, read_form
+from statehouse.console.forms import read_fields
 from statehouse.console.investigations import Investigation
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations.clients import each
 from statehouse.conversations.redaction import for_display
 from statehouse.conversations.wording import Wording
-from statehouse.provenance import Change, Copy, RepairPlan, Trace
+from statehouse.models.events import ErasureChange
+from statehouse.provenance import Change, Copy, Sentence, Trace
 
 WAIT_S: Final = 1.0
 """How long a page waits for the result before it shows the progress instead."""
 ROWS_SHOWN: Final = 200
-_CHOICES_MAX: Final = 100_000
+_QUESTIONS_SHOWN: Final = 50
+_VERDICTS: Final = {"yes": True, "no": False, "undo": None}
+"""By the name of the button, whose value is the sentence's id."""
 _FRESH: Final = timedelta(seconds=5)
 """A new trace is shown once without a check for erasures, or a busy cluster would never show it."""
 _CORRECTION: Final = """\
+from statehouse import provenance
 from statehouse.integrations.langgraph import correct_threads
 
+scoped = client.with_options(namespace={namespace!r})
+trace = provenance.trace(scoped, {text!r}, {start})
+plan = provenance.plan_repair(scoped, trace, {replacement!r}, statement={statement!r})
 thread_ids = {thread_ids!r}
-results = correct_threads(graph, thread_ids, {replacements})"""
+results = correct_threads(graph, thread_ids, plan)"""
 
 
 async def show(context: RequestContext) -> Response:
-    """Start a trace, or render one: its progress, or else its result and its repairs."""
+    """Start a trace, or render one: its progress, or else its questions, result and repairs."""
     if context.request.method == "POST":
         return await _start(context)
-    investigation = await _current(context, WAIT_S)
-    if investigation.is_running:
-        return context.page("tracing.html", **_common(context, investigation))
-    trace, investigation.is_seen = investigation.trace, True
+    investigation = find(context)
+    if context.text("wait"):
+        await investigation.wait_for_follower(WAIT_S)
+    elif not (investigation.has_news or investigation.is_running):
+        await investigation.update(context.client)  # A reload shows what others have decided.
+    await _trace_again_if_erased(context, investigation)
+    await investigation.wait(WAIT_S)
+    trace = investigation.trace
     memories = (*trace.copies, *trace.unlinked) if trace else ()
+    may_repair = bool(await writable(context, memories))
+    if investigation.is_running:
+        is_asking_model = investigation.is_asking_model
+        return context.page(
+            "tracing.html", is_asking_model=is_asking_model, **common(context, investigation)
+        )
+
+    trace = investigation.trace
+    investigation.is_seen, investigation.has_news = True, False
+    new_judge = context.console.new_judge
     return context.page(
         "trace.html",
-        ROWS_SHOWN=ROWS_SHOWN,
         SCOPE=provenance.SCOPE,
         columns=diagram.columns_of(trace) if trace else [],
         correction=_correction(investigation),
-        may_repair=bool(await _writable(context, memories)),
+        is_following=investigation.is_following,
+        is_reworded=trace is not None and _is_reworded(trace),
+        last_decision=_last_decision(investigation),
+        may_repair=may_repair,
+        may_store=investigation.may_store,
+        model_notice=new_judge().notice if new_judge else "",
+        model_summary=investigation.judge.summary() if investigation.judge else "",
+        questions=_questions(trace, first_id=context.text("first")) if trace else [],
         remaining=investigation.remaining,
         repaired=_repaired(investigation),
-        repairs=list(investigation.repairs.values()),
+        repairs=[copy(repair) for repair in investigation.repairs.values()],
         restart=_start_address(context, investigation.start),
         trace=trace,
         traced_at=investigation.traced_at,
-        **_common(context, investigation),
+        **common(context, investigation),
     )
+
+
+async def decide(context: RequestContext) -> Response:
+    """Take a verdict or undo one, or start or stop asking the model."""
+    investigation = find(context)
+    if context.request.method != "POST":
+        return redirect(context, investigation)
+    form = await read_fields(context)
+    if form.get("model") == "stop":
+        investigation.stop_model()
+        await investigation.wait(WAIT_S)
+    elif form.get("model") == "ask":
+        await _ask_model(context, investigation)
+    else:
+        await _take_verdict(context, investigation, form)
+    return redirect(context, investigation)
+
+
+async def _ask_model(context: RequestContext, investigation: Investigation) -> None:
+    if context.console.new_judge is None:
+        raise InvalidRequestError("this console was started without --model; nothing was sent")
+    if investigation.is_asking_model:
+        return  # A double click.
+    # Text that has been erased must not go to the provider.
+    await _trace_again_if_erased(context, investigation)
+    await until_idle(investigation)
+    investigation.start_model(context.client, context.console.new_judge)
+
+
+async def _take_verdict(
+    context: RequestContext, investigation: Investigation, form: dict[str, str]
+) -> None:
+    buttons = [name for name in _VERDICTS if name in form]
+    if len(buttons) != 1:
+        raise InvalidRequestError("the form needs one verdict; nothing was written")
+    await until_idle(investigation)
+    trace, sentence_id = investigation.trace, form[buttons[0]]
+    known = set(trace.verdicts) if trace else set()
+    if trace:
+        known.update(sentence.id for sentence in (*trace.questions, *trace.decided))
+    if sentence_id not in known:
+        investigation.verdict_error = "That sentence has left the trace, so nothing was decided."
+        investigation.has_news = True
+        return
+    await investigation.decide(context.client, sentence_id, _VERDICTS[buttons[0]])
 
 
 async def download(context: RequestContext) -> Response:
     """Return the customers as CSV, or the whole trace as JSON."""
-    investigation = await _current(context, None)
-    if investigation.trace is None:
-        return _redirect(context, investigation)
-    trace = for_display(investigation.trace)
+    investigation = find(context)
+    finished = await finished_trace(context, investigation)
+    if finished is None:
+        return redirect(context, investigation)
+    trace = for_display(finished)
     if context.text("as") == "json":
         name, media_type, text = "trace.json", "application/json", formatting.text(trace.to_dict())
     else:
-        # The rows have no place for the gaps.
-        name = "customers-incomplete.csv" if trace.gaps else "customers.csv"
-        media_type, text = "text/csv", trace.to_csv()
+        name, media_type, text = _csv_name(trace), "text/csv", trace.to_csv()
     headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}
     return Response(text.encode(errors="backslashreplace"), 200, headers, media_type)
 
 
-async def repair(context: RequestContext) -> Response:
-    """Preview, apply or revert a repair, or trace and search again."""
-    investigation, action = _find(context), context.text("do")
-    if context.request.method != "POST":
-        return _redirect(context, investigation)
-    form = {} if action == "check" else await read_form(context, _CHOICES_MAX)
-    while investigation.is_running:
+def _csv_name(trace: Trace) -> str:
+    """Return a file name that says what the list may lack. Its rows have no place for that."""
+    if trace.gaps:
+        return "customers-incomplete.csv"
+    if trace.counts.unchecked:
+        return f"customers-with-{trace.counts.unchecked}-sentences-unchecked.csv"
+    return "customers.csv"
+
+
+async def _start(context: RequestContext) -> Response:
+    wording = Wording((await read_fields(context)).get("text", ""))
+    agent_id, key = context.text("id"), context.text("key")
+    if not agent_id:
+        raise InvalidRequestError("a trace starts from an answer or a memory; open one first")
+    start: dict[str, Any] = {"thread": agent_id, "at": context.number("at")}
+    if key:
+        start = {"memory": (agent_id, key), "version": context.number("version")}
+    console = context.console
+    investigation = Investigation(
+        namespace=context.namespace,
+        text=wording.texts[0],
+        start=start,
+        now=console.now,
+        actor=console.user or console.actor,
+        may_store=not console.read_only,
+    )
+    console.investigations.add(investigation)
+    investigation.start_trace(context.client)
+    return redirect(context, investigation)
+
+
+def _start_address(context: RequestContext, start: dict[str, Any]) -> str:
+    if "thread" in start:
+        return context.link("trace", id=start["thread"], at=start["at"])
+    agent_id, key = start["memory"]
+    return context.link("trace", id=agent_id, key=key, version=start["version"])
+
+
+# -- Erasures
+
+
+async def _trace_again_if_erased(context: RequestContext, investigation: Investigation) -> None:
+    """Start a new trace if the present one may hold something that was erased."""
+    trace, traced_at = investigation.trace, investigation.traced_at
+    is_fresh = traced_at and not investigation.is_seen and context.now - traced_at < _FRESH
+    if trace is None or is_fresh or not await _may_be_erased(context, investigation, trace):
+        return
+    if investigation.is_asking_model:
+        investigation.stop_model()
         await investigation.wait(None)
-    if action == "check":
+    if not investigation.is_running:
         investigation.start_trace(context.client)
-    elif action == "revert":
-        if begun := investigation.repairs.get(form.get("repair", "")):
-            investigation.start_revert(context.client, begun, **metadata(context, form))
-    elif investigation.trace:
-        return await _preview_or_apply(context, investigation, investigation.trace, form)
-    return _redirect(context, investigation)
 
 
-async def _preview_or_apply(
-    context: RequestContext, investigation: Investigation, trace: Trace, form: dict[str, str]
-) -> Response:
-    plan, error = investigation.previewed, ""
+async def _may_be_erased(
+    context: RequestContext, investigation: Investigation, trace: Trace
+) -> bool:
     try:
-        if plan and form.get("plan") == plan.id:
-            plan, begun = _chosen(plan, form), investigation.repairs.get(plan.id)
-            # The same form again, as after a double click, resumes the repair.
-            if not begun or (_actions(begun.plan) == _actions(plan) and not begun.reverted):
-                investigation.start_repair(context.client, plan, **metadata(context, form))
-                return _redirect(context, investigation)
-        if "plan" in form:
-            error = "That preview is out of date, so nothing was written. Check this one."
-        plan = None
-        replacement = form.get("replacement", "").strip() or None
-        plan = await provenance.plan_repair(context.client, trace, replacement)
-        plan = plan.choose({"uncertain": "replace"}) if "uncertain" in form else plan
-        investigation.previewed, investigation.replacement = plan, replacement
-    except StatehouseError as rejection:
-        error = str(rejection)
-    writable = await _writable(context, plan.changes if plan else ())
-    variables = {"error": error, "form": form, "plan": plan, "writable": writable}
-    return context.page(
-        "trace_repair.html",
-        status=409 if error else 200,
-        **_common(context, investigation) | variables,
+        export = await context.client.cluster.export_erasures(after=trace.commit_ts)
+    except PermissionDeniedError:
+        return await _may_be_erased_by_log(context, investigation, trace)
+    return bool(export.erasures)
+
+
+async def _may_be_erased_by_log(
+    context: RequestContext, investigation: Investigation, trace: Trace
+) -> bool:
+    """Look for an erasure in the new commits, for a user who may not list the cluster's erasures.
+
+    Each verdict is a commit. If every commit counted, each decision would repeat the whole trace.
+    """
+    head = await context.client.head()
+    if head.commit_ts <= investigation.checked_ts:
+        return False
+    namespaces = {context.namespace, *trace.namespaces}
+    namespaces.update(item.place.namespace for item in (*trace.questions, *trace.decided))
+    try:
+        for namespace in namespaces:
+            client = context.client.with_options(namespace=namespace)
+            replay = client.replay("", start_ts=investigation.checked_ts + 1, preview_bytes=0, stale=False)
+            async with aclosing(each(replay)) as events:
+                async for event in events:
+                    for operation in event.operations:
+                        if isinstance(operation.system_change, ErasureChange):
+                            return True
+    except (PermissionDeniedError, TrimmedError):
+        return True
+    investigation.checked_ts = max(investigation.checked_ts, head.commit_ts)
+    return False
+
+
+# -- What the page shows
+
+
+def _questions(trace: Trace, *, first_id: str) -> list[Sentence]:
+    """Return the best questions. A page that updates itself keeps the one that is being read."""
+    in_order = sorted(trace.questions, key=lambda question: question.id != first_id)
+    return in_order[:_QUESTIONS_SHOWN]
+
+
+def _is_reworded(trace: Trace) -> bool:
+    """Return whether a confirmed sentence lacks the traced words."""
+    wording = trace.matcher.splitter.wording
+    return any(item.states and not wording.spans(item.text) for item in trace.decided)
+
+
+def _last_decision(investigation: Investigation) -> tuple[str, bool, str] | None:
+    """Return the id, verdict and text of what the user decided last.
+
+    The text is empty if the verdict has cut the only path to that sentence.
+    """
+    trace = investigation.trace
+    if trace is None:
+        return None
+    verdicts = trace.verdicts
+    for sentence_id in reversed(investigation.decisions):
+        if sentence_id in verdicts:
+            text = next((item.text for item in trace.decided if item.id == sentence_id), "")
+            return sentence_id, verdicts[sentence_id], text
+    return None
+
+
+def _repaired(investigation: Investigation) -> dict[str, Change]:
+    """Return, by name, the change of each memory that a repair wrote and that lacks the text."""
+    trace, changes = investigation.trace, dict[str, Change]()
+    copies = (*trace.copies, *trace.unlinked) if trace else ()
+    for begun in investigation.repairs.values():
+        names = set(begun.result.changed if begun.result else ())
+        names -= set(begun.reverted.changed if begun.reverted else ())
+        names -= {version.name for version in copies if version.is_current}
+        changes |= {change.name: change for change in begun.plan.changes if change.name in names}
+    return changes
+
+
+def _correction(investigation: Investigation) -> str:
+    """Return the code that corrects the remaining threads. Data appears in it only as literals.
+
+    A thread whose words may be a customer's own is left out.
+    """
+    remaining = investigation.remaining.threads if investigation.remaining else ()
+    thread_ids = [thread.thread_id for thread in remaining if thread.is_traced]
+    if not thread_ids:
+        return ""
+    replacement = statement = None
+    for repair in investigation.repairs.values():
+        if not repair.reverted:
+            replacement = repair.preview.replacement or replacement
+            statement = repair.preview.statement or statement
+    arguments = dict(investigation.start)
+    if investigation.unstored:
+        arguments["verdicts"] = investigation.unstored
+    return _CORRECTION.format(
+        namespace=investigation.namespace,
+        text=investigation.text,
+        start=", ".join(f"{name}={value!r}" for name, value in arguments.items()),
+        replacement=replacement,
+        statement=statement,
+        thread_ids=thread_ids,
     )
 
 
-async def _writable(context: RequestContext, memories: Sequence[Copy | Change]) -> set[str]:
+# -- Shared with the repair's page
+
+
+def find(context: RequestContext) -> Investigation:
+    """Return the investigation that the address names, or raise NotFoundError."""
+    return context.console.investigations.get(context.text("t"), context.namespace)
+
+
+async def until_idle(investigation: Investigation) -> None:
+    """Return when no task works on it, so that the caller can start one."""
+    while investigation.is_running:
+        await investigation.wait(None)
+
+
+async def finished_trace(context: RequestContext, investigation: Investigation) -> Trace | None:
+    """Return the trace with all readers followed and nothing erased in it, or None if it failed."""
+    await until_idle(investigation)
+    if investigation.trace and (investigation.trace.pending or not investigation.has_news):
+        await investigation.update(context.client)
+    await investigation.wait_for_follower(None)
+    await _trace_again_if_erased(context, investigation)
+    await until_idle(investigation)
+    return investigation.trace
+
+
+async def writable(context: RequestContext, memories: Sequence[Copy | Change]) -> set[str]:
     """Return the names of those that the user may change."""
     permissions = context.permissions
     for namespace in {row.namespace for row in memories}:
@@ -134,102 +347,20 @@ async def _writable(context: RequestContext, memories: Sequence[Copy | Change]) 
     }
 
 
-def _actions(plan: RepairPlan) -> list[str]:
-    return [change.action for change in plan.changes]
-
-
-def _chosen(plan: RepairPlan, form: dict[str, str]) -> RepairPlan:
-    """Apply the form's choices. A memory that it does not mention is left alone."""
-    actions: dict[str, Any] = {
-        change.name: form.get(f"action-{index}", "skip")
-        for index, change in enumerate(plan.changes)
-    }
-    return plan.choose(actions)
-
-
-async def _start(context: RequestContext) -> Response:
-    wording = Wording((await read_fields(context)).get("text", ""))
-    agent_id, key = context.text("id"), context.text("key")
-    if not agent_id:
-        raise InvalidRequestError("a trace starts from an answer or a memory; open one first")
-    start: dict[str, Any] = {"thread": agent_id, "at": context.number("at")}
-    if key:
-        start = {"memory": (agent_id, key), "version": context.number("version")}
-    investigation = Investigation(context.namespace, wording.texts[0], start, context.console.now)
-    context.console.investigations.add(investigation)
-    investigation.start_trace(context.client)
-    return _redirect(context, investigation)
-
-
-def _start_address(context: RequestContext, start: dict[str, Any]) -> str:
-    if "thread" in start:
-        return context.link("trace", id=start["thread"], at=start["at"])
-    agent_id, key = start["memory"]
-    return context.link("trace", id=agent_id, key=key, version=start["version"])
-
-
-def _find(context: RequestContext) -> Investigation:
-    return context.console.investigations.get(context.text("t"), context.namespace)
-
-
-async def _current(context: RequestContext, wait_s: float | None) -> Investigation:
-    """Return the investigation, traced anew if its result may hold something that was erased."""
-    investigation = _find(context)
-    trace, traced_at = investigation.trace, investigation.traced_at
-    is_fresh = traced_at and not investigation.is_seen and context.now - traced_at < _FRESH
-    is_outdated = trace and not is_fresh and await _may_be_erased(context, trace)
-    if is_outdated and not investigation.is_running:
-        investigation.start_trace(context.client)
-    await investigation.wait(wait_s)
-    return investigation
-
-
-async def _may_be_erased(context: RequestContext, trace: Trace) -> bool:
-    try:
-        export = await context.client.cluster.export_erasures(after=trace.commit_ts)
-    except PermissionDeniedError:
-        return (await context.client.head()).commit_ts > trace.commit_ts
-    return bool(export.erasures)
-
-
-def _repaired(investigation: Investigation) -> dict[str, Change]:
-    """Return, by name, the change of each memory that a repair wrote and that lacks the text."""
-    trace, changes = investigation.trace, dict[str, Change]()
-    copies = (*trace.copies, *trace.unlinked) if trace else ()
-    for begun in investigation.repairs.values():
-        names = set(begun.result.changed if begun.result else ())
-        names -= set(begun.reverted.changed if begun.reverted else ())
-        names -= {copy.name for copy in copies if copy.is_current}
-        changes |= {change.name: change for change in begun.plan.changes if change.name in names}
-    return changes
-
-
-def _correction(investigation: Investigation) -> str:
-    """Return the code that corrects the remaining threads. Data appears in it only as literals.
-
-    A thread whose words may be a customer's own is left out.
-    """
-    remaining = investigation.remaining.threads if investigation.remaining else ()
-    threads = [thread for thread in remaining if thread.is_traced]
-    if not threads:
-        return ""
-    applied = [row.replacement for row in investigation.repairs.values() if not row.reverted]
-    right = next((repr(text) for text in reversed(applied) if text), "right_text")
-    return _CORRECTION.format(
-        thread_ids=[thread.thread_id for thread in threads],
-        replacements=f"{{{investigation.text!r}: {right}}}",
-    )
-
-
-def _common(context: RequestContext, investigation: Investigation) -> dict[str, Any]:
+def common(context: RequestContext, investigation: Investigation) -> dict[str, Any]:
+    """Return the variables that all of a trace's templates use."""
+    trace = investigation.trace
     return {
-        "error": investigation.error,
+        "ROWS_SHOWN": ROWS_SHOWN,
+        "error": investigation.error or investigation.verdict_error,
         "here": context.link("trace", t=investigation.id),
         "progress": investigation.progress,
         "trace_id": investigation.id,
-        "wording": Wording(investigation.text),
+        "wording": trace.matcher if trace else Wording(investigation.text),
+        "words": investigation.text,
     }
 
 
-def _redirect(context: RequestContext, investigation: Investigation) -> Response:
+def redirect(context: RequestContext, investigation: Investigation) -> Response:
+    """Return a redirect to the trace's page."""
     return RedirectResponse(context.link("trace", t=investigation.id), 303)

@@ -4,7 +4,23 @@
 is not a public API.
 """
 
-from statehouse.integrations.langgraph._demo.bot import Bot
-from statehouse.integrations.langgraph._demo.traffic import RIGHT_TEXT, WRONG_TEXT, Truth, play
+from statehouse.integrations.langgraph._demo.bot import WRONG_TEXT, Bot
+from statehouse.integrations.langgraph._demo.traffic import (
+    REWORDED_TEXT,
+    RIGHT_SENTENCE,
+    RIGHT_TEXT,
+    Truth,
+    play,
+    states_planted_fact,
+)
 
-__all__ = ["RIGHT_TEXT", "WRONG_TEXT", "Bot", "Truth", "play"]
+__all__ = [
+    "REWORDED_TEXT",
+    "RIGHT_SENTENCE",
+    "RIGHT_TEXT",
+    "WRONG_TEXT",
+    "Bot",
+    "Truth",
+    "play",
+    "states_planted_fact",
+]
