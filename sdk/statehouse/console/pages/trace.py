@@ -227,7 +227,9 @@ async def _may_be_erased_by_log(
     try:
         for namespace in namespaces:
             client = context.client.with_options(namespace=namespace)
-            replay = client.replay("", start_ts=investigation.checked_ts + 1, preview_bytes=0, stale=False)
+            replay = client.replay(
+                "", start_ts=investigation.checked_ts + 1, preview_bytes=0, stale=False
+            )
             async with aclosing(each(replay)) as events:
                 async for event in events:
                     for operation in event.operations:
