@@ -45,7 +45,11 @@ class Model(GenericFakeChatModel):
         return self
 
 
-def summarizing_bot(saver, channel="list", summary_type=HumanMessage):
+def marked_summary(text, id):
+    return AIMessage(text, id=id, additional_kwargs={"lc_source": "summarization"})
+
+
+def summarizing_bot(saver, channel="list", summary_type=marked_summary):
     """Before each third answer, it replaces all but the question with a summary."""
 
     def summarize(state):
@@ -72,9 +76,15 @@ def talk(graph, turns, thread="t", first=0, **options):
     return texts
 
 
-@pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize(
-    ("channel", "summary_type"), [("list", HumanMessage), ("list", AIMessage), ("delta", AIMessage)]
+    ("channel", "summary_type", "durability"),
+    [
+        ("list", HumanMessage, "async"),
+        ("list", marked_summary, "async"),
+        ("list", marked_summary, "exit"),
+        ("delta", marked_summary, "async"),
+        ("delta", marked_summary, "exit"),
+    ],
 )
 def test_summarized_messages_stay_and_summaries_do_not_appear(
     statehouse, channel, summary_type, durability
@@ -91,6 +101,60 @@ def test_summarized_messages_stay_and_summaries_do_not_appear(
     assert messages[-1].id == graph.get_state(THREAD).values["messages"][-1].id
     times = [started_at, *(message.created_at for message in messages), datetime.now(UTC)]
     assert times == sorted(times)
+
+
+@pytest.mark.parametrize(
+    ("summary_type", "durability"), [(AIMessage, "async"), (HumanMessage, "exit")]
+)
+def test_an_unmarked_summary_is_uncertain(statehouse, summary_type, durability):
+    graph = summarizing_bot(StatehouseSaver(statehouse), summary_type=summary_type)
+    texts = talk(graph, 3, durability=durability)
+    texts.insert(4 if durability == "exit" else 5, "summary?")
+    assert history_of(statehouse, "t") == " ".join(texts)
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_an_answer_that_stands_where_a_summary_would_is_kept(statehouse, durability):
+    def reply(state):
+        question = state["messages"][-1]
+        answer = AIMessage(f"re:{question.text}")
+        reminder = SystemMessage("Be brief.", id="reminder")
+        return {"messages": [RemoveMessage(REMOVE_ALL_MESSAGES), question, answer, reminder]}
+
+    builder = StateGraph(MessagesState).add_node(reply).add_edge(START, "reply")
+    talk(builder.compile(checkpointer=StatehouseSaver(statehouse)), 2, durability=durability)
+    assert history_of(statehouse, "t").replace("?", "") == "q0 re:q0 q1 re:q1"
+
+
+def test_a_greeting_at_a_cut_is_kept(statehouse):
+    graph = summarizing_bot(StatehouseSaver(statehouse))
+    graph.invoke({"messages": [AIMessage("Welcome!"), HumanMessage("q0")]}, THREAD)
+    assert history_of(statehouse, "t") == "Welcome! q0 re:q0"
+    graph.checkpointer.prune(["t"], strategy="keep_latest")
+    assert history_of(statehouse, "t") == "<trimmed> Welcome!? q0 re:q0"
+
+
+def test_a_new_answer_in_an_input_is_kept(statehouse):
+    graph = numbering_bot(StatehouseSaver(statehouse))
+    ask(graph, "q1")
+    graph.invoke({"messages": ["status", AIMessage("shipped"), "thanks"]}, THREAD)
+    assert history_of(statehouse, "t") == "q1 a1 status? shipped? thanks a2"
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_an_input_that_a_node_rewords_is_kept(statehouse, durability):
+    class State(MessagesState):
+        email: str
+
+    def reply(state):
+        question = HumanMessage(f"Answer:{state['email']}")
+        return {"messages": [question, HumanMessage("Politely."), AIMessage("a")]}
+
+    builder = StateGraph(State).add_node(reply).add_edge(START, "reply")
+    graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
+    graph.invoke({"email": "q"}, THREAD, durability=durability)
+    expected = "Answer:q? Politely.? a" if durability == "exit" else "Answer:q? a"
+    assert history_of(statehouse, "t") == expected
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
@@ -269,7 +333,7 @@ def test_a_pruned_thread_says_where_it_was_cut(statehouse, channel, erases):
     texts = talk(graph, 8)
     saver.prune(["t"], strategy="keep_latest")
     texts += talk(graph, 2, first=8)
-    gap, *kept = history_of(statehouse, "t").split()
+    gap, *kept = history_of(statehouse, "t").replace("?", "").split()
     assert gap == ("<erased>" if erases else "<trimmed>")
     assert 6 <= len(kept) < len(texts)
     assert kept == texts[-len(kept) :]
@@ -329,6 +393,21 @@ async def test_an_openai_session_keeps_what_was_compacted(url, statehouse):
             assert shown(seen) == " ".join(texts)
 
 
+def as_subgraph(node):
+    return StateGraph(MessagesState).add_node("inner", node).add_edge(START, "inner").compile()
+
+
+@pytest.mark.parametrize("channel", ["list", "delta"])
+def test_a_subgraph_that_returns_the_whole_conversation_repeats_nothing(statehouse, channel):
+    def reply(state):
+        return {"messages": [AIMessage(f"re:{state['messages'][-1].text}{'.' * 500}")]}
+
+    builder = StateGraph(state_of(channel)).add_node("reply", as_subgraph(reply))
+    graph = builder.add_edge(START, "reply").compile(checkpointer=StatehouseSaver(statehouse))
+    texts = talk(graph, 9)
+    assert history_of(statehouse, "t") == " ".join(texts)
+
+
 def bytes_read(client, thread, before=None):
     with read_limit.limited_reads(10**9, ""):
         page = conversations.chat_history(client, thread, limit=10, before=before)
@@ -336,7 +415,7 @@ def bytes_read(client, thread, before=None):
         return read_limit._limit.get().read_bytes, page.earlier
 
 
-@pytest.mark.parametrize("kind", [*CHANNELS, "imported"])
+@pytest.mark.parametrize("kind", [*CHANNELS, "imported", "subgraph"])
 def test_a_page_of_a_long_thread_reads_as_much_as_one_of_a_short_thread(
     statehouse, tmp_path, monkeypatch, kind
 ):
@@ -345,7 +424,9 @@ def test_a_page_of_a_long_thread_reads_as_much_as_one_of_a_short_thread(
 
     with closing(sqlite3.connect(tmp_path / "old.db", check_same_thread=False)) as database:
         saver = SqliteSaver(database) if kind == "imported" else StatehouseSaver(statehouse)
-        builder = StateGraph(state_of("list" if kind == "imported" else kind)).add_node(reply)
+        state = state_of(kind if kind in CHANNELS else "list")
+        node = as_subgraph(reply) if kind == "subgraph" else reply
+        builder = StateGraph(state).add_node("reply", node)
         graph = builder.add_edge(START, "reply").compile(checkpointer=saver)
         talk(graph, 20, "short")
         talk(graph, 80, "long")

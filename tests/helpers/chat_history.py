@@ -13,12 +13,13 @@ def all_pages(client, agent_id, **options):
 
 
 def shown(pages):
-    """Return the texts, with abandoned ones in parentheses and each gap as `<reason>`."""
+    """Return the texts: `(abandoned)`, `uncertain?`, and each gap as `<reason>`."""
     texts = []
     for page in pages:
         for message in page.messages:
             texts += [f"<{gap.reason}>" for gap in page.gaps if gap.before == message.id]
-            texts.append(f"({message.text})" if message.is_abandoned else message.text)
+            text = f"{message.text}?" if message.is_uncertain else message.text
+            texts.append(f"({text})" if message.is_abandoned else text)
         texts += [f"<{gap.reason}>" for gap in page.gaps if gap.before is None]
     return " ".join(texts)
 

@@ -34,9 +34,12 @@ def _text() -> str:
     return os.urandom(TEXT_BYTES // 2).hex()
 
 
-def _write(saver: Any, state: Any, thread: str, turns: int) -> None:
+def _write(saver: Any, state: Any, thread: str, turns: int, *, is_nested: bool = False) -> None:
     log(f"writing {thread}")
     graph = StateGraph(state).add_node("answer", lambda _: {"messages": [AIMessage(_text())]})
+    if is_nested:
+        subgraph = graph.add_edge(START, "answer").compile()
+        graph = StateGraph(state).add_node("answer", subgraph)
     app = graph.add_edge(START, "answer").compile(checkpointer=saver)
     for _ in range(turns):
         app.invoke({"messages": [HumanMessage(_text())]}, {"configurable": {"thread_id": thread}})
@@ -75,12 +78,13 @@ def measure(run: Run) -> Iterator[Row]:
         for turns in lengths.values():
             _write(saver, MessagesState, f"MessagesState-{turns}", turns)
             _write(saver, DeltaState, f"DeltaChannel-{turns}", turns)
+            _write(saver, MessagesState, f"subgraph-{turns}", turns, is_nested=True)
             _write(sqlite, MessagesState, f"imported-{turns}", turns)
     importer = [sys.executable, "-m", "statehouse.integrations.importers", "--url", url, database]
     subprocess.run(importer, check=True, stdout=subprocess.DEVNULL)
 
     client = run.enter(Statehouse(url))
-    for kind in ("MessagesState", "DeltaChannel", "imported"):
+    for kind in ("MessagesState", "DeltaChannel", "subgraph", "imported"):
         samplers = {}
         for column, turns in lengths.items():
             samplers[column] = partial(_sample, client, f"{kind}-{turns}", turns)

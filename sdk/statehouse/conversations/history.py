@@ -46,7 +46,7 @@ async def chat_history(
 
     These include the messages that summarization or trimming has since removed from the state.
     System prompts, summaries, reasoning and tool use are left out, except for the calls of the
-    application's answer tools.
+    application's answer tools. A message that only may be a summary has `is_uncertain` set.
 
     This does not check whose thread it is.
 

@@ -3,11 +3,13 @@
     a message                                               is in the history
     ------------------------------------------------------  ---------------------------------------
     the user's, in an input                                 as it was sent
-    the user's role, but written by a node                  only if an input had that very text
+    the user's role, but written by a node                  only if it can stand for an input
     the assistant's, with text                              in the last form that its turn gave it
     a call of an answer tool                                if it ran
-    a summary, a system prompt, other tool use              no
+    a marked summary, a system prompt, other tool use       no
     removed later, as by trimming                           still
+
+A guess never drops a message. One that merely looks like a summary stays, with `is_uncertain`.
 
 What may be missing becomes a gap: a message that cannot be read, a call of an answer tool whose
 outcome is unknown, and everything before the point at which retention has cut the steps.
@@ -184,21 +186,21 @@ class _Collector:
         self._turn = HistoryTurn(has_start=not has_earlier)
         self._input_texts: set[str] = set()
         """The texts of the last input that have not become a message yet."""
+        self._is_input_unshown = False
+        """Whether the last input has texts, and no message of the user has followed it yet."""
 
     def add(self, step: Step) -> None:
         """Take the next step."""
         self._note_input(step)
         edited_ids = {message.id for message in step.removed if message.id}
-        is_first_input = not self._has_earlier and not self.entries
         new_messages = []
         for index, message in enumerate(step.messages):
             # An input that reuses an id is still something that the user sent.
             is_new = message.id not in edited_ids or (step.name, message.role) == (INPUT, "user")
-            is_resent = step.name == INPUT and not is_first_input and _is_resent(step, index)
-            if _is_unreadable(message) or (
-                is_new and not is_resent and self._counts(message, step)
-            ):
+            if _is_unreadable(message):
                 new_messages.append(_Indexed(index, message))
+            elif is_new and (shown := self._as_shown(message, step)):
+                new_messages.append(_Indexed(index, shown))
 
         # An unreadable message may be a question. Otherwise an encrypted thread would be one turn.
         has_question = any(message.role != "assistant" for _, message in new_messages)
@@ -226,26 +228,35 @@ class _Collector:
         texts = set(_texts_in(values))
         if texts or step.name == INPUT:
             self._input_texts = texts
+            self._is_input_unshown = bool(texts)
 
-    def _counts(self, message: Message, step: Step) -> bool:
-        """Return whether the user wrote or was shown a message that a step added.
+    def _as_shown(self, message: Message, step: Step) -> Message | None:
+        """Return a message that a step added, or None if the user neither wrote nor saw it.
 
-        A node may write in the user's role, as for a summary or a critique of a draft. So the rule
-        is that such a message counts only if it repeats a text that came from outside. For example,
-        after `text = interrupt("Anything else?")`, a node's `HumanMessage(text)` counts.
+        A node may write in the user's role, as for a summary or a critique of a draft. Such a
+        message is the user's if it repeats a text that came from outside, as `HumanMessage(text)`
+        does after `text = interrupt("Anything else?")`. If no message has that input yet, it may
+        have it in other words, such as "Reply to this email: ...". Otherwise it is the node's own.
         """
         if message.is_internal or not message.text or isinstance(message.text, Placeholder):
-            return False
+            return None
         if message.role == "assistant":
-            return True
+            return message
         if message.role != "user":
-            return False
+            return None
+        text = message.text.strip()
         if self._decoder.carries_input(step):
-            return True
-        if message.text.strip() in self._input_texts:
-            self._input_texts.remove(message.text.strip())
-            return True
-        return False
+            self._is_input_unshown = False
+            return message
+        if text in self._input_texts:
+            self._input_texts.remove(text)
+            self._is_input_unshown = False
+            return replace(message, is_uncertain=False)
+        if self._is_input_unshown:
+            # A summary can precede the message that has the input.
+            self._is_input_unshown = message.is_uncertain
+            return replace(message, is_uncertain=True)
+        return None
 
     # -- Edits
 
@@ -301,6 +312,7 @@ class _Collector:
             commit_ts=message.commit_ts or step.commit_ts,
             images=message.images,
             is_abandoned=step.is_abandoned,
+            is_uncertain=message.is_uncertain,
         )
         entry = self._add_entry(step, str(index), content)
         if message.id:
@@ -330,21 +342,6 @@ class _Collector:
         )
         self.entries.append(entry)
         return entry
-
-
-def _is_resent(step: Step, index: int) -> bool:
-    """Return whether a message of an input is an old one that the caller sent again.
-
-    The rule: an input's messages are old up to its last answer that a question follows. Some
-    clients send the whole conversation with each question, and so bring back what was trimmed. For
-    example, of the input q1, a1, q2, only q2 is new.
-    """
-    has_answer = False
-    for message in step.messages[index:]:
-        if has_answer and message.role == "user":
-            return True
-        has_answer = has_answer or message.role == "assistant"
-    return False
 
 
 def _is_unreadable(message: Message) -> bool:

@@ -106,18 +106,18 @@ class Source:
         (rows,) = await self._read([self.prefix(prefix, **page)], preview_bytes=0)
         return [row.key for row in rows]
 
-    async def scan(self, queries: Sequence[Scan]) -> list[Rows | Placeholder]:
-        """Read ranges. A range that was trimmed yields a placeholder."""
-        return await self._read_each(queries)
+    async def scan(self, queries: Sequence[Scan], **options: Any) -> list[Rows | Placeholder]:
+        """Read ranges with the options of `read`. A range that was trimmed yields a placeholder."""
+        return await self._read_each(queries, **options)
 
-    async def _read_each(self, queries: Sequence[Get | Scan]) -> list[Any]:
+    async def _read_each(self, queries: Sequence[Get | Scan], **options: Any) -> list[Any]:
         """Run any number of queries, with a placeholder as the result of each that fails.
 
         One bad query fails its whole request, so halve a failed request until it is alone.
         """
         if len(queries) <= _QUERIES_MAX:
             try:
-                return await self.read(*queries)
+                return await self._read(queries, **options)
             except TrimmedError:
                 if len(queries) == 1:
                     return [Placeholder.of("trimmed")]
@@ -126,7 +126,8 @@ class Source:
                 if len(queries) == 1:
                     return [Placeholder.of("malformed")]
         middle = len(queries) // 2
-        return await self._read_each(queries[:middle]) + await self._read_each(queries[middle:])
+        first_half = await self._read_each(queries[:middle], **options)
+        return first_half + await self._read_each(queries[middle:], **options)
 
     async def earlier_versions(self, row: StateResult) -> list[KeyVersion]:
         """Read the latest versions of a key before this one, oldest first."""

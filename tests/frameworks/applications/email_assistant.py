@@ -11,11 +11,15 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 
-from tests.frameworks.applications._langgraph import ask, persistence, run_code, thread_of
+from statehouse import Statehouse, conversations
+from tests.frameworks.applications._langgraph import ask, imported, persistence, run_code, thread_of
 
 RULES = ("assistant",), "rules"
 ACCEPT = [{"type": "accept", "args": None}]
 IGNORE = [{"type": "ignore", "args": None}]
+MARKER = "free for 365 days"
+TOLD = {"di", "eve"}
+"""The marker is also in drafts for bob (ignored), fay (edited out) and cy (waiting)."""
 
 
 class Email(NamedTuple):
@@ -81,13 +85,21 @@ def serve(graph, customer, question, *responses):
         graph.invoke(Command(resume=response), config)
 
 
-def run(url, namespace):
-    with persistence(url, namespace, answer_tools=["send_email"]) as arguments:
-        graph = build([], **arguments)
+def run(url, namespace, database):
+    outbox = []
+    with imported(url, namespace, database) as arguments:
+        graph = build(outbox, **arguments)
         serve(graph, "ada", "Where is my parcel?", ACCEPT)
-        serve(graph, "bob", "Can I return the lamp?", edit(to="bob", body="Yes, gladly."))
+        serve(graph, "bob", "Can I return the lamp?", feedback(f"Returns are {MARKER}."), IGNORE)
+        serve(graph, "di", "Can I return the rug?", ACCEPT)
+        serve(graph, "eve", "Can I return the vase?", edit(to="eve", body=f"Yes, {MARKER}!"))
+        serve(graph, "fay", "Can I return the sofa?", edit(to="fay", body="Yes, gladly."))
         serve(graph, "cy", "Is the chair in stock?")
-        return [thread_of(graph, name) for name in ("ada", "bob", "cy")]
+        threads = [thread_of(graph, name) for name in ("ada", "bob", "di", "eve", "fay", "cy")]
+    assert {email.to for email in outbox if MARKER in email.body} == TOLD
+    with Statehouse(url, namespace) as client:
+        conversations.set_answer_tools(client, ["send_email"])
+    return threads
 
 
 def resume(url, namespace, thread, code):

@@ -30,16 +30,20 @@ from statehouse.integrations.langgraph.layout import (
     delta_channels,
     is_stop_key,
     join_of,
+    outline_of_writes,
     stored_writes,
     time_of_id,
     unpack_records,
 )
-from statehouse.models.state import StateResult
+from statehouse.models.state import Preview, StateResult
 
 _CHUNKS_MAX: Final = 50_000
 """The most chunks per checkpoint. A record that declares more is malformed."""
 
 _ANCESTOR_BATCH_SIZE: Final = 200
+
+_OUTLINE_BYTES: Final = 1024
+"""Enough for the header and the index of a task that writes about 20 channels."""
 
 _RESUME_KEY_SUFFIX: Final = "/-4"
 
@@ -369,6 +373,21 @@ class GraphReader:
         await self.load_tasks([(name, self.source.commit_ts) for name in missing])
         return [self._tasks[checkpoint.id] for checkpoint in checkpoints]
 
+    async def outline_sole_tasks(self, checkpoints: Sequence[Checkpoint]) -> None:
+        """Read who wrote which channels after each checkpoint, if that was one large result.
+
+        `tasks` then returns an empty list in place of each value of such a task.
+        """
+        missing = [item.id for item in checkpoints if item.id not in self._tasks]
+        queries = [self.source.prefix(self.keys.writes(name)) for name in missing]
+        results = await self.source.scan(queries, preview_bytes=_OUTLINE_BYTES)
+        for name, rows in zip(missing, results, strict=True):
+            if isinstance(rows, Placeholder):
+                continue
+            # The other records of a task, such as its interrupts, are always read in full.
+            if len(rows) == 1 and (task := _outline_of(rows[0])):
+                self._tasks[name] = [task]
+
     async def load_tasks(self, references: Sequence[tuple[str, int]]) -> None:
         """Read the tasks of checkpoints, given by id and commit. Later commits take precedence."""
         queries = [self.source.prefix(self.keys.writes(name), at) for name, at in references]
@@ -446,6 +465,23 @@ def _task_of(task_id: str, records: list[Any]) -> Task:
         values = [("writes", Placeholder.of("malformed"))]
     ended_at = records[0].committed_at if imported_node is None else None
     return Task(task_id, path, records[0].commit_ts, ended_at, values, as_text(imported_node))
+
+
+def _outline_of(row: StateResult) -> Task | None:
+    """Return a task without its values, or None unless the row is the start of its whole result."""
+    *_, task_id, number = row.key.split("/")
+    if not (number.startswith("+") and isinstance(row.value, Preview)):
+        return None
+    if not isinstance(row.value.start, bytes):
+        return None
+    try:
+        header, channels = outline_of_writes(row.value.start)
+        path, imported_node = str(header["path"]), header.get(IMPORTED_NODE)
+    except MALFORMED_ERRORS:
+        return None
+    ended_at = row.committed_at if imported_node is None else None
+    writes: list[tuple[str, Any]] = [(str(channel), []) for channel in channels]
+    return Task(unquote(task_id), path, row.commit_ts, ended_at, writes, as_text(imported_node))
 
 
 def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpoint:

@@ -71,6 +71,8 @@ class Transition:
     """The run's input, unless a task has written it to the state."""
     inherited: set[str] = field(default_factory=set)
     """At the start of a subgraph, the fingerprints of the messages of the graph that called it."""
+    state_before_input: list[Message] = field(default_factory=list)
+    """The thread's messages, if an input has an answer and so may repeat some of them."""
 
     @property
     def is_functional(self) -> bool:
@@ -138,13 +140,15 @@ async def read_pending(
 async def _read_run_start(
     reader: GraphReader, channel: MessageChannel, transition: Transition
 ) -> None:
-    """Fill in `input` and `inherited`, if a transition begins a run."""
+    """Fill in `input`, `state_before_input` and `inherited`, if a transition begins a run."""
     parent, child = transition.parent, transition.child
     has_input = parent is not None and START in parent.next_nodes
     if parent and has_input and not (child and child.source == "fork"):
         is_written = any(_status(task) == "completed" for task in transition.tasks)
         if transition.is_functional or not (is_written or (child and child.source == "loop")):
             transition.input = await _input_step(reader, channel, parent)
+        if not reader.keys.ns and _resent_count(_input_messages(transition, channel.name)):
+            transition.state_before_input = await channel.messages(parent)
     checkpoint = child or parent
     is_start = has_input or (child is not None and START in _nodes_run(parent, child))
     if checkpoint and is_start:
@@ -247,6 +251,7 @@ class StepBuilder:
     def steps(self, transition: Transition) -> list[Step]:
         """Return the steps of the next transition."""
         steps = self._with_input(transition, self._steps(transition))
+        steps = [_mark_resent(step, transition, self._channel) for step in steps]
         shown = [message for step in steps for message in step.messages]
         return [
             replace(
@@ -403,9 +408,9 @@ class StepBuilder:
         inputs = list(transition.input.messages if transition.input else ())
         is_whole_run = child.source == "loop" and not transition.tasks
         if is_parent_unreadable or (is_whole_run and _replaces_all(old, new)):
-            summaries = _leading_summary(new)
+            possible_summaries = _leading_position(new)
         else:
-            summaries = _summary_positions(old, new)
+            possible_summaries = _summary_positions(old, new)
         for position, message in enumerate(new):
             # A message that was written without an id gets one in a DeltaChannel's next snapshot.
             matches = old_by_fingerprint.get(_fingerprint(message)) or old_by_fingerprint.get(
@@ -419,12 +424,14 @@ class StepBuilder:
                     replace(message, commit_ts=source.commit_ts, step_id=source.step_id)
                 )
                 continue
-            if position in summaries:
-                message = replace(message, is_internal=True)
+            if position in possible_summaries:
+                message = replace(message, is_uncertain=True)
             is_earlier = is_parent_unreadable and not _is_unreadable(message)
             step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
             added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
             self._tail.append(added[step_id][-1])
+        if is_whole_run:
+            added[steps[-1].id] = _mark_ambiguous_questions(added[steps[-1].id])
         for message, attributed in (
             match for matches in old_by_fingerprint.values() for match in matches
         ):
@@ -446,7 +453,7 @@ class StepBuilder:
             change = transition.pending[step.id]
             new = list(change.new)
             for position in _summary_positions(change.old, new):
-                new[position] = replace(new[position], is_internal=True)
+                new[position] = replace(new[position], is_uncertain=True)
             added = [
                 replace(message, commit_ts=step.commit_ts, step_id=step.id)
                 for message in _difference(new, change.old)
@@ -549,11 +556,11 @@ def pending_messages(
 
 
 def _summary_positions(old: Sequence[Message], new: Sequence[Message]) -> set[int]:
-    """Return which messages of a new list stand in for removed ones.
+    """Return which messages of a new list may stand in for removed ones.
 
     The rule: the change removes messages, and puts a new one before one that it keeps. Whatever
-    is really said goes to the end of the list. For example, if q1 a1 q2 becomes S q2 a2, then S is
-    a summary and a2 is not.
+    is really said usually goes to the end of the list. For example, if q1 a1 q2 becomes S q2 a2,
+    then S may be a summary and a2 is not.
     """
     old_ids = {message.id for message in old if message.id}
     new_ids = {message.id for message in new}
@@ -575,17 +582,71 @@ def _replaces_all(old: Sequence[Message], new: Sequence[Message]) -> bool:
     return bool(old_ids) and old_ids.isdisjoint(message.id for message in new)
 
 
-def _leading_summary(messages: Sequence[Message]) -> set[int]:
-    """Return the position of the summary, if any, in a list that has no older one to compare with.
+def _leading_position(messages: Sequence[Message]) -> set[int]:
+    """Return where a summary would be in a list that has no older one to compare with.
 
     That is so if retention has removed the older list, or if a run with `durability="exit"` has
-    replaced all of it. The rule: a summary comes first, so the first message is taken for one if a
-    question directly follows it. For example, that holds for S in S q2 a2, but not for q1 in q1 a1.
+    replaced all of it. A summary comes first, but so does a greeting or a first question.
     """
-    positions = [index for index, message in enumerate(messages) if message.role != "system"]
-    if len(positions) >= 2 and messages[positions[1]].role == "user":
-        return {positions[0]}
+    for position, message in enumerate(messages):
+        if message.role != "system":
+            return {position}
     return set()
+
+
+def _mark_ambiguous_questions(messages: list[Message]) -> list[Message]:
+    """Mark the user's messages of a run that stored only its end, if there are several.
+
+    Any of them may be the input, and a node may have written the others.
+    """
+
+    def is_question(message: Message) -> bool:
+        return message.role == "user" and not (message.is_internal or message.is_uncertain)
+
+    if sum(map(is_question, messages)) <= 1:
+        return messages
+    return [replace(item, is_uncertain=True) if is_question(item) else item for item in messages]
+
+
+def _input_messages(transition: Transition, channel: str) -> list[Message]:
+    """Return the messages of a run's input, including those that the state already had."""
+    if transition.input is not None:
+        return list(transition.input.messages)
+    return [message_of(item) for task in transition.tasks for item in task.messages(channel)]
+
+
+def _resent_count(messages: Sequence[Message]) -> int:
+    """Return how many messages an input has up to its last answer that a question follows."""
+    count = 0
+    answers_end = 0
+    for position, message in enumerate(messages):
+        if message.role == "assistant":
+            answers_end = position + 1
+        elif message.role == "user":
+            count = answers_end
+    return count
+
+
+def _mark_resent(step: Step, transition: Transition, channel: str) -> Step:
+    """Mark the old messages in an input.
+
+    Some clients send the whole conversation with each question, and so bring back what was trimmed.
+    For example, of the input q1 a1 q2, only q2 is new. That is known if the state has one of the
+    input's answers. Otherwise a1 may as well be new, such as a notice that the application showed.
+    """
+    if step.name != INPUT or not transition.state_before_input:
+        return step
+    answers = {item.text for item in transition.state_before_input if item.role == "assistant"}
+    repeats_state = any(
+        message.role == "assistant" and message.text and message.text in answers
+        for message in _input_messages(transition, channel)
+    )
+    count = _resent_count(step.messages)
+    marked = [
+        replace(message, is_internal=True) if repeats_state else replace(message, is_uncertain=True)
+        for message in step.messages[:count]
+    ]
+    return replace(step, messages=(*marked, *step.messages[count:]))
 
 
 def _difference(messages: Sequence[Message], others: Sequence[Message]) -> list[Message]:
