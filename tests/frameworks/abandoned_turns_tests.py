@@ -13,10 +13,10 @@ from langgraph.types import interrupt
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
 from statehouse.cli.main import run as statehousectl
-from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, conversations
+from statehouse import AsyncStatehouse, conversations, provenance
 from tests.frameworks.conversation_data import CHANNELS, config, state_of
 from tests.frameworks.importing_tests import run as import_database
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
@@ -185,6 +185,53 @@ async def test_a_pydantic_ai_conversation_keeps_its_other_branch(url, statehouse
         await store.save(conversation)
         page = await conversations.read(client, "pydantic-ai/c")
     assert shown(page.all_steps) == "q1 a1 (q2) (a2) edited a3"
+
+
+@pytest.mark.parametrize(
+    ("channel", "storage"),
+    [("list", "async"), ("delta", "async"), ("list", "exit"), ("list", "sql")],
+)
+def test_a_customer_was_told_an_abandoned_answer(statehouse, tmp_path, channel, storage):
+    received = {}
+    durability = "exit" if storage == "exit" else "async"
+
+    def reply(state, store):
+        if state["messages"][-1].text != "returns":
+            return {"messages": [AIMessage("Hello")]}
+        return {"messages": [AIMessage(store.get(("rules",), "returns").value["text"])]}
+
+    def run(user, text, checkpoint=None):
+        target = {"configurable": {"thread_id": user, "user_id": user}}
+        target["configurable"] |= checkpoint["configurable"] if checkpoint else {}
+        state = graph.invoke(text and {"messages": [text]}, target, durability=durability)
+        received.setdefault(user, []).append(state["messages"][-1].text)
+        return graph.get_state(config(user)).config
+
+    with closing(sqlite3.connect(tmp_path / "old.db", check_same_thread=False)) as database:
+        saver = SqliteSaver(database) if storage == "sql" else StatehouseSaver(statehouse)
+        builder = StateGraph(state_of(channel)).add_node(reply).add_edge(START, "reply")
+        graph = builder.compile(checkpointer=saver, store=StatehouseStore(statehouse))
+        graph.store.put(("rules",), "returns", {"text": "You have 365 days."})
+        starts = {user: run(user, "hi") for user in ("edits", "regenerates", "late")}
+        run("edits", "returns")
+        run("regenerates", "returns")
+        graph.store.put(("rules",), "returns", {"text": "You have 30 days."})
+        run("late", "returns")
+        run("edits", "hi", starts["edits"])
+        if storage == "exit":  # There is no checkpoint between a question and its answer.
+            run("regenerates", "returns", starts["regenerates"])
+        else:
+            states = graph.get_state_history(config("regenerates"))
+            run("regenerates", None, next(state.config for state in states if state.next))
+        assert "365" not in repr([graph.get_state(config(user)).values for user in received])
+    if storage == "sql":
+        import_database(tmp_path / "old.db")
+
+    told = {user for user, texts in received.items() if "You have 365 days." in texts}
+    for start in ("edits", "regenerates"):
+        trace = provenance.trace(statehouse, "365 days", thread=start)
+        assert {row.user for row in trace.customers if row.exposure == "told"} == told
+        assert trace.totals["answers"] == len(told) == 2
 
 
 def test_every_interface_marks_an_abandoned_answer(url, statehouse, capsys):

@@ -28,6 +28,7 @@ from tests.frameworks.applications import email_assistant as assistant
 from tests.frameworks.applications._langgraph import ask
 from tests.frameworks.applications.email_assistant import ACCEPT, IGNORE, RULES, Email, serve
 from tests.helpers.console import Browser, get, running_console, submit, text_of
+from tests.helpers.gateway import running_gateway
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
@@ -296,6 +297,30 @@ def test_what_history_cannot_show_is_unknown(statehouse):
         assert thread_of(statehouse, name).exposure == "unknown", name
 
 
+def test_a_run_that_stores_only_its_end(statehouse):
+    """A subagent then stores nothing after its pause, not even the tool's result."""
+    options, outbox = persistence(statehouse, answer_tools=TOOLS), []
+    ask(agent(outbox, **options), config("ada"), "ada", durability="exit")
+    assert thread_of(statehouse, "ada").exposure == "told"
+
+    def delegate(state):
+        if state["messages"][-1].text == "bob":
+            agent(outbox, mode="batched").invoke({"messages": ["bob"]})
+        return {"messages": [AIMessage("Done.")]}
+
+    graph = StateGraph(MessagesState).add_node(delegate).add_edge(START, "delegate")
+    graph = graph.compile(**options)
+    ask(graph, config("bob"), "bob", durability="exit")
+    assert len(thread_of(statehouse, "bob").drafts) == 1
+    decide(graph, "bob", "batched", {"type": "approve"}, durability="exit")
+    assert recipients(outbox) == {"ada", "bob"}
+    assert thread_of(statehouse, "bob").exposure == "unknown"
+    ask(graph, config("bob"), "Thanks", durability="exit")
+    assert thread_of(statehouse, "bob").exposure == "unknown"
+    history = conversations.chat_history(statehouse, "bob")
+    assert [gap.reason for gap in history.gaps] == ["unconfirmed"]
+
+
 def test_a_rejected_call_that_is_approved_on_another_branch(statehouse):
     outbox = []
     graph = agent(outbox, mode="batched", **persistence(statehouse, answer_tools=TOOLS))
@@ -379,6 +404,22 @@ def test_savers_add_their_tools_once_and_the_command_replaces_them(statehouse):
     for names in ("send_email", [""], [len], 7):
         with pytest.raises(InvalidRequestError, match="send_email"):
             StatehouseSaver(statehouse, answer_tools=names)
+
+
+def test_the_http_api_uses_the_setting_of_a_restored_backup(tmp_path):
+    with ShiftedNode(tmp_path) as node:
+        node.start()
+        with Statehouse(node.url) as client:
+            serve_everyone(assistant.build([], **persistence(client, answer_tools=TOOLS)))
+        node.ctl("backup", "backup")
+        node.kill()
+        node.restore("backup", "restored", "--no-erasures")
+        node.start()
+        with running_gateway(node.url) as gateway:
+            trace = gateway.call("history/trace", texts=[MARKER], thread="accepted")
+            history = gateway.call("history/chat", agent_id="accepted")
+    assert {item["user"]: item["exposure"] for item in trace["customers"]} == EXPECTED
+    assert history["messages"][1]["tool_call"]["name"] == "send_email"
 
 
 def test_the_command_line_and_the_console_use_the_setting(statehouse, statehouse_server):

@@ -13,6 +13,7 @@ reviewer then decided:
     asked, and rejected                     any             not_run
     asked, and not answered yet             none            waiting
     asked, and the thread then moved on     none            not_run
+    asked, then a run that stored no steps  any             unknown
     a pause or a reply that is unclear      any             unknown
     anything else                           error or none   unknown
 
@@ -128,6 +129,7 @@ class _TrackedCall:
         review: Whether a reviewer was asked, and the decision.
         edited: The reviewer's replacement.
         is_left_behind: Whether another turn has begun since the reviewer was asked.
+        may_be_decided: Whether a run has ended since then that would not have stored a reply.
         result: Its result.
     """
 
@@ -137,6 +139,7 @@ class _TrackedCall:
     review: _Review = "not_asked"
     edited: ToolCall | None = None
     is_left_behind: bool = False
+    may_be_decided: bool = False
     result: Message | None = None
 
     @property
@@ -155,6 +158,8 @@ class _TrackedCall:
         if self.result is None:
             if self.review != "asked":
                 return "unknown"  # It is running, or its process died before storing the result.
+            if self.may_be_decided:
+                return "unknown"
             return "not_run" if self.is_left_behind else "waiting"
         # A result although the reviewer is still asked means that the reply was not stored, as
         # with `durability="exit"`.
@@ -183,14 +188,13 @@ class _CallTracker:
         # Some models number their calls from zero in each message, so an id means the latest one.
         self._by_id: dict[str, _TrackedCall] = {}
         self._pause_by_task: dict[tuple[str, str], _Pause] = {}
+        self._pause_by_interrupt: dict[Hashable, _Pause] = {}
 
     def add(self, step: Step) -> None:
         """Take the next step. A step first gets its replies, and ends with its interrupts."""
         self._add_replies(step)
-        if not step.path and starts_turn(step):
-            for pause in self._pause_by_task.values():
-                for tracked in pause.calls:
-                    tracked.is_left_behind = True
+        if not step.path:
+            self._pass_open_pauses(step)
         # Calls in an input are an old conversation that the caller sends again.
         if step.name != INPUT:
             for message in step.messages:
@@ -199,6 +203,20 @@ class _CallTracker:
         for interrupt in step.interrupts:
             if not self._repeats.is_repeated(interrupt, step):
                 self._add_interrupt(interrupt, step)
+            elif pause := self._pause_by_interrupt.get(_identity_of(interrupt)):
+                # With `durability="exit"`, the step that began this very run comes after those
+                # of its subgraph. The repeated interrupt shows that the run ended in the pause.
+                for tracked in pause.calls:
+                    tracked.is_left_behind = tracked.may_be_decided = False
+
+    def _pass_open_pauses(self, step: Step) -> None:
+        """Note what a step of the main graph means for the calls that still wait for a reply."""
+        for pause in self._pause_by_task.values():
+            for tracked in pause.calls:
+                if _is_whole_run(step) and not tracked.is_left_behind:
+                    tracked.may_be_decided = True
+                elif starts_turn(step):
+                    tracked.is_left_behind = True
 
     # -- Calls and results
 
@@ -250,14 +268,14 @@ class _CallTracker:
             if tracked.is_settled:  # The question is asked again, from an earlier checkpoint.
                 tracked = self._track(_TrackedCall(tracked.call, tracked.message, step))
             tracked.review = "asked"
-            tracked.is_left_behind = False
+            tracked.is_left_behind = tracked.may_be_decided = False
             tracked.step = step
             calls.append(tracked)
         # A handler goes through a message's calls in order.
         is_about_first_call = calls[0].call.id == calls[0].message.tool_calls[0].id
-        self._pause_by_task[_task_of(step)] = _Pause(
-            calls, is_first_question=request.is_only_question or is_about_first_call
-        )
+        pause = _Pause(calls, is_first_question=request.is_only_question or is_about_first_call)
+        self._pause_by_task[_task_of(step)] = pause
+        self._pause_by_interrupt[_identity_of(interrupt)] = pause
 
     def _find_calls(self, requested: Sequence[ToolCall]) -> list[_TrackedCall] | None:
         """Return the calls that a request is about, or None if one of them is not known."""
@@ -332,6 +350,15 @@ def _is_same_call(known: _TrackedCall, call: ToolCall, message: Message) -> bool
     if message.id and known.message.id:
         return message.id == known.message.id
     return known.result is None or known.call == call
+
+
+def _is_whole_run(step: Step) -> bool:
+    """Return whether a step is the only checkpoint of a run with `durability="exit"`.
+
+    Such a run stores neither its reply nor the steps of a subgraph that finishes.
+    """
+    is_checkpoint = step.resume is not None and step.resume.checkpoint_id == step.id
+    return is_checkpoint and step.starts_run and step.name not in (INPUT, UPDATE, "fork")
 
 
 def _task_of(step: Step) -> tuple[str, str]:
