@@ -1276,8 +1276,9 @@ export interface components {
          *             They are untrusted, and loading a remote one tells its host that the message was read.
          *         artifact: What a tool returned besides `text`, which the model does not see. It is JSON
          *             unless the tool returned a string.
-         *         is_internal: Whether the user neither wrote nor saw its text: it stands where a summary of
-         *             earlier messages does, or it is the result of a provider's own tool.
+         *         is_internal: Whether it is known not to be something new that the user wrote or saw: a
+         *             marked summary, a hosted tool's result, or an old message that a caller sent again.
+         *         is_uncertain: Whether its position suggests that, but nothing that is stored proves it.
          */
         Message: {
             /** @enum {unknown} */
@@ -1310,6 +1311,8 @@ export interface components {
             artifact?: string;
             /** @default false */
             is_internal?: boolean;
+            /** @default false */
+            is_uncertain?: boolean;
         };
         /**
          * ToolCall
@@ -1797,6 +1800,8 @@ export interface components {
          *         images: The URL of each `[image]` in the text. They are untrusted.
          *         tool_call: The call, if the assistant answered through one of the answer tools.
          *         is_abandoned: Whether the thread did not continue from it, as after a regeneration.
+         *         is_uncertain: Whether the application may have written it only for the model, as with a
+         *             summary that is not marked as one. What is stored does not show which.
          */
         HistoryMessage: {
             id: string;
@@ -1811,6 +1816,8 @@ export interface components {
             tool_call?: components["schemas"]["ToolCall"] | null;
             /** @default false */
             is_abandoned?: boolean;
+            /** @default false */
+            is_uncertain?: boolean;
         };
         /**
          * HistoryGap
