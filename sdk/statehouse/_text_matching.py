@@ -301,7 +301,8 @@ def _is_part_of_word(character: str) -> bool:
 _JOINERS: Final = frozenset('{}[]()<>:,"/')
 """What decoders put between strings that are stored apart, as in `{name: Ada}` or in a path."""
 _PIECE_CHARS_MAX: Final = 64
-_SCALARS_WITHOUT_TEXT: Final = (None, True, False, math.nan, math.inf, *range(-32, 128))
+ONE_BYTE_NUMBERS: Final = range(-32, 128)
+_SCALARS_WITHOUT_TEXT: Final = (None, True, False, math.nan, math.inf, *ONE_BYTE_NUMBERS)
 """The values that the node cannot find in MessagePack. Most are stored as a single byte, which
 occurs in any data. The node decodes all other numbers."""
 _SHOWN_SCALARS: Final = " ".join(map(json.dumps, _SCALARS_WITHOUT_TEXT))

@@ -323,6 +323,7 @@ def test_a_forgotten_customer_is_deleted_from_the_database(statehouse, url, targ
             store.put(memories, "card", {"text": f"card of {user}"})
         assert target.import_()[0] == 0
         options = "--memories", "/".join(namespace), "--reason", "request 1", "--yes"
+        options += ("--accept", "lost-link=1")  # Nothing records whose the other imported item is.
         location = "--url", url, "--namespace", statehouse.namespace
         assert statehousectl([*location, "forget", "user_id=ada", *options]) == 0
         code, output = target.export()

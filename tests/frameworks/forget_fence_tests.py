@@ -191,6 +191,20 @@ def test_calls_outside_a_run_need_their_parent(client, how):
     assert saver.get_tuple(config).pending_writes == [("task", "messages", "Hello")]
 
 
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("how", REMOVALS)
+def test_a_run_that_starts_from_an_erased_checkpoint_writes_nothing(client, how, durability):
+    bot = Bot(client)
+    bot.say(SECRET)
+    graph = bot.graphs["one step"]
+    snapshot = graph.get_state(bot.config)
+    bot.remove(how)
+    assert graph.get_state(snapshot.config).values == {}
+    with pytest.raises(ThreadDeletedError):
+        graph.invoke(snapshot.values, snapshot.config, durability=durability)
+    assert bot.later_commits() == []
+
+
 def test_background_work_survives_a_prune_but_not_an_erasure(client):
     bot, contexts = Bot(client), []
     bot.meanwhile = lambda: contexts.append(copy_context())

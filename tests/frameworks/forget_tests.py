@@ -17,11 +17,13 @@ from urllib.parse import urlencode
 from uuid import uuid4
 
 import pytest
+from click.testing import CliRunner
 from google.adk.events import Event, EventActions
 from google.genai.types import Content, Part
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.sqlite import SqliteStore
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from statehouse._calls import erasure
@@ -34,6 +36,7 @@ from statehouse.conversations.model import CALLING_THREAD
 from statehouse.conversations.tagging import Labels, attribute_value, grouped
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
+from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, retagging
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import LocalCluster
@@ -597,6 +600,57 @@ def test_memories_whose_thread_was_erased_are_counted(
         assert gaps_in(ctl(*command, code=1)) == {"lost-link": ["tips/expired"]}
     assert ctl(*command, "--accept=lost-link=1")["is_complete"]
     assert gaps_in(ctl(*command, "--memories=tips/expired")) == {}
+
+
+@pytest.mark.parametrize("remove", [True, False])
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_a_new_thread_with_the_same_id_does_not_restore_a_lost_link(client, remove, durability):
+    for thread in ("reused", "deleted", "live"):
+        chat(client, thread, thread, elsewhere=thread, is_named=False, durability=durability)
+        talk(client, thread, {"user_id": "u1" if thread == "reused" else "u3"})
+    client.erase("reused", everything=True, remove=remove, timeout=0)
+    StatehouseSaver(client).delete_thread("deleted")
+    for thread in ("reused", "deleted"):
+        chat(client, thread, "u2", elsewhere=f"new-{thread}", is_named=False, durability=durability)
+        talk(client, thread, {"user_id": "u2"})
+    lost = [("lost-link", ("memories/reused/note", "tips/reused"))]
+    assert [(gap.kind, gap.names) for gap in plan_of(client, "user_id=u1").gaps] == lost
+    StatehouseSaver(client).delete_thread("reused")
+    assert [(gap.kind, gap.names) for gap in plan_of(client, "user_id=u1").gaps] == lost
+
+
+def test_imported_memories_are_counted(ctl, client, url, tmp_path):
+    source = str(tmp_path / "store.db")
+    with SqliteStore.from_conn_string(source) as official:
+        official.setup()
+        official.put(("cases",), "17", {"text": EMAIL})
+        official.put(("memories", "u1"), "note", {"text": EMAIL})
+    environment = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": client.namespace}
+    assert CliRunner(env=environment).invoke(import_command, [source]).exit_code == 0
+    talk(client, "t", {"user_id": "u1"})
+    assert gaps_in(ctl(*BOTH, *JSON, code=1)) == {"lost-link": ["cases/17"]}
+    ctl(*BOTH, "--memories=cases/17", *JSON)
+    assert EMAIL not in history_of(client)
+
+
+def test_a_customer_whose_only_thread_is_shared_and_kept_was_found(ctl, client):
+    talk(client, "t", {"user_id": "u1"}, {"user_id": "u2"})
+    talk(client, "anonymous", {})
+    report = ctl("user_id=u1", "--keep=t", "--accept=no-user=1", *JSON)
+    assert (names(report, "kept"), len(acceptances_in(client))) == (["t"], 1)
+    assert len(StatehouseSaver(client).get({"configurable": {"thread_id": "t"}})["channel_values"])
+    assert "no thread matches" in ctl("user_id=typo", "--keep=t", *CONFIRMED, code=1)
+
+
+@pytest.mark.parametrize("text", ["30", "-7", "days: 30", '{"days": 30}', "phone=5550199"])
+def test_a_check_that_would_miss_a_number_in_the_state_is_rejected(ctl, client, text):
+    talk(client, "t", {"user_id": "u1"})
+    assert "would miss" in ctl("user_id=u1", f"--check={text}", *CONFIRMED, code=2)
+    assert threads_in(client) == ["t"]
+
+
+def test_a_check_may_have_numbers():
+    Request(U1.filter, checks=("128", "7 Elm Road", "Hauptstr. 12", "Tel: 555-0199", "12:30"))
 
 
 def test_what_the_check_finds_is_proposed_and_erased_by_the_same_command(ctl, client):

@@ -1,5 +1,6 @@
 """The frameworks resume the threads that every release stored."""
 
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import agents
@@ -160,6 +161,10 @@ async def check_shared_store_is_rejected(client, store):
     request, now = Request(ThreadFilter(where=("user_id=ada",))), datetime.now(UTC)
     report = await preview(client, request, now, print)
     assert any("layout of release 0.4.0" in problem for problem in report.problems)
+    # A check finds one customer's text, but accepting that must not erase all the others.
+    accepting = replace(request, checks=(REFUND[0],), erase=frozenset(["pydantic-ai"]))
+    report = await preview(client, accepting, now, print)
+    assert [(item.name, item.state) for item in report.items] == [("pydantic-ai", "shared")]
     await client.erase("pydantic-ai", everything=True, remove=True, timeout=0)
     assert await store.load("refund") is None
     assert (await preview(client, request, now, print)).unknown == ()

@@ -19,6 +19,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
 from statehouse.cli.main import run
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.tagging import attribute_value
@@ -257,6 +258,40 @@ def test_forget_erases_from_the_first_turn_with_forks_and_keeps_a_shared_thread(
     assert (code, users(client)) == (1, {"shared": ["7", "8"], "other": ["70"]})
     pages = client.find_text(["Elm Road"], history=True)
     assert [match for page in pages for match in page.matches] == []
+
+
+def test_an_id_that_is_only_in_a_pending_write_counts(client, record):
+    def serve(saver):
+        builder = StateGraph(State).add_node("identify", lambda state: {"customer": 7})
+        builder.add_node("approve", lambda state: interrupt("Refund?"))
+        graph = builder.add_edge(START, "identify").add_edge(START, "approve").compile(saver)
+        talk(graph, "waiting", {})
+        talk(graph, "second customer", {"customer": 8})
+        talk(graph, "abandoned", {})
+        talk(graph_of(saver), "abandoned", {})
+        assert graph.get_state(config("waiting")).values["customer"] == 7
+
+    record("customer", serve)
+    assert users(client) == {"waiting": ["7"], "second customer": ["7", "8"], "abandoned": ["7"]}
+
+
+def test_the_advice_of_forget_about_threads_without_a_user_leads_to_success(client, capsys):
+    def remember(state, store):
+        store.put(("notes",), f"of-{state['customer']}", {"text": state["messages"][-1].text})
+
+    graph = graph_of(StatehouseSaver(client), StatehouseStore(client), remember)
+    talk(graph, "ada", {"messages": ["I live at 7 Elm Road"], "customer": 7})
+    talk(graph, "bo", {"messages": ["I live at 9 Oak Lane"], "customer": 8})
+    forget = ["forget", "user_id=7", "--yes", "--reason", "request"]
+    assert run(forget) == 1
+    _, advice, _ = capsys.readouterr().out.split("`")
+    assert run([*advice.replace("FIELD", "customer").split()[1:], "--yes"]) == 0
+    assert run(forget) == 1
+    assert "notes/of-7: thread ada wrote it" in capsys.readouterr().out
+    assert run([*forget, "--erase", "notes/of-7", "--check", "7 Elm Road"]) == 0
+    history = str([event.to_dict() for event in client.replay()])
+    assert ("Elm Road" in history, "Oak Lane" in history) == (False, True)
+    assert users(client) == {"bo": ["8"]}
 
 
 def test_a_memory_names_the_user_in_the_state_of_the_run_that_wrote_it(client):

@@ -176,29 +176,36 @@ class MemoryVersion:
 
     address: Address
     commit_ts: int
+    is_imported: bool
 
 
 async def versions_without_user(client: Client) -> list[MemoryVersion]:
-    """Return the versions that a thread wrote in a run that named no user."""
+    """Return the versions that were imported, or that a thread wrote in a run without a user."""
     names_thread = f"{_THREAD_FIELD}="
     has_details = store_layout.DETAILS
     names_user = f'"{store_layout.USERS}":['
+    marks_import = '"imported":true'
 
     versions = []
-    texts = [has_details, names_user]
+    texts = [has_details, names_user, marks_import]
     async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("attachment",)):
         if names_user not in hit.texts and not hit.match.is_inherited:
             address = Address(hit.match.agent_id, key=hit.match.key)
-            versions.append(MemoryVersion(address, hit.match.commit_ts))
+            is_imported = marks_import in hit.texts
+            versions.append(MemoryVersion(address, hit.match.commit_ts, is_imported=is_imported))
     if not versions:
         return []
 
-    # What an import or a script wrote never had a thread.
+    # What a script wrote, such as a list of products, never had a thread to lose.
     commits_of_threads = set()
     texts = [names_thread]
     async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("commit",)):
         commits_of_threads.add(hit.match.commit_ts)
-    return [version for version in versions if version.commit_ts in commits_of_threads]
+    return [
+        version
+        for version in versions
+        if version.is_imported or version.commit_ts in commits_of_threads
+    ]
 
 
 # -- By the thread that wrote them -----------------------------------------------------------------

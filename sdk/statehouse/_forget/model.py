@@ -8,7 +8,7 @@ from hashlib import sha256
 from typing import Any, Final, Literal, get_args
 from urllib.parse import unquote
 
-from statehouse._text_matching import letters_and_digits
+from statehouse._text_matching import ONE_BYTE_NUMBERS, letters_and_digits
 from statehouse.config import user_metadata
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
@@ -33,6 +33,9 @@ SEARCHED_CHARS_MAX: Final = 250
 
 _CHECK_CHARS_MAX: Final = 256
 _GAP_NAMES_SHOWN: Final = 5
+_WHOLE_NUMBER: Final = re.compile(r"\s*[-+]?[0-9]+\s*")
+_FIELD_WITH_NUMBER: Final = re.compile(r"""[^\W\d]["']?\s*[:=]\s*-?[0-9]+\s*(?:[,})]|$)""")
+"""As in `days: 30`, `days=30` or `{"days": 30}`."""
 
 
 def user_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
@@ -42,7 +45,10 @@ def user_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
 
 
 def identifying_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
-    """Return the metadata in a filter that identifies the customer: the user, or else all of it."""
+    """Return the metadata in a filter that identifies the customer: the user, or else all of it.
+
+    For `user_id=u1 plan=free` that is `user_id=u1`, and for `account=7` it is `account=7`.
+    """
     return user_conditions(thread_filter) or thread_filter.metadata
 
 
@@ -90,11 +96,7 @@ class Request:
         if contradictions := self.erase & self.keep:
             raise InvalidRequestError(f"{min(contradictions)} cannot be both erased and kept")
         for text in self.checks:
-            if not letters_and_digits(text) or len(text) > _CHECK_CHARS_MAX:
-                raise InvalidRequestError(
-                    f"a text to check needs a letter or digit, and at most {_CHECK_CHARS_MAX}"
-                    " characters; nothing was erased"
-                )
+            _reject_unsearchable(text)
         if not set(self.accept).issubset(get_args(GapKind)):
             raise InvalidRequestError(
                 f"only {', '.join(get_args(GapKind))} can be accepted; nothing was erased"
@@ -138,6 +140,26 @@ class Request:
                 "the reason and the actor are kept permanently, so they must not contain a text to"
                 " check; nothing was erased"
             )
+
+
+def _reject_unsearchable(text: str) -> None:
+    """Raise InvalidRequestError for a text whose absence a search could not show.
+
+    A graph's state is MessagePack, which stores a number without its digits. The node decodes it,
+    but apart from the name of its field, and not if it is a single byte, which occurs in any data.
+    """
+    if not letters_and_digits(text) or len(text) > _CHECK_CHARS_MAX:
+        raise InvalidRequestError(
+            f"a text to check needs a letter or digit, and at most {_CHECK_CHARS_MAX} characters;"
+            " nothing was erased"
+        )
+    is_one_byte_number = _WHOLE_NUMBER.fullmatch(text) and int(text) in ONE_BYTE_NUMBERS
+    if is_one_byte_number or _FIELD_WITH_NUMBER.search(text):
+        raise InvalidRequestError(
+            "a check would miss a number from -32 to 127 in a graph's state, and any number"
+            " together with the name of its field; check a longer number alone, or another text."
+            " Nothing was erased"
+        )
 
 
 def parse_acceptances(texts: Iterable[str]) -> dict[str, int]:
@@ -224,6 +246,7 @@ class Item:
         state: `selected` if it is yet to be erased. `proposed` and `shared` await a decision.
         forks: The agents in which the same keys are erased with it.
         key_count: The keys that have a value at some point in history, also in those forks.
+        is_shared: Whether it was selected, but held back because it is someone else's too.
     """
 
     kind: ItemKind
@@ -233,6 +256,7 @@ class Item:
     state: ItemState = "selected"
     forks: tuple[str, ...] = ()
     key_count: int = 0
+    is_shared: bool = False
 
     @property
     def name(self) -> str:
@@ -460,7 +484,8 @@ class Report:
     def _has_found_customer(self) -> bool:
         """Return whether the filter has led to any data, which shows that it is not mistyped."""
         chosen = self.having("selected", "erased", "failed")
-        if self.having("shared") or any(item.kind == "thread" for item in chosen):
+        has_shared_item = any(item.is_shared for item in self.items)
+        if has_shared_item or any(item.kind == "thread" for item in chosen):
             return True
 
         # A customer whose threads have all expired still has memories. Those prove the filter

@@ -280,7 +280,9 @@ async def _record_acceptance(client: Client, report: Report, metadata: dict[str,
         return report
     acceptances = ", ".join(gap.acceptance for gap in report.accepted_gaps)
     reason = f"{metadata['reason']} (accepted without examination: {acceptances})"
-    for item in report.having("erased"):
+    # An erasure needs an agent. If the customer's only thread is shared and stays, it is that one.
+    shared = [item for item in report.items if item.is_shared]
+    for item in report.having("erased") + shared:
         with suppress(NotFoundError, PermissionDeniedError, ManagedKeyError):
             await _erase_nothing(client, item, metadata | {"reason": reason}, wait_s=0)
             return report

@@ -15,6 +15,9 @@ A thread matches if it meets every condition of the filter:
     a status or a time      `find_threads` lists it now                  never match
 
 A "user name" is a metadata name that identifies users, such as `user_id` or `langfuse_user_id`.
+"Labels" are metadata and tags. A filter that is not empty always has a label, because `forget` and
+`expire` reject any other. With a status or a time, only what `find_threads` lists for the whole
+filter can match, so the user must then be under a name by which the listing finds them.
 
 `ThreadSelector.select` works in two steps. Queries in the node first narrow all agents down to a
 few *candidates*, which may include too many but never too few. Then `examine` reads the history of
@@ -134,6 +137,7 @@ class ThreadSelector:
             wanted_attributes = {name: [value]}
         candidates, overflowed = await self._query_attributes(wanted_attributes)
 
+        # None of the three holes below can hide a match then, so the search is saved.
         if is_indexed and not overflowed and not self._wanted_users:
             return candidates
         in_user_attributes, in_keys = await self._search_history(
@@ -206,7 +210,8 @@ class ThreadSelector:
                 return None
             if not (self._had_framework(history) and self._had_users(history)):
                 # A thread with no known user and unreadable metadata may be anyone's. For example,
-                # its attributes overflowed, and its checkpoints are encrypted.
+                # its attributes overflowed, and its checkpoints are encrypted. Its other labels
+                # are unreadable too, so they cannot rule it out.
                 is_user_hidden = history.has_unreadable_run and not users_in(history.values)
                 if self._wanted_users and is_user_hidden:
                     why = "its metadata cannot be read, so its user is unknown"
@@ -259,7 +264,10 @@ class ThreadSelector:
         self._histories.clear()
 
     async def is_selected_by_user(self, agent_id: str) -> bool:
-        """Return whether the filter has a name that identifies a thread's users."""
+        """Return whether the filter has a name that identifies a thread's users.
+
+        `expire` spares a shared thread only then: `plan=free` is a rule for all of its users.
+        """
         history = await self.history_of(agent_id)
         return any(name in self._filter.metadata for name in user_names(history.values))
 
@@ -287,7 +295,8 @@ class ThreadSelector:
         """Describe the people in a thread's past metadata. Empty if there is at most one."""
         # Two values of one name are two people, as with user_id=u1 and later user_id=u2. If the
         # filter names no user, its own names stand for the customer: `account=7` makes a thread
-        # shared that has also had account=8.
+        # shared that has also had account=8. So `forget plan=pro` holds back an upgraded thread,
+        # and `forget user_id=u1 plan=pro` does not.
         for name in [*user_names(values), *identifying_conditions(self._filter)]:
             ids = sorted(value for value in values.get(name, ()) if value)
             if len(ids) > 1:

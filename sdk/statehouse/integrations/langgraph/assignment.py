@@ -48,7 +48,8 @@ async def examine(client: Client, agent_id: str, field: UserField) -> Assignment
     """Return the users that a thread would gain. This writes nothing."""
     head = await resolved(client.head())
     source = Source(client=client, agent_id=agent_id, commit_ts=head.commit_ts)
-    state_users = await read_state_users(source, field, await _checkpoints_of(source))
+    checkpoints = await _checkpoints_of(source)
+    state_users = await read_state_users(source, field, checkpoints, with_pending_writes=True)
     attributes = await resolved(client.get_attributes(agent_id, at=source.commit_ts))
     labels = Labels.of_attributes(attributes)
     known_ids = labels.metadata.get(state_user_name(), ())

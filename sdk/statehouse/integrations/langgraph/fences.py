@@ -54,7 +54,7 @@ class RunFences:
     def begin(self, config: Config, fence: Fence) -> None:
         """Note that a checkpoint was loaded. Only a run's first load sets its fence."""
         settings = config["configurable"]
-        if _RUNTIME not in settings:  # This config is the application's own.
+        if not is_run(config):
             return
         entry = self._entry_in(config)
         is_repeated_load = entry is not None and entry.runtime is settings[_RUNTIME]
@@ -74,7 +74,7 @@ class RunFences:
         """Return the run that a config belongs to, or None for a call outside any run."""
         if entry := self._entry_in(config):
             return entry.run
-        return self._recent.get(_name_of(config)) if _RUNTIME in config["configurable"] else None
+        return self._recent.get(_name_of(config)) if is_run(config) else None
 
     def _entry_in(self, config: Config) -> _Entry | None:
         entry = config["configurable"].get(_RUN)
@@ -95,6 +95,11 @@ class RemoteFences(RunFences):
 
     def find(self, config: Config) -> FencedRun | None:
         return FencedRun(self.fence, GraphKeys.of(config)) if self.fence else None
+
+
+def is_run(config: Config) -> bool:
+    """Return whether LangGraph made a config for a run. Otherwise it is the application's own."""
+    return _RUNTIME in config["configurable"]
 
 
 def _name_of(config: Config) -> tuple[str, object]:

@@ -36,7 +36,7 @@ from statehouse.integrations.langgraph.layout import (
     stop_of,
     time_of_id,
 )
-from statehouse.integrations.langgraph.user_field import UserField, user_id_of
+from statehouse.integrations.langgraph.user_field import UserField, state_user_name, user_id_of
 
 _logger = logging.getLogger("statehouse")
 
@@ -90,7 +90,7 @@ class Tagger:
             self._note_stop(graph.thread)
 
     def user_in(self, channel_values: Mapping[str, Any]) -> str | None:
-        """Return the id that the user field has in a checkpoint's values, if any."""
+        """Return the id that the user field has in a checkpoint's values or a task's writes."""
         if self._user_field is None:
             return None
         value = self._user_field.value_in(channel_values.get(self._user_field.channel))
@@ -156,21 +156,41 @@ class Tagger:
 
         return tag
 
-    def for_task(self, graph: GraphKeys, channels: set[str], time: datetime | None = None) -> Tag:
-        """Return the update for a task's writes. Parallel tasks add to the status in any order."""
+    def for_task(
+        self,
+        graph: GraphKeys,
+        channels: set[str],
+        time: datetime | None = None,
+        *,
+        state_user: str | None = None,
+    ) -> Tag:
+        """Return the update for a task's writes. Parallel tasks add to the status in any order.
+
+        `state_user` is the id that the task wrote to the user field. It counts at once, because no
+        checkpoint gets it while a parallel task is interrupted or has failed.
+        """
+        added: dict[str, list[str]] = {}
+        if self._user_field is not None and state_user and not self._has_user(graph, state_user):
+            added = self._user_field.attributes_for(state_user)
         status = None if graph.ns else stop_of(channels)
-        if status is None:
+        if status is not None:
+            added[STATUS] = [status]
+            self._note_stop(graph.thread)
+        if not added:
             return no_tag
-        self._note_stop(graph.thread)
         sort_key = sort_key_of(time) if time else None
 
         def tag(tx: AsyncTransaction) -> None:
-            tx.write(graph.thread, STOPPED, None)
-            tx.update_attributes(
-                graph.thread, set={FRAMEWORK: NAME}, add={STATUS: status}, sort_key=sort_key
-            )
+            if status is not None:
+                tx.write(graph.thread, STOPPED, None)
+            tx.update_attributes(graph.thread, set={FRAMEWORK: NAME}, add=added, sort_key=sort_key)
 
         return tag
+
+    def _has_user(self, graph: GraphKeys, user_id: str) -> bool:
+        """Return whether the current run's last checkpoint gave a thread this user."""
+        last = self._tagged.get(graph)
+        return last is not None and user_id in last.attributes.get(state_user_name(), ())
 
     async def _resumed_at(
         self, client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str

@@ -1,8 +1,8 @@
 """The field of a graph's state that identifies a thread's user.
 
 There is one rule: **a thread belongs to every id that this field has had in any of its
-checkpoints**, those of subgraphs included. The saver applies it to each checkpoint that it stores,
-the importer to each that it copies, and `assignment` to those that are already stored.
+checkpoints or pending writes**, those of subgraphs included. The saver applies it to each that it
+stores, the importer to each that it copies, and `assignment` to those that are already stored.
 
 The id becomes a value of the thread's `user_id` attribute, exactly like one in a run's config. So
 whatever reads a thread's users needs no setting. See docs/design/integrations.md#a-threads-user.

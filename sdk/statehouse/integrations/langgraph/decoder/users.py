@@ -30,7 +30,11 @@ class StateUser:
 
 
 async def read_state_users(
-    source: Source, field: UserField, checkpoints: Iterable[tuple[str, int]]
+    source: Source,
+    field: UserField,
+    checkpoints: Iterable[tuple[str, int]],
+    *,
+    with_pending_writes: bool = False,
 ) -> list[StateUser]:
     """Return the field's user in each of some checkpoints, oldest first.
 
@@ -38,6 +42,8 @@ async def read_state_users(
         source: The thread.
         field: The field.
         checkpoints: The key of each checkpoint's record, and a commit at which it existed.
+        with_pending_writes: Whether a checkpoint gets a further entry for each value that its tasks
+            wrote to the field, if their step did not complete.
     """
     references_by_graph: dict[GraphKeys, list[tuple[str, int]]] = {}
     for key, commit_ts in checkpoints:
@@ -51,7 +57,23 @@ async def read_state_users(
         values = await reader.values([(checkpoint, field.channel) for checkpoint in stored])
         for checkpoint, channel_value in zip(stored, values, strict=True):
             found.append(_state_user(graph, checkpoint, field, channel_value))
+        if with_pending_writes:
+            for checkpoint, written in await _pending_writes(reader, stored, field.channel):
+                found.append(_state_user(graph, checkpoint, field, written))
     return sorted(found, key=lambda state_user: state_user.checkpoint_id)
+
+
+async def _pending_writes(
+    reader: GraphReader, checkpoints: list[Checkpoint], channel: str
+) -> list[tuple[Checkpoint, Any]]:
+    """Return the values that tasks wrote to a channel, and that no later checkpoint has taken."""
+    completed = {child.parent_id for child in checkpoints if child.source == "loop"}
+    unfinished = [item for item in checkpoints if item.id not in completed and item.loss is None]
+    pending = []
+    for checkpoint, tasks in zip(unfinished, await reader.tasks(unfinished), strict=True):
+        for task in tasks:
+            pending += [(checkpoint, value) for value in task.values(channel)]
+    return pending
 
 
 def _state_user(

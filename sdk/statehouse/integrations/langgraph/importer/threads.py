@@ -1,5 +1,6 @@
 """Copies the threads of LangGraph's official savers, and compares each copy with its source."""
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -182,7 +183,7 @@ class _ThreadCopier:
                 checkpoint.parent_id,
                 Labels.of([checkpoint.metadata]),
                 is_parent_latest=state is not None,
-                state_user=self._state_user(checkpoint),
+                state_user=self._state_user(checkpoint.content["channel_values"]),
             )
             with suppress(ConflictError):
                 _, self._states[graph] = await writer.put(
@@ -192,12 +193,11 @@ class _ThreadCopier:
         if not (await self._is_stored(graph, checkpoint)):
             raise ValueError("it was deleted during the import")
 
-    def _state_user(self, checkpoint: writer.Checkpoint) -> str | None:
+    def _state_user(self, values: Mapping[str, Any]) -> str | None:
         """Return the id in the user field. Only its channel is decoded, and only as plain data."""
         if self._user_field is None:
             return None
         channel = self._user_field.channel
-        values = checkpoint.content["channel_values"]
         if WHOLE_CHECKPOINT in values:
             whole = as_dict(loads(*values[WHOLE_CHECKPOINT]))
             channel_value = as_dict(whole.get("channel_values")).get(channel)
@@ -217,8 +217,10 @@ class _ThreadCopier:
                 replace(record, header=record.header | {IMPORTED_NODE: nodes.get(task, "")})
                 for record in writer.pack_writes(_CODEC, prefix, numbered, path)
             ]
-            channels = {write.channel for write in writes if write.task == task}
-            tag = self._tagger.for_task(graph, channels, time_of_id(checkpoint_id))
+            written = {write.channel: write.value for write in writes if write.task == task}
+            tag = self._tagger.for_task(
+                graph, set(written), time_of_id(checkpoint_id), state_user=self._state_user(written)
+            )
             await writer.put_writes(self._begin, graph.thread, packed, tag=tag)
         if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
             raise ValueError("Statehouse has different pending writes for it")
