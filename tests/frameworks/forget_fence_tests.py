@@ -205,6 +205,32 @@ def test_a_run_that_starts_from_an_erased_checkpoint_writes_nothing(client, how,
     assert bot.later_commits() == []
 
 
+@pytest.mark.parametrize(
+    ("durability", "is_async"), [("sync", False), ("async", True), ("exit", False)]
+)
+def test_a_subagent_with_its_own_thread_is_fenced_by_its_callers(client, durability, is_async):
+    bot, contexts = Bot(client), []
+    helper = StateGraph(MessagesState).add_node("read", lambda state: None).add_edge(START, "read")
+    graph = helper.compile(bot.saver)
+
+    def delegate(thread_id):
+        graph.invoke({"messages": [SECRET]}, {"configurable": {"thread_id": thread_id}})
+
+    def erase_and_delegate():
+        delegate("before")
+        bot.remove()
+        delegate("after")
+
+    bot.meanwhile = lambda: contexts.append(copy_context())
+    bot.say(SECRET)
+    bot.meanwhile = erase_and_delegate
+    with pytest.raises(ThreadDeletedError):
+        bot.say("Delete my data", durability, is_async=is_async)
+    assert bot.later_commits() == []
+    contexts[0].run(delegate, "of a worker that an earlier task started")
+    assert len(client.list_agents(prefix="of a worker")) == 1
+
+
 def test_background_work_survives_a_prune_but_not_an_erasure(client):
     bot, contexts = Bot(client), []
     bot.meanwhile = lambda: contexts.append(copy_context())

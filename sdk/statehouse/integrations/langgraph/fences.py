@@ -8,6 +8,8 @@ import threading
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from langchain_core.runnables.config import var_child_runnable_config
+
 from statehouse import AsyncStatehouse, StateResult, TrimmedError
 from statehouse.integrations._base.fence import Fence, Position, thread_deleted
 from statehouse.integrations.langgraph.layout import GraphKeys
@@ -23,10 +25,15 @@ Config = Mapping[str, Any]
 
 
 class FencedRun(NamedTuple):
-    """A run's fence, and the graph whose checkpoints are its parents: the outermost one."""
+    """A run's fence, and the graph whose checkpoints are its parents: the outermost one.
+
+    A subagent that has a thread of its own is given its caller's conversation. So its commits must
+    pass `callers` too: the fences of the runs that started it.
+    """
 
     fence: Fence
     graph: GraphKeys
+    callers: tuple[Fence, ...] = ()
 
     def note_checkpoint(self, graph: GraphKeys, checkpoint_id: str, commit_ts: int) -> None:
         """Make a checkpoint that the run has stored its parent, since older ones may be pruned."""
@@ -61,7 +68,7 @@ class RunFences:
         is_subgraph = _TASK_ID in settings and self.find(config) is not None
         if is_repeated_load or is_subgraph:
             return
-        run = FencedRun(fence, GraphKeys.of(config))
+        run = FencedRun(fence, GraphKeys.of(config), self._callers_of(fence.agent_id))
         settings[_RUN] = _Entry(self, settings[_RUNTIME], run)
         name = _name_of(config)
         with self._lock:
@@ -75,6 +82,20 @@ class RunFences:
         if entry := self._entry_in(config):
             return entry.run
         return self._recent.get(_name_of(config)) if is_run(config) else None
+
+    def _callers_of(self, thread: str) -> tuple[Fence, ...]:
+        """Return the fences of the task that is starting a run in another thread, if one is."""
+        config = var_child_runnable_config.get()
+        settings = config.get("configurable", {}) if isinstance(config, dict) else {}
+        if _TASK_ID not in settings or settings.get("thread_id") is None:
+            return ()
+        # A worker keeps the context of the task that started it, while it serves other customers.
+        if task_has_returned(settings):
+            return ()
+        caller = self.find({"configurable": settings})
+        if caller is None or caller.graph.thread == thread:
+            return ()
+        return caller.fence, *caller.callers
 
     def _entry_in(self, config: Config) -> _Entry | None:
         entry = config["configurable"].get(_RUN)
@@ -100,6 +121,12 @@ class RemoteFences(RunFences):
 def is_run(config: Config) -> bool:
     """Return whether LangGraph made a config for a run. Otherwise it is the application's own."""
     return _RUNTIME in config["configurable"]
+
+
+def task_has_returned(settings: Mapping[str, Any]) -> bool:
+    """Return whether the task with this `configurable` has returned."""
+    # `__pregel_send` is the `extend` of the task's writes, which are empty until it returns.
+    return bool(getattr(settings.get("__pregel_send"), "__self__", None))
 
 
 def _name_of(config: Config) -> tuple[str, object]:
