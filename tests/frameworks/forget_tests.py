@@ -460,7 +460,7 @@ def test_a_checked_user_id_enters_no_hash(ctl, client, url, capsys):
     (problem,) = ctl(*command, code=1)["problems"]
     assert "cannot be told from a mistyped filter" in problem
     assert run(["--url", url, *problem.split("`")[1].split()[1:]]) == 0
-    listed = json.loads(capsys.readouterr().out)["erasures"]
+    listed = json.loads(capsys.readouterr().out.splitlines()[0])["erasures"]
     assert "t" in [row["agent"] for row in listed if row["namespace"] == client.namespace]
 
 

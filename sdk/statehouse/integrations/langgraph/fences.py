@@ -5,12 +5,12 @@ which it derives those of all its checkpoints, tasks and subgraphs. So the fence
 """
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from langchain_core.runnables.config import var_child_runnable_config
 
-from statehouse import AsyncStatehouse, StateResult, TrimmedError
+from statehouse import AsyncStatehouse, ConflictError, StateResult, TrimmedError
 from statehouse.integrations._base.fence import Fence, Position, thread_deleted
 from statehouse.integrations.langgraph.layout import GraphKeys
 
@@ -132,6 +132,17 @@ def task_has_returned(settings: Mapping[str, Any]) -> bool:
 def _name_of(config: Config) -> tuple[str, object]:
     control = getattr(config["configurable"][_RUNTIME], "control", None)
     return GraphKeys.of(config).thread, control
+
+
+async def check_rejection(
+    client: AsyncStatehouse, error: ConflictError, *, own: Sequence[Fence], callers: Sequence[Fence]
+) -> None:
+    """Raise ThreadDeletedError if a fence has rejected a run's commit for good."""
+    for fence in own:
+        await fence.check(client, error, needs_parent=True)
+    # A subagent in the background may outlive the checkpoint of its caller.
+    for fence in callers:
+        await fence.check(client, error, needs_parent=False)
 
 
 async def read_fence(client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str) -> Fence:
