@@ -74,6 +74,22 @@ def denied(call, *arguments, **options):
     return f"{error.user} {error.verb} {error.scope}"
 
 
+def test_only_a_user_who_could_run_a_job_can_silence_its_alert(secure):
+    secure.create_user("job-reader", roles=["reader"])
+    secure.create_user("job-backup", roles=["operator", "reader"])
+    secure.create_user("job-expiry", Grant.on("default/*", "read", "write", "erase"))
+    with secure.client("job-backup") as backup, secure.client("job-expiry") as expiry:
+        backup.cluster.record_erasure_export()
+        expiry.cluster.record_thread_expiry()
+        assert denied(backup.cluster.record_thread_expiry)
+        assert denied(expiry.cluster.record_erasure_export)
+        assert denied(expiry.with_options(namespace="other").cluster.record_thread_expiry)
+    for user in ("job-reader", "clerk"):  # The clerk may write only some agents.
+        with secure.client(user) as client:
+            assert denied(client.cluster.record_erasure_export)
+            assert denied(client.cluster.record_thread_expiry)
+
+
 def test_a_chat_step_and_its_attribution_respect_permissions(secure):
     own = Grant.on("shop/chat/ben", "read", "write")
     secure.create_user("ben-bot", own, Grant.on("shop/policy", "read"))

@@ -77,3 +77,12 @@ def test_diverged_member_stops_and_the_cluster_continues(
         assert client.get_state("agent", "key").value == "after"
     for number in (1, 2):
         assert cluster.node(number).pid() is not None
+
+    # Without its peers, it cannot find the difference again.
+    for number in (1, 2):
+        cluster.stop_node(number)
+    cluster.spawn(3)
+    status = eventually(lambda: cluster.reports()[2].status, timeout_s=WAIT_S)
+    assert f"differs from that of the other members at commit_ts {COMMITS}" in (
+        status.failed_verification
+    )

@@ -9,6 +9,9 @@ import pytest
 from click.testing import CliRunner
 from statehouse.cli.main import cli
 from statehouse.testing import processes
+from statehouse_server.core.keys import Table, u64
+from statehouse_server.storage.database import Database
+from statehouse_server.storage.files.directory import StoreDirectory
 
 from statehouse import Statehouse, StatehouseError
 from tests.helpers import members
@@ -60,7 +63,8 @@ def test_full_disks(fresh_cluster, agent_id, monkeypatch):
         wait_for_problem(url, f"the disk of {name} is full", "statehousediskfull")
     with Statehouse(url) as client:
         assert is_rejected_as_full(client, agent_id)
-    assert "serving reads, but writes are rejected" in ctl(url, "health").output
+    health = ctl(url, "health")
+    assert (health.exit_code, "but writes are rejected" in health.output) == (1, True)
     with running_console(url) as console_url:
         Browser(console_url).wait_for_text("low disk space on n2, n3", "/cluster")
 
@@ -100,6 +104,27 @@ def test_stopped_member_and_corrupt_table(fresh_cluster, agent_id):
         members.add(client, node.peer_address)
     wait_until_healthy(url)
     assert ctl(url, "verify").exit_code == 0
+
+
+def test_a_row_that_a_read_misses_is_reported_also_after_a_restart(fresh_cluster):
+    cluster = fresh_cluster(nodes=1)
+    url = cluster.endpoints
+    with Statehouse(url) as client:
+        commits = [client.put("agent", "key", number) for number in range(3)]
+    cluster.stop_node(1)
+    database = Database(StoreDirectory(cluster.node(1).data / "state").database)
+    database.write([], [(Table.EVENTS, u64(commits[1]))])
+    database.sync()
+    database.release()
+    cluster.restart(1)
+    wait_until_healthy(url)
+
+    with Statehouse(url) as client, pytest.raises(StatehouseError, match="internal error"):
+        list(client.replay("agent"))
+    wait_for_problem(url, "a read found a row missing", "statehousedatacorrupt")
+    cluster.stop_node(1)
+    cluster.restart(1)
+    wait_for_problem(url, "a read found a row missing", "statehousedatacorrupt")
 
 
 def test_corruption_is_recorded_on_a_completely_full_disk(tmp_path, agent_id):

@@ -209,6 +209,9 @@ class AsyncStatehouse:
     async def health(self) -> str:
         """Check that a node is serving and knows a leader.
 
+        As in v1, this is a readiness check: it passes while full disks reject writes, because reads
+        go on. The leader reports that in `write_rejection` of `cluster.status`.
+
         Returns:
             The string "ok".
 

@@ -62,13 +62,25 @@ def for_both_clients(
     @wraps(function)
     def call(client: Client, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Any:
         coroutine = function(client, *args, **kwargs)
-        # Importing `AsyncStatehouse` for `isinstance` would slow down every blocking program.
-        is_asyncio_client = hasattr(client, "__aenter__")
-        if is_asyncio_client:
+        if _is_asyncio(client):
             return coroutine
         return _run_without_event_loop(coroutine)
 
     return cast("_ForBothClients[Parameters, Result]", call)
+
+
+def _is_asyncio(client: Client) -> bool:
+    # Importing `AsyncStatehouse` for `isinstance` would slow down every blocking program.
+    return hasattr(client, "__aenter__")
+
+
+async def computed(client: Client, work: Callable[[], Result]) -> Result:
+    """Return the result of a long computation. For an asyncio client, it runs in a thread."""
+    if not _is_asyncio(client):
+        return work()
+    import asyncio  # Slow to import, and a blocking program does not need it.
+
+    return await asyncio.to_thread(work)
 
 
 def _run_without_event_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:

@@ -13,14 +13,15 @@ The first stage must never rule out a thread in which the second would find some
 import json
 import re
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple, get_args
 
 from statehouse._text_matching import as_read, is_always_stored, pieces_for_node, term_pattern
 from statehouse.conversations.captions import Caption
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import Client, computed, each, for_both_clients, resolved
 from statehouse.conversations.decoders import decoder_of
 from statehouse.conversations.model import (
     Conversation,
@@ -310,19 +311,19 @@ async def search_conversation(
     searched_paths = {""}
     page = await _read_page(client, agent_id, path, at=None, before=None)
     while True:
-        for step in _newest_first(page.all_steps):
+        steps = list(_newest_first(page.all_steps))
+        # A page can hold many megabytes of a customer's text, which take seconds to search.
+        await computed(client, partial(collector.search_steps, steps))
+        if matches.has_more:
+            return matches
+        for step in steps:
             searched_paths.update(subgraph.path for subgraph in step.subgraphs)
-            for passage in _passages_of(step):
-                collector.search(passage, step)
-                if matches.has_more:
-                    return matches
         if not page.earlier:
             break
         page = await _read_page(client, agent_id, path, at=page.commit_ts, before=page.earlier)
     if decoder := decoder_of(page.framework):
         initial_state = await decoder.initial_state(Source(client, agent_id, page.commit_ts))
-        for name, value in initial_state.items():
-            collector.search(_Passage.of_value(name, "state", value), step=None)
+        await computed(client, partial(collector.search_initial_state, initial_state))
     is_main_conversation = not page.path
     if is_main_conversation and not matches.hits:
         # No step leads to a subagent that has not returned yet, so its messages were not searched.
@@ -387,7 +388,18 @@ class _Collector:
         self._limit = limit
         self._listed: set[tuple[str, str]] = set()
 
-    def search(self, passage: _Passage, step: Step | None) -> None:
+    def search_steps(self, steps: Sequence[Step]) -> None:
+        for step in steps:
+            for passage in _passages_of(step):
+                self._search(passage, step)
+                if self.matches.has_more:
+                    return
+
+    def search_initial_state(self, state: Mapping[str, Any]) -> None:
+        for name, value in state.items():
+            self._search(_Passage.of_value(name, "state", value), step=None)
+
+    def _search(self, passage: _Passage, step: Step | None) -> None:
         if passage.is_partial:
             self.matches.is_partial = True
         # A step repeats the messages, errors and questions of its subgraphs.

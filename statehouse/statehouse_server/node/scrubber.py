@@ -21,7 +21,7 @@ from statehouse_cluster.interfaces import SnapshotRejectedError
 from statehouse_server.logs import Log
 from statehouse_server.node.async_bridge import call_in_thread
 from statehouse_server.node.monitoring.counters import Counts
-from statehouse_server.storage.corruption import ANY_FILE, HISTORY
+from statehouse_server.storage.corruption import ANY_FILE, DIVERGED, HISTORY, WHOLE_DATABASE
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import REPLACE_MEMBER
 
@@ -44,7 +44,7 @@ class Scrubber:
 
     Attributes:
         corruption: What is wrong with the first corrupt file that the store still has, or "".
-        failed_verification: Where the history does not match its hashes, or "".
+        failed_verification: What is wrong with the history, although its files are intact, or "".
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Scrubber:
         """
         known = self._store.corruption
         for file in known:
-            if file.name not in (ANY_FILE, HISTORY):
+            if file.name not in WHOLE_DATABASE:
                 await self._scrub_file(file)
         if any(file.name == ANY_FILE for file in known):
             await self.scrub()
@@ -126,6 +126,13 @@ class Scrubber:
         else:
             await self._forget(self._store.database_path / HISTORY)
 
+    async def record_divergence(self, commit_ts: int) -> None:
+        """Remember where the history differs from the cluster's, or with 0 that a quorum has it."""
+        if commit_ts:
+            await call_in_thread(partial(self._store.record_divergence, commit_ts), "scrub")
+        else:
+            await self._forget(self._store.database_path / DIVERGED)
+
     async def _forget(self, path: Path) -> None:
         if problem := self._store.corruption.get(path):
             _log.warning("A new check has superseded a finding of corruption", finding=problem)
@@ -142,9 +149,13 @@ class Scrubber:
     def _publish(self) -> None:
         findings = self._store.corruption
         self._counts.corrupt_files = len(findings)
-        of_files = [problem for path, problem in findings.items() if path.name != HISTORY]
+        of_files: list[str] = []
+        of_history: list[str] = []
+        for path, problem in findings.items():
+            is_about_history = path.name in (HISTORY, DIVERGED)
+            (of_history if is_about_history else of_files).append(problem)
         self.corruption = of_files[0] if of_files else ""
-        self.failed_verification = findings.get(self._store.database_path / HISTORY, "")
+        self.failed_verification = of_history[0] if of_history else ""
         if findings:
             self._is_corrupt.set()
         else:

@@ -134,6 +134,12 @@ class Backend(Protocol):
     async def record_verification(self, bad_commit_ts: int) -> None:
         """Remember where a verification failed, or with 0 that the whole history has passed."""
 
+    async def record_divergence(self, commit_ts: int) -> None:
+        """Remember where the history differs from the cluster's, or with 0 that a quorum has it."""
+
+    def record_if_corrupt(self, error: BaseException) -> None:
+        """Remember an unexpected error, if it shows that this node's data is corrupt."""
+
     def fail(self, error: Exception) -> None:
         """Stop this node permanently, because `error` means its data cannot be trusted."""
 

@@ -126,11 +126,16 @@ class DivergenceCheck:
         self._inconclusive_rounds = (
             self._inconclusive_rounds + 1 if verdict is Verdict.INCONCLUSIVE else 0
         )
+        if verdict is Verdict.DIVERGED:
+            # After inconclusive rounds the node stops too, but its history may be the right one.
+            commit_ts = min(peer.commit_ts for peer in peers if not peer.agrees)
+            await self._backend.record_divergence(commit_ts)
         if verdict is Verdict.DIVERGED or self._inconclusive_rounds >= INCONCLUSIVE_ROUNDS_MAX:
             self._backend.fail(divergence_of(status.name, len(voters), peers))
         is_conclusive = verdict is not Verdict.INCONCLUSIVE and 1 + len(peers) > len(voters) // 2
         if is_conclusive and verdict is not Verdict.DIVERGED:
             self._backend.counts.confirm_history()
+            await self._backend.record_divergence(0)
         return is_conclusive
 
     async def _query_all(self, others: list[MemberStatus], cluster_id: str) -> list[PeerChain]:

@@ -63,6 +63,7 @@ class Handlers:
         counts: Counts,
         controller: AccessController | None = None,
         forwarder: Forwarder | None = None,
+        on_unexpected: Callable[[Exception], None] = lambda error: None,
     ) -> None:
         """Create the factory.
 
@@ -70,12 +71,14 @@ class Handlers:
             request_budget: None if a call starts only once its whole request has arrived.
             controller: Authenticates all calls. None disables access control.
             forwarder: Relays the calls that another node must serve. None serves all here.
+            on_unexpected: Called with each error that a client sees as INTERNAL.
         """
         self._request_budget = request_budget
         self._response_budget = response_budget
         self._counts = counts
         self._controller = controller
         self._forwarder = forwarder
+        self._on_unexpected = on_unexpected
         self._quota_delay = QuotaDelay()
         self._decode_lock = asyncio.Lock()
 
@@ -122,7 +125,7 @@ class Handlers:
                     caller.charge_response(len(encoded))
                 return encoded
             except Exception as error:
-                failure = failure_of(spec, error)
+                failure = failure_of(spec, error, self._on_unexpected)
             # gRPC keeps this frame until garbage collection, so drop the request.
             request = payload = b""
             await self._delay(failure)
@@ -200,7 +203,7 @@ class Handlers:
                                 await asyncio.sleep(min(pause_s, _PAUSE_S_MAX))
                 return
             except Exception as error:
-                failure = failure_of(spec, error)
+                failure = failure_of(spec, error, self._on_unexpected)
             request = payload = b""  # As in `_unary`.
             await self._delay(failure)
             await abort_call(context, failure, spec.error_prefix)
@@ -250,7 +253,7 @@ class Handlers:
                 caller = await self._controller.caller(context)
                 stack.enter_context(caller.calling())
             except Exception as error:
-                failure = failure_of(spec, error)
+                failure = failure_of(spec, error, self._on_unexpected)
             else:
                 self._response_budget.charge_to(caller)
                 return await handle(caller)
@@ -278,13 +281,16 @@ def _with_metrics(counts: MethodCounts, handle: Serve) -> Serve:
     return handle_with_metrics
 
 
-def failure_of(spec: MethodSpec, error: Exception) -> RequestError:
-    """The failure to report for an exception; logs bugs."""
+def failure_of(
+    spec: MethodSpec, error: Exception, on_unexpected: Callable[[Exception], None]
+) -> RequestError:
+    """The failure to report for an exception. Logs any that is a bug or a sign of corruption."""
     if isinstance(error, RequestError):
         # The traceback forms a reference cycle with the caller's frame, keeping the request alive.
         return error.with_traceback(None)
     if isinstance(error, TimeoutError):
         return _timeout_error(spec.method, spec.timeout_reason)
+    on_unexpected(error)
     return _internal_error(spec.method, error)
 
 

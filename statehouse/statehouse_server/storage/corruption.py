@@ -28,7 +28,12 @@ _log = Log("storage")
 ANY_FILE: Final = "any-file"
 """Stands for a file's name in a finding that does not say which file is corrupt."""
 HISTORY: Final = "history"
-"""Stands for a file's name in the finding that the stored history does not match its hashes."""
+"""Stands for a file's name in the finding that the stored history is wrong or incomplete."""
+DIVERGED: Final = "diverged"
+"""Stands for a file's name in the finding that the history differs from the cluster's. It is not
+`HISTORY`, because such a history may match its own hashes, and so pass a verification."""
+WHOLE_DATABASE: Final = (ANY_FILE, HISTORY, DIVERGED)
+"""The names of all findings that are not about one file."""
 
 _RECORD_FILE: Final = "corruption"
 _RECORD_BYTES: Final = 4096

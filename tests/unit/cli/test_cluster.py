@@ -131,16 +131,19 @@ def test_status_names_the_runbook_when_no_node_responds(ctl):
 
 
 @pytest.mark.parametrize(
-    ("rejection", "word", "text"),
-    [("low disk space on n1", "read-only", "writes are rejected"), (None, "ok", "did not say")],
+    ("rejection", "code", "word", "text"),
+    [
+        ("low disk space on n1", 1, "read-only", "writes are rejected"),
+        (None, 0, "ok", "did not say"),
+    ],
 )
 def test_health_calls_only_a_writable_cluster_healthy(
-    ctl, client, monkeypatch, rejection, word, text
+    ctl, client, monkeypatch, rejection, code, word, text
 ):
     node = replace(client.cluster.status(), write_rejection=rejection)
     monkeypatch.setattr(type(client.cluster), "status", lambda *_: node)
     result = ctl("health")
-    assert (result.code, text in result.out, "healthy" in result.out) == (0, True, False)
+    assert (result.code, text in result.out, "healthy" in result.out) == (code, True, False)
     assert json.loads(ctl("-o", "json", "health").out)["status"] == word
 
 

@@ -143,3 +143,18 @@ def test_checkpoint_that_cannot_be_opened_reveals_the_corrupt_file(tmp_path, pat
             store.copy(tmp_path / "backup")
     assert len(found) == 1
     assert found[0] in files
+
+
+def test_divergence_outlasts_a_verification_and_ends_with_a_quorum(tmp_path):
+    async def scenario(store):
+        worker = Scrubber(store, Counts(), lambda: asyncio.sleep(0, False), Random(1))
+        await worker.record_divergence(7)
+        await worker.record_verification(0)
+        store.forget_replaced_files()
+        await worker.check_known_files()
+        assert (worker.corruption, "commit_ts 7" in worker.failed_verification) == ("", True)
+        await worker.record_divergence(0)
+        assert (worker.failed_verification, store.corruption) == ("", {})
+
+    with closing(make_store(tmp_path, write("k", b"1"))) as store:
+        asyncio.run(scenario(store))

@@ -54,6 +54,7 @@ class FakeNode:
         self.views = []
         self.faults = []
         self.confirmations = 0
+        self.diverged_at = None
         self.counts = self
 
     def status(self):
@@ -68,6 +69,9 @@ class FakeNode:
 
     def confirm_history(self):
         self.confirmations += 1
+
+    async def record_divergence(self, commit_ts):
+        self.diverged_at = commit_ts
 
     def fail(self, error):
         self.faults.append(str(error))
@@ -117,7 +121,7 @@ def test_nodes_are_compared_at_their_last_common_commit():
     assert run_rounds(node, channels) == [True]
     assert sorted(channels.requests) == [("n2", "Status"), ("n3", "Resolve"), ("n3", "Status")]
     assert not node.faults
-    assert node.confirmations == 1
+    assert (node.confirmations, node.diverged_at) == (1, 0)
 
 
 @pytest.mark.parametrize("peer_commit_ts", [5, 10, 15])
@@ -130,6 +134,7 @@ def test_diverged_node_stops_and_reports_the_commit(peer_commit_ts):
     (fault,) = node.faults
     assert f"commit_ts {min(peer_commit_ts, 10)}" in fault
     assert not node.confirmations
+    assert node.diverged_at == min(peer_commit_ts, 10)
 
 
 def test_confirmed_node_continues_and_logs_the_diverged_peer_once(caplog):
@@ -152,6 +157,7 @@ def test_repeated_inconclusive_rounds_stop_the_node():
     assert not node.faults
     run_rounds(node, channels, rounds=INCONCLUSIVE_ROUNDS_MAX)
     assert len(node.faults) == 1
+    assert node.diverged_at is None  # The peer may be the one that is wrong.
 
 
 def test_conclusive_round_resets_the_inconclusive_count():

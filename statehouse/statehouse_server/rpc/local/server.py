@@ -63,7 +63,12 @@ class LocalServer:
     async def start(self, api: Api, version: str) -> None:
         """Start serving, once the node knows its cluster id. Raises OSError."""
         self._backend = api.backend
-        factory = Handlers(None, api.response_budget, api.backend.counts)
+        factory = Handlers(
+            None,
+            api.response_budget,
+            api.backend.counts,
+            on_unexpected=api.backend.record_if_corrupt,
+        )
         for spec in api.methods:
             self._routes[spec.method.path.encode()] = Route(spec.method, factory.serving(spec))
         cluster_id = api.backend.status().cluster_id
