@@ -184,6 +184,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
             exp_annotations: {summary: "The erasure log of a has not been updated for 15 minutes: a restore could bring erased data back.", runbook: "docs/runbook.md#statehouseerasurelogstale"}
+  - name: the erasure log has never been written
+    interval: 1m
+    input_series:
+      - {series: 'statehouse_last_erasure_export_timestamp_seconds{job="a",instance="n1"}', values: '0x30'}
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: StatehouseErasureLogStale
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "The erasure log of a has not been updated for 15 minutes: a restore could bring erased data back.", runbook: "docs/runbook.md#statehouseerasurelogstale"}
   - name: the node restarts after expiry in two namespaces, and only one job runs again
     interval: 1h
     input_series:

@@ -1153,6 +1153,8 @@ class AsyncStatehouse:
         Raises:
             InvalidRequestError: A text is blank or too long, or there are no or too many texts or
                 agents.
+            UpgradeNeededError: With `ignore_punctuation`, a node of 0.4.0 responded. Such a node
+                misses accents, HTML entities and other forms in every search.
 
         Example:
             ```python
