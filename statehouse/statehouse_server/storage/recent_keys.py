@@ -87,6 +87,9 @@ class RecentKeys:
         scope = self.events.scope(self.namespace, segments, self.prefix)
         keys, time_us = set[str](), 0
         for row in self.events.walk_agent(segments, 1, self.at, newest_first=True):
+            verifier = self.records.read_verifier
+            if verifier is not None and verifier.checks_index_rows:
+                verifier.check_event(self.agent_id, row)
             body = codec.decode_event(row)
             # Consecutive commits may share a time.
             if body.committed_at_us == time_us:

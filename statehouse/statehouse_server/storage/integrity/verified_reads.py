@@ -13,8 +13,14 @@ from collections.abc import Collection, Generator, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from statehouse_server.core import codec
-from statehouse_server.core.apply.retention.watermarks import compacted_range_at, is_compacted_range
+from statehouse_server.core import codec, system_records
+from statehouse_server.core.apply.retention.watermarks import (
+    EVERYTHING,
+    compacted_range_at,
+    is_compacted_range,
+    is_trimmed,
+    watermark_of,
+)
 from statehouse_server.core.codec import HASH_BYTES, CodecError, Latest, event_hash
 from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.errors import Reason, RequestError
@@ -97,6 +103,8 @@ class ReadVerifier:
             self._check_known(agent_key(*agent), known)
         segments = self._lineage.event_segments(*agent, self._last)
         generations, verified = generations_of(segments), self._verified
+        if len(segments) > 1:
+            self._check_fork_points(agent)
         if (large := verified.large(agent, generations)) is not None:
             self._admit(large)
             return
@@ -123,10 +131,28 @@ class ReadVerifier:
     def _admit(self, agent: LargeAgent) -> None:
         """Lets this view read a large agent, unless its check has failed."""
         if agent.fault is not None:
-            raise _rewritten(agent.names[1], *agent.fault)
+            commit_ts, problem = agent.fault
+            problem += (
+                ". The check in the background found this, so the node refuses every verified read "
+                "of this agent, also of other keys"
+            )
+            raise _rewritten(agent.names[1], commit_ts, problem)
         if not agent.is_verified and not self.checks_index_rows:
             self.checks_index_rows = True
             self._commits.clear()  # They were not checked against the events that follow them.
+
+    def _check_fork_points(self, agent: Names) -> None:
+        """Compares where an agent and its ancestors were forked with the commits that did it."""
+        for fork in self._lineage.ancestry(*agent, self._last):
+            key = latest_key(agent[0], fork.agent_id, system_records.FORK)
+            entry = self._rows.first(Table.RECORDS, record_key(key, fork.forked_at))
+            committed = None
+            if entry is not None and entry[0].startswith(key):
+                self.check_value(*entry)
+                committed = system_records.fork_of(codec.record_value(entry[1]))
+            if committed != system_records.Fork(fork.parent_id, fork.commit_ts):
+                fault = "its parent or fork point is not what was committed"
+                raise self._found(fork.agent_id, fork.forked_at, fault)
 
     def _verified_by_recent_events(
         self, agent: Names, segments: list[LineageSegment], keys: Collection[str]
@@ -236,6 +262,33 @@ class ReadVerifier:
             fault = f"version {version} of key {{}} is not what was committed"
             raise self._found_in_key(key, commit_ts, fault)
 
+    def check_header(self, record: bytes, row: bytes) -> None:
+        """Checks what a read learns from a record without its value. Raises RequestError.
+
+        One bit decides whether a version is deleted, erased or trimmed.
+        """
+        if codec.is_erased(row) or is_trimmed(row):
+            self.check_value(record, row)  # Such a row still has the digest of its value.
+            return
+        commit_ts, version = decode_record_suffix(record)
+        key = record[:-SUFFIX_BYTES]
+        if not self._was_committed(key, (version, commit_ts, *codec.decode_record_header(row))):
+            fault = f"version {version} of key {{}} is not what was committed"
+            raise self._found_in_key(key, commit_ts, fault)
+
+    def check_event(self, agent_id: str, row: bytes) -> None:
+        """Checks an event by which a read finds keys. Raises RequestError."""
+        try:
+            commit_ts = codec.decode_event(row).commit_ts
+        except CodecError as error:
+            raise self._found(agent_id, self._last, str(error)) from None
+        is_intact = (
+            self._rows.get(Table.EVENTS, u64(commit_ts)) == row
+            and self._commit(commit_ts) is not _FORGED
+        )
+        if not is_intact and not self._is_compacted(commit_ts):
+            raise self._found(agent_id, min(commit_ts, self._last), "an event has the wrong hash")
+
     def check_index_row(self, key: bytes, row: bytes | None) -> None:
         """Checks a key's `LATEST` row, or that it has none, against its records and its event.
 
@@ -290,7 +343,9 @@ class ReadVerifier:
         else:
             expected = 0 if row is None else codec.decode_latest(row)[0]
         # Versions skip numbers if a new generation has started since.
-        if version != expected and not next_removal(self._rows, agent_of(key), self._last):
+        if version == expected or next_removal(self._rows, agent_of(key), self._last):
+            return
+        if not self._may_be_trimmed():
             raise self._found_in_key(key, at, f"version {expected} of key {{}} is missing")
 
     def lost_value(self, key: bytes, commit_ts: int, version: int) -> RequestError:
@@ -321,11 +376,8 @@ class ReadVerifier:
             body = codec.decode_event(row)
         except (CodecError, MissingRowError):
             return _FORGED
-        compacted = self._lineage.trims and compacted_range_at(self._rows, commit_ts - 1)
-        if not compacted:
-            before = self._events.hash_at(commit_ts - 1)
-            if event_hash(before, row[HASH_BYTES:]) != row[:HASH_BYTES]:
-                return _FORGED
+        if not self._follows_previous(commit_ts, row) and not self._is_compacted(commit_ts - 1):
+            return _FORGED
         if self.checks_index_rows and commit_ts <= self._last:
             verification = Verification(self._events, self._rows)
             if not verification.is_linked_to_next(commit_ts, self._last, self._head):
@@ -336,8 +388,19 @@ class ReadVerifier:
         }
         return _Commit(body.committed_at_us, operations)
 
+    def _follows_previous(self, commit_ts: int, row: bytes) -> bool:
+        try:
+            previous_hash = self._events.hash_at(commit_ts - 1)
+        except MissingRowError:
+            return False
+        return event_hash(previous_hash, row[HASH_BYTES:]) == row[:HASH_BYTES]
+
     def _is_compacted(self, commit_ts: int) -> bool:
-        return self._lineage.trims and compacted_range_at(self._rows, commit_ts) is not None
+        return self._may_be_trimmed() and compacted_range_at(self._rows, commit_ts) is not None
+
+    def _may_be_trimmed(self) -> bool:
+        """The first retention rule may have been set, and have trimmed, since the view opened."""
+        return self._lineage.trims or watermark_of(self._rows, EVERYTHING).events > 0
 
     def _found_in_key(self, key: bytes, commit_ts: int, fault: str) -> RequestError:
         """Like `_found`. `fault` contains {} in place of the key's name."""

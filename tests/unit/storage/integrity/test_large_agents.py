@@ -3,19 +3,20 @@
 from contextlib import closing
 
 import pytest
-from statehouse_server.core import codec
+from statehouse_server.core import codec, generations
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.keys import Table, latest_key, record_key, u64
+from statehouse_server.core.keys import Table, agent_key, latest_key, record_key, u64
 from statehouse_server.core.model import Kind
-from statehouse_server.core.system_records import Erasure, Removal
+from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.storage.integrity import large_agents, verified_agents
 from statehouse_server.storage.integrity.verified_agents import VerifiedAgents
 from statehouse_server.storage.views import StateView
 
 from tests.helpers.chain import result_of
 from tests.oracle.memory_store import MemoryStore
-from tests.oracle.stores import OnRocksDB
+from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
+from tests.unit.storage.test_trimming import History
 from tests.unit.storage.test_views_costs import CountedRows
 
 KEY = latest_key("default", "a", "ann/k")
@@ -88,9 +89,9 @@ def test_first_read_costs_the_same_however_much_others_have_written(query):
     assert rows_read(400) == rows_read(40)
 
 
-def flip_bit(store, table, key, offset):
+def flip_bit(store, table, key, offset, bit=0):
     row = bytearray(store.rows.get(table, key))
-    row[offset] ^= 1
+    row[offset] ^= 1 << bit
     store.rows.write([(table, key, bytes(row))], [])
 
 
@@ -108,6 +109,90 @@ def test_flipped_bit_in_any_byte_is_found_before_it_is_served(store, query, tabl
         flip_bit(store, table, key, offset)
     assert store.store.verified_agents.next_unchecked() is not None
     assert store.store.verified_agents.bad_commit_ts
+
+
+def assert_rejected(store, query, agent="a"):
+    with store.view() as view, pytest.raises(RequestError) as raised:
+        list(view.verify_agent("default", agent))
+        query(view)
+    assert raised.value.reason is Reason.REWRITTEN
+
+
+@pytest.mark.parametrize("writes_max", [20, 5000], ids=["large", "small"])
+@pytest.mark.parametrize(
+    ("record", "query"),
+    [
+        (NEWEST, lambda view: view.get("default", "a", "ann/k")),
+        (NEWEST, lambda view: view.get("default", "a", "ann/k", 2)),
+        (NEWEST, lambda view: view.get_version("default", "a", "ann/k", 2)),
+        (record_key(KEY, 1, 1), lambda view: list(view.keys("default", "a", "ann/", 1))),
+        (record_key(KEY, 1, 1), lambda view: list(view.versions("default", "a", "ann/k"))),
+        (
+            record_key(latest_key("default", "a", "ann/old"), 4, 2),
+            lambda view: view.get("default", "a", "ann/old", 4),
+        ),
+    ],
+    ids=["get", "get at", "version", "listing at", "history", "delete"],
+)
+def test_flipped_bit_does_not_make_a_version_deleted_erased_or_trimmed(
+    monkeypatch, writes_max, record, query
+):
+    monkeypatch.setattr(large_agents, "SMALL_AGENT_WRITES_MAX", writes_max)
+    store = InMemory(None)
+    fill(store.commit, customers=3)
+    for bit in range(8):
+        flip_bit(store, Table.RECORDS, record, 0, bit)
+        assert_rejected(store, query)
+        flip_bit(store, Table.RECORDS, record, 0, bit)
+
+
+def test_flipped_bit_in_an_event_does_not_hide_the_newest_key_from_a_search():
+    store, submit = InMemory(None), Writer(2).submit
+    fill(store.commit, customers=30)
+    for number, key in enumerate(["c1/older", "other", "other", "c1/newest"], 1):
+        store.commit(submit(write(key)), at_us=START_US + number)
+
+    def newest(view):
+        return [row.key for row in view.recent_keys("default", "a", "c", None, 1) if row]
+
+    assert read(store, newest) == ["c1/newest"]
+    event = u64(store.store.head.commit_ts)
+    for offset in reversed(range(len(store.rows.get(Table.EVENTS, event)))):
+        flip_bit(store, Table.EVENTS, event, offset)
+        assert_rejected(store, newest)
+        flip_bit(store, Table.EVENTS, event, offset)
+
+
+def test_missing_previous_event_is_reported_as_altered_history(store):
+    store.rows.write([], [(Table.EVENTS, u64(1))])
+    assert_rejected(store, get)
+
+
+def test_altered_fork_point_is_rejected(store):
+    store.commit(Writer(2).submit(system_operation(Fork("a", 2), agent="fork")))
+    agent = agent_key("default", "fork")
+    generation = generations.decode_agent(store.rows.get(Table.AGENTS, agent))
+    altered = generations.encode_agent(generation._replace(point=1))
+    store.rows.write([(Table.AGENTS, agent, altered)], [])
+    assert_rejected(store, lambda view: view.get("default", "fork", "ann/k"), "fork")
+
+
+def test_first_retention_rule_during_a_read_is_not_taken_for_corruption():
+    history = History(InMemory(None))
+    history.commit(*(write(f"keeps/{number}") for number in range(30)))
+    for _ in range(300):
+        history.commit(write("x/1"))
+    history.commit(write("ann/k", b"2"))
+    for _ in range(300):
+        history.commit(write("x/1"))
+    with history.view() as view:
+        list(view.verify_agent("default", "a"))
+        history.commit(system_operation(Rule("a", "x/", versions=1)))
+        history.trim()
+        assert view.get("default", "a", "ann/k").value == b"2"
+        with pytest.raises(RequestError) as raised:
+            view.get("default", "a", "x/1", 100)
+        assert raised.value.reason is Reason.TRIMMED
 
 
 def latest(version, commit_ts, kind=Kind.JSON):
@@ -156,7 +241,7 @@ def test_missing_index_row_is_found_by_a_get_but_for_a_listing_only_by_the_check
         read(store, get)
     assert read(store, listing) == []
     assert check(store).fault.commit_ts == 2
-    with pytest.raises(RequestError, match="'ann/k' is not indexed"):
+    with pytest.raises(RequestError, match=r"'ann/k' is not indexed.*refuses every verified read"):
         read(store, listing)
 
 
