@@ -13,6 +13,7 @@ from itertools import chain, cycle
 from typing import Final
 
 from statehouse_server.core import codec, system_records
+from statehouse_server.core.keys import escaped
 from statehouse_server.core.model import Kind, Record
 from statehouse_server.storage.events import Events
 from statehouse_server.storage.mvcc.lineage import Lineage
@@ -83,7 +84,9 @@ class RecentKeys:
 
     def _written_keys(self) -> Iterator[set[str]]:
         """Yields the keys written at each time, latest first, and an empty set for each event."""
-        segments = self.lineage.segments(self.namespace, self.agent_id, self.at)
+        segments = self.lineage.segments(
+            self.namespace, self.agent_id, self.at, escaped(self.prefix)
+        )
         scope = self.events.scope(self.namespace, segments, self.prefix)
         keys, time_us = set[str](), 0
         for row in self.events.walk_agent(segments, 1, self.at, newest_first=True):

@@ -76,6 +76,24 @@ def test_the_count_is_that_of_the_planted_threads(client, monkeypatch, node_coun
     assert (count(), count(metadata={"plan": 0})) == (12, 7)
 
 
+def test_the_count_follows_forks_removals_and_erasures(client):
+    def counts():
+        every = threads.count_threads(client, limit=9)
+        assert every == len(ids(client))
+        return every, threads.count_threads(client, limit=9, metadata={"user_id": "ada"})
+
+    for name in ("forked", "removed", "erased"):
+        tag(client, name, metadata={"user_id": "ada"})
+    client.fork("forked", "fork")
+    assert counts() == (4, 4)
+    client.remove_agent("removed")
+    client.erase("erased", everything=True)
+    assert counts() == (2, 2)
+    tag(client, "removed", metadata={"user_id": "ben"})
+    client.erase("forked", everything=True)
+    assert counts() == (1, 0)
+
+
 def test_pages_are_filtered_and_ordered_across_ties_and_overflow(client):
     many = {f"name{number}": number for number in range(40)}
     with client.begin_transaction() as tx:

@@ -162,7 +162,7 @@ class Memory:
 
         With a key, show that fact's changes and values. Pass a `change` number to undo or recall.
         """
-        # A verified read also verifies the agent's events, which a replay does not.
+        # A replay verifies nothing. This has the agent's events verified: at once, if it is small.
         await self._client.list_keys(self._agent_id, limit=1)
         if key:
             return (await self._replay_fact(key, max(limit, 0)))[1][::-1]

@@ -101,7 +101,7 @@ class ReadVerifier:
         """
         if known.commit_ts:
             self._check_known(agent_key(*agent), known)
-        segments = self._lineage.event_segments(*agent, self._last)
+        segments = self._lineage.event_segments(*agent, self._last, reads=None)
         generations, verified = generations_of(segments), self._verified
         if len(segments) > 1:
             self._check_fork_points(agent)
@@ -112,6 +112,8 @@ class ReadVerifier:
             keys and all(verified.is_verified((generations, key)) for key in keys)
         ):
             return
+        if self._lineage.erasures:
+            self._lineage.reject_if_erasing(agent_key(*agent))
         if len(segments) == 1 and self._verified_by_recent_events(agent, segments, keys):
             for key in keys:
                 verified.remember((generations, key))

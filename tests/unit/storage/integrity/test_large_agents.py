@@ -112,9 +112,12 @@ def test_flipped_bit_in_any_byte_is_found_before_it_is_served(store, query, tabl
 
 
 def assert_rejected(store, query, agent="a"):
-    with store.view() as view, pytest.raises(RequestError) as raised:
+    def verified_query(view):
         list(view.verify_agent("default", agent))
         query(view)
+
+    with pytest.raises(RequestError) as raised:
+        read(store, verified_query)
     assert raised.value.reason is Reason.REWRITTEN
 
 
@@ -295,3 +298,27 @@ def test_erasures_during_the_check_neither_fail_it_nor_wait_for_it(store):
         erase(store, submit, "c9/")
         assert not store.store.still_on_disk(store.store.compact_erased(0))
         assert result_of(steps) is None
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_erasure_of_one_customer_rejects_only_reads_that_could_see_its_keys(store, is_checked):
+    read(store, listing)
+    if is_checked:
+        check(store)
+    store.commit(Writer(2).submit(system_operation(Erasure(prefix="c"))))
+    store.apply(entry_body(erases=True))
+    assert store.store.head.erasures
+
+    assert read(store, get).value == b"2"
+    assert (read(store, listing), read(store, search)) == (["ann/k"], [b"2"])
+    with store.view() as view:
+        events = view.events("default", "a", prefix="ann/k")
+        assert [event.commit_ts for event in events if event] == [1, 2]
+        with pytest.raises(RequestError, match="being erased"):
+            view.get("default", "a", "c9/1")
+        for prefix in ("", "c", "c9/"):
+            for query in (view.keys, view.scan, view.events):
+                with pytest.raises(RequestError, match="being erased"):
+                    list(query("default", "a", prefix=prefix))
+            with pytest.raises(RequestError, match="being erased"):
+                list(view.recent_keys("default", "a", prefix, None, 4))
