@@ -148,7 +148,9 @@ def trace_lines(trace: Trace) -> Iterator[str]:
         yield "\nalso found by a search, although no recorded read leads there:"
         yield from map(_copy_line, trace.unlinked)
     yield f"\n{summary(trace)}"
-    yield from map(_customer_line, trace.customers)
+    is_origin_open = any(origin.unchecked for origin in trace.origins)
+    for customer in trace.customers:
+        yield _customer_line(customer, is_origin_open)
 
 
 def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
@@ -277,7 +279,7 @@ def _copy_line(copy: Copy) -> str:
     return f"  {one_line('  '.join(parts))}"
 
 
-def _customer_line(customer: Customer) -> str:
+def _customer_line(customer: Customer, is_origin_open: bool) -> str:
     threads = [row.agent_id for row in customer.threads if row.exposure == customer.exposure]
     parts = [f"{_EXPOSURES[customer.exposure]:<9}", customer.user or "(no user)"]
     parts += [", ".join(threads[:_NAMES_SHOWN_MAX])]
@@ -287,5 +289,6 @@ def _customer_line(customer: Customer) -> str:
     parts += ["(guessed)"] * customer.is_guess
     if answers and all(answer.is_abandoned for answer in answers):
         parts.append("(in an answer that was since replaced)")
-    parts += ["(origin)"] * any(thread.is_origin for thread in customer.threads)
+    if any(thread.is_origin for thread in customer.threads):
+        parts.append("(earliest known)" if is_origin_open else "(origin)")
     return f"  {one_line('  '.join(parts))}"

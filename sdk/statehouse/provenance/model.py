@@ -176,7 +176,7 @@ class AffectedThread(Model):
         answers: The answers that contain the text, oldest first, including abandoned ones.
         drafts: The calls of answer tools that have the text and wait for approval.
         read: The commit_ts of each copy that it read.
-        is_origin: Whether the text first appears in it.
+        is_origin: Whether the earliest known copy is in it. See `TextOrigin.unchecked`.
         is_uncertain: As for a `Copy`.
     """
 
@@ -488,16 +488,25 @@ class Trace(Model):
         customers = [customer.to_dict() for customer in self.customers]
         return fields | {"customers": customers, "totals": self.totals, "scope": SCOPE}
 
+    def _is_origin_known(self, customer: Customer) -> bool:
+        """Whether the text entered in a thread of theirs, with nothing unchecked before it."""
+        threads = {(thread.namespace, thread.agent_id) for thread in customer.threads}
+        for origin in self.origins:
+            if (origin.namespace, origin.thread) in threads and not origin.unchecked:
+                return True
+        return False
+
     def to_csv(self) -> str:
         """Return one row per customer, with the first answer that contains the text.
 
+        `is_origin` is `unknown` if their turn may have reworded a text that nobody has checked.
         A cell that a spreadsheet would run as a formula gets a leading apostrophe.
         """
         text = io.StringIO()
         writer = csv.DictWriter(text, _CSV_COLUMNS, quoting=csv.QUOTE_ALL)
         writer.writeheader()
         for customer in self.customers:
-            row = _csv_row(customer)
+            row = _csv_row(customer, self._is_origin_known(customer))
             writer.writerow({column: _escape_formula(cell) for column, cell in row.items()})
         return text.getvalue()
 
@@ -508,13 +517,15 @@ def _customer(user: str, threads: list[AffectedThread]) -> Customer:
     return Customer(user=user, exposure=most_serious, threads=tuple(threads))
 
 
-def _csv_row(customer: Customer) -> dict[str, str]:
+def _csv_row(customer: Customer, is_origin_known: bool) -> dict[str, str]:
     """Return a customer's cells by column. A column that is left out stays empty."""
-    is_origin = any(thread.is_origin for thread in customer.threads)
+    is_origin = "false"
+    if any(thread.is_origin for thread in customer.threads):
+        is_origin = "true" if is_origin_known else "unknown"
     row = {
         "user": customer.user,
         "exposure": customer.exposure,
-        "is_origin": "true" if is_origin else "false",
+        "is_origin": is_origin,
         "threads": " ".join(thread.thread_id for thread in customer.threads),
         "answers": str(len(customer.answers)),
         "waiting_drafts": str(sum(len(thread.drafts) for thread in customer.threads)),
