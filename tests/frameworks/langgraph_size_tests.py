@@ -194,10 +194,19 @@ def record_rpc_names(saver, monkeypatch):
 def test_a_step_is_one_commit_and_no_read(saver, monkeypatch):
     checkpoint_writer = CheckpointWriter(saver)
     checkpoint_writer.put(log=[1])
+    # As in LangGraph, a run loads its thread first, and derives its later configs from that one.
+    run = {"configurable": THREAD["configurable"] | {"__pregel_runtime": object()}}
+    saved = saver.get_tuple(run)
+    checkpoint_writer.config = {"configurable": run["configurable"] | saved.config["configurable"]}
     calls = record_rpc_names(saver, monkeypatch)
     config = checkpoint_writer.put(log=[1, 2])
-    saver.put_writes(config, [("log", 3), ("other", 4)], "task")
+    in_run = {"configurable": run["configurable"] | config["configurable"]}
+    saver.put_writes(in_run, [("log", 3), ("other", 4)], "task")
     assert calls == ["Commit", "Commit"]
+    # Outside a run, nothing has read yet whether the checkpoint was erased.
+    calls.clear()
+    saver.put_writes(config, [("log", 5)], "other task")
+    assert calls == ["Get", "Commit"]
 
 
 def test_a_thread_loads_in_one_call_unless_it_has_pending_writes(saver, monkeypatch):

@@ -136,13 +136,13 @@ def test_pages_add_up_to_the_full_conversation(recorded, agent, limit):
 
 @pytest.mark.parametrize("agent", ["chat-list", "chat-transcript"])
 def test_a_page_does_not_read_earlier_messages(recorded, agent, monkeypatch):
-    results, read = [], Source.read
+    results, read = [], Source._read
 
-    async def spy(source, *queries):
-        results.append(await read(source, *queries))
+    async def spy(source, queries, **options):
+        results.append(await read(source, queries, **options))
         return results[-1]
 
-    monkeypatch.setattr(Source, "read", spy)
+    monkeypatch.setattr(Source, "_read", spy)
     assert texts(conversations.read(recorded, agent, limit=3))[0].startswith("question 11")
     assert "question 11" in repr(results)
     assert "question 0" not in repr(results)
