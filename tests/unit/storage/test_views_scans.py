@@ -144,10 +144,14 @@ class TestYields:
         assert self.yields(sparse_view.keys("default", "a", at=0)) == (3, 0)
         assert self.yields(sparse_view.keys("default", "f")) == (2, 2)
 
-    def test_over_events_out_of_scope(self, sparse_view):
+    def test_over_events_out_of_scope(self, sparse_view, monkeypatch):
         # Every prefix includes the fork record.
         assert self.yields(sparse_view.events("default", None, prefix="none")) == (6, 1)
         assert self.yields(sparse_view.events("other")) == (6, 0)
+        # Once it knows all versions of the prefix, it reads no other event.
+        assert self.yields(sparse_view.events("default", "a", prefix="z")) == (0, self.ROWS)
+        # As if the prefix had more versions than the agent has events.
+        monkeypatch.setattr("statehouse_server.storage.events._PREFIX_VERSIONS_PER_EVENT", 0)
         assert self.yields(sparse_view.events("default", "a", prefix="z")) == (3, self.ROWS)
         deletions = sparse_view.events("default", "a", start_ts=self.ROWS + 1, prefix="z")
         assert self.yields(deletions) == (3, 0)
@@ -206,5 +210,5 @@ class TestYields:
 
     def test_over_a_long_verification(self, sparse_view):
         yields, rows = self.yields(sparse_view.verify())
-        # Its events, then its records.
-        assert (yields, rows) == (6 + 9, 1)
+        # The operations of its events, then its records. One pause is a row that shows progress.
+        assert (yields, rows) == (9 + 9 - 1, 2)
