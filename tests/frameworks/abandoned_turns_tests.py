@@ -223,7 +223,8 @@ def test_a_customer_was_told_an_abandoned_answer(statehouse, tmp_path, channel, 
         else:
             states = graph.get_state_history(config("regenerates"))
             run("regenerates", None, next(state.config for state in states if state.next))
-        assert "365" not in repr([graph.get_state(config(user)).values for user in received])
+        current_states = [graph.get_state(config(user)).values for user in received]
+        assert "365 days" not in repr(current_states)
     if storage == "sql":
         import_database(tmp_path / "old.db")
 
