@@ -24,7 +24,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: restore
-          image: statehouse:0.4.0
+          image: statehouse:0.5.0
           # Set the backup's name. The secret's keys must be allowed to read and list.
           command:
             [statehoused, restore, "$(BACKUP_PREFIX)/NAME.backup", --erased, "$(BACKUP_PREFIX)/erasures"]

@@ -35,7 +35,7 @@ def node_status(peer, **fields):
         commit_ts=0,
         committed_at=None,
         chain_head=bytes(32),
-        version="0.4.0",
+        version="0.5.0",
         git_sha="",
         level=2,
         failed_verification="",
