@@ -13,11 +13,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 REQUIRED_MODULES = ("rocksdict", "langgraph", "psycopg_pool")
+READING_OPTIONS = {"--show", "--render"}
+"""These only read the saved results, so they need none of those modules."""
 
 
 def python() -> str:
     """Return a Python that has the required modules."""
-    if all(map(importlib.util.find_spec, REQUIRED_MODULES)):
+    required = ("psutil",) if READING_OPTIONS.intersection(sys.argv) else REQUIRED_MODULES
+    if all(map(importlib.util.find_spec, required)):
         return sys.executable
     print("bench: preparing the environment of scripts/conformance", file=sys.stderr)
     command = [sys.executable, str(ROOT / "scripts" / "conformance"), "--python"]

@@ -9,6 +9,7 @@ from scripts.bench.results import STATEHOUSE
 from scripts.bench.run import ROOT, Run
 
 RELEASE: Final = "0.4.0"
+RELEASE_DATE: Final = "2026-12-27"
 _RELEASE_COMMIT: Final = "37006ea3"
 
 

@@ -95,6 +95,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")
+    option("--show", action="store_true", help="only print the saved results, with every row")
     return parser
 
 
@@ -130,6 +131,19 @@ def _run_section(name: str, section: ModuleType, options: argparse.Namespace) ->
     return True
 
 
+def _show(names: list[str]) -> int:
+    """Print the saved results of these sections, or of all. Returns the exit status."""
+    reports = pages.saved_reports(ROOT)
+    if missing := [name for name in names if name not in reports]:
+        log(f"{missing[0]} has no saved results; measure it with `scripts/bench.py {missing[0]}`")
+        return 1
+    for name in names or [name for name in SECTIONS if name in reports]:
+        print(f"## {name}: {SECTIONS[name]}\n")
+        print(tables.section(reports[name]), end="\n\n")
+        print(tables.environment({name: reports[name]}), end="\n\n")
+    return 0
+
+
 def main(arguments: list[str]) -> int:
     """Run the command, and return its exit status."""
     parser = _parser()
@@ -139,6 +153,8 @@ def main(arguments: list[str]) -> int:
     if arguments == ["--render"]:
         pages.update(ROOT)
         return 0
+    if arguments[len(requested_names) :] == ["--show"]:
+        return _show(requested_names)
     names = requested_names or [name for name in SECTIONS if name not in OPTIONAL]
     sections = {name: importlib.import_module(f"scripts.bench.sections.{name}") for name in names}
     for section in sections.values():
@@ -147,6 +163,8 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments[len(requested_names) :])
     if options.render:
         parser.error("--render takes no other arguments")
+    if options.show:
+        parser.error("--show takes sections, but no other options")
 
     # Each of thousands of clients needs a socket. SIGTERM must stop the servers too.
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -1,7 +1,7 @@
 """The results of a section, and their file format."""
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, Self
@@ -58,6 +58,26 @@ class Row:
             for column, values in self.samples.items()
             if column.startswith(OTHER_SYSTEMS) and all(values)
         ]
+
+    @property
+    def unmet_targets(self) -> tuple[Target, ...]:
+        """The targets that were missed, or whose column was not measured."""
+        unmet = []
+        for target in self.targets:
+            values = self.target_values(target)
+            if values is None or not self.reaches(values, target.bound):
+                unmet.append(target)
+        return tuple(unmet)
+
+    def with_unmet_targets(self) -> Self:
+        """Return the row without the targets that it meets."""
+        return replace(self, target=self.unmet_targets)
+
+    def beside_peers(self) -> Self:
+        """Return the row without its targets and without the variants of Statehouse."""
+        columns = [next(iter(self.samples)), *self.peers]
+        samples = {column: self.samples[column] for column in columns}
+        return replace(self, samples=samples, target=None)
 
     def ratios(self, column: str) -> list[float]:
         """Return the subject's ratio to a column within each round."""

@@ -1,10 +1,11 @@
-"""Derives the sizing figures of docs/capacity.md and docs/production.md from the saved results."""
+"""Derives the sizing figures of the docs, such as docs/capacity.md, from the saved results."""
 
 import re
 from collections.abc import Iterator, Mapping
 from statistics import median
 from typing import Final
 
+from scripts.bench import tables
 from scripts.bench.results import Report, Row
 
 _TURN_INTERVAL_S: Final = 20
@@ -31,6 +32,32 @@ def throughput(reports: Mapping[str, Report]) -> str:
     return _capacity(reports["saturation"]) if "saturation" in reports else "Not measured."
 
 
+def limits(reports: Mapping[str, Report]) -> str:
+    """Return a Markdown list of what limited the turns per second with the default durability."""
+    if "saturation" not in reports:
+        return "Not measured."
+    report = reports["saturation"]
+    rows = _rows(report, "[^,]*, (saturated|on Statehouse): leader or primary")
+    titles = [row.name.partition(": ")[0] for row in rows]
+    return "\n".join(f"- {title}: {_limit(report, title)}" for title in titles)
+
+
+def memory(reports: Mapping[str, Report]) -> str:
+    """Return a table of a node's peak memory under the loads that need the most."""
+    patterns = {
+        "memories": ".*: peak memory of a node",
+        "records": ".*: a node's peak memory",
+        "capacity": "1,000 clients .*: node's peak memory",
+    }
+    rows = [
+        Row.single(row.name.partition(": ")[0], row.unit, median(row.values))
+        for section, pattern in patterns.items()
+        if section in reports
+        for row in _rows(reports[section], pattern)
+    ]
+    return tables.summary(rows) if rows else "Not measured."
+
+
 def _capacity(report: Report) -> str:
     capacity = _value(report, "Recorded turns, saturated: throughput")
     latencies = _rows(report, r"Recorded turns, \d+ turns/s: latency, p50")
@@ -52,12 +79,13 @@ def _limit(report: Report, title: str) -> str:
     leader = _value(report, f"{title}: leader or primary")
     if leader >= _BUSY_PERCENT:
         return f"The leader was the limit, at {leader:.0f}% of a core."
-    if _value(report, f"{title}: machine, of all its cores") >= _BUSY_PERCENT:
+    machine = _value(report, f"{title}: machine, of all its cores")
+    if machine >= _BUSY_PERCENT:
         limit = "The machine, which all nodes and clients shared, was the limit"
     elif _value(report, f"{title}: busiest client process") >= _BUSY_PERCENT:
         limit = "A client process was the limit"
     else:
-        limit = "No process was short of CPU time"
+        limit = f"No process used a whole core, and the machine was {machine:.0f}% busy"
     return f"{limit}; the leader used {leader:.0f}% of a core."
 
 

@@ -1,12 +1,13 @@
 """Formats results as Markdown, for the terminal and for the docs."""
 
 import math
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import groupby
 from statistics import median
 
-from scripts.bench.results import Report, Row, Target
+from scripts.bench.results import STATEHOUSE, Report, Row, Target
 
 
 def section(report: Report) -> str:
@@ -22,36 +23,36 @@ def section(report: Report) -> str:
     return "\n\n".join(tables)
 
 
-def caveats(reports: Mapping[str, Report]) -> str:
-    """Return a paragraph for each caveat, which names the sections that it applies to."""
-    sections = defaultdict(list)
-    for name, report in reports.items():
-        sections[report.caveat].append(name)
-    return "".join(
-        f"**These sections are {caveat}: {', '.join(names)}.**\n\n"
-        for caveat, names in sections.items()
-        if caveat
-    )
+def summary(rows: Sequence[Row]) -> str:
+    """Return one short table for rows that may have different columns. Losses are bold."""
+    title, names = _split_shared_title([row.name for row in rows])
+    lines = []
+    for name, row in zip(names, rows, strict=True):
+        cells = {title: name, STATEHOUSE: _value(row)}
+        # The columns of a count are its seeds, which `_value` has added up.
+        if not row.totals:
+            for column in list(row.samples)[1:]:
+                cells[column] = _comparison(row, column, with_range=_is_close(row, column))
+        if row.targets:
+            cells["Target"] = "; ".join(_verdict(row, target) for target in row.targets)
+        lines.append(cells)
+    return _sparse_table(lines)
+
+
+def grid(rows: Sequence[Row]) -> str:
+    """Return a table of rows named "case: measurement", with a column for each case."""
+    title, cases = _split_shared_title([row.name.partition(": ")[0] for row in rows])
+    lines: dict[str, dict[str, str]] = {}
+    for case, row in zip(cases, rows, strict=True):
+        measurement = row.name.partition(": ")[2]
+        lines.setdefault(measurement, {title: measurement})[case] = _value(row)
+    return _sparse_table(list(lines.values()))
 
 
 def targets(rows: Iterable[Row]) -> str:
     """Return a table of the rows that have targets."""
     lines = [_target_cells(row, target) for row in rows for target in row.targets]
     return _table(["", "Target", "Measured", "Result"], lines)
-
-
-def comparisons(rows: Iterable[Row], *, wins: bool) -> str:
-    """Return a table of every comparison with a peer that Statehouse wins, or that it loses."""
-    lines = []
-    for row in rows:
-        ratios = [
-            f"{_number(median(row.ratios(peer)))}x {peer}"
-            for peer in row.peers
-            if row.reaches(row.ratios(peer), 1) == wins
-        ]
-        if ratios:
-            lines.append([row.name, _quantity(median(row.values), row.unit), "; ".join(ratios)])
-    return _table(["", "Statehouse", "Ratio"], lines) if lines else "In none of the measurements."
 
 
 def headline(rows: Iterable[tuple[Row, str]]) -> str:
@@ -72,12 +73,13 @@ def headline(rows: Iterable[tuple[Row, str]]) -> str:
     return _table(["", "Statehouse", "Compared with", "Ratio", "Difference"], lines)
 
 
-def environment(reports: Mapping[str, Report]) -> str:
-    """Return a table of machines and versions. Where sections differ, it names them."""
+def environment(reports: Mapping[str, Report], labels: Container[str] | None = None) -> str:
+    """Return a table of machines and versions, or of some. Where sections differ, it names them."""
     sections: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for name, report in reports.items():
         for label, value in (report.environment | {"Rounds": str(report.rounds)}).items():
-            sections[label][value].append(name)
+            if labels is None or label in labels:
+                sections[label][value].append(name)
     lines = [
         [label, value if len(values) == 1 else f"{value} ({', '.join(names)})"]
         for label, values in sections.items()
@@ -93,15 +95,42 @@ def _cells(row: Row) -> list[str]:
     if row.totals:
         counts = [f"{sum(row.samples[name]):,} of {total:,}" for name, total in row.totals.items()]
         return [row.name, *counts]
-    cells = [row.name, _spread(row.values, row.unit)]
-    for column, values in list(row.samples.items())[1:]:
-        cell = _quantity(median(values), row.unit)
-        if all(values):
-            ratios = row.ratios(column)
-            is_loss = column in row.peers and not row.reaches(ratios, 1)
-            cell += f", **{_spread(ratios, 'x')}**" if is_loss else f", {_spread(ratios, 'x')}"
-        cells.append(cell)
-    return cells
+    others = [_comparison(row, column, with_range=True) for column in list(row.samples)[1:]]
+    return [row.name, _spread(row.values, row.unit), *others]
+
+
+def _value(row: Row) -> str:
+    """Format the subject's median, or a count over all seeds."""
+    if not row.totals:
+        return _quantity(median(row.values), row.unit)
+    count, total = sum(map(sum, row.samples.values())), sum(row.totals.values())
+    return _number(count / total) if row.is_mean else f"{count:,} of {total:,}"
+
+
+def _comparison(row: Row, column: str, *, with_range: bool) -> str:
+    """Format a column's median and the subject's ratio to it, which is bold if it is a loss."""
+    value = _quantity(median(row.samples[column]), row.unit)
+    if not all(row.samples[column]):
+        return value
+    ratios = row.ratios(column)
+    ratio = _spread(ratios, "x") if with_range else _quantity(median(ratios), "x")
+    is_loss = column in row.peers and not row.reaches(ratios, 1)
+    return f"{value}, **{ratio}**" if is_loss else f"{value}, {ratio}"
+
+
+def _is_close(row: Row, column: str) -> bool:
+    """Return whether some rounds met a target on the ratio to this column, and others missed it."""
+    bounds = [target.bound for target in row.targets if target.relative_to == column]
+    return any(min(row.ratios(column)) < bound < max(row.ratios(column)) for bound in bounds)
+
+
+def _split_shared_title(names: list[str]) -> tuple[str, list[str]]:
+    """Split off what all names start with: "A: b" and "A: c" give "A", and "b" and "c"."""
+    for separator in reversed(list(re.finditer("[,:] ", names[0]))):
+        start = names[0][: separator.end()]
+        if len(names) > 1 and all(name.startswith(start) for name in names):
+            return names[0][: separator.start()], [name.removeprefix(start) for name in names]
+    return "", names
 
 
 def _difference(row: Row, column: str) -> str:
@@ -111,15 +140,25 @@ def _difference(row: Row, column: str) -> str:
 
 
 def _target_cells(row: Row, target: Target) -> list[str]:
-    column = target.relative_to
-    unit = "x" if column else row.unit
-    bound = f"{'≥' if row.higher_is_better else '≤'} {_quantity(target.bound, unit)}"
-    if column:
-        bound += f" {column}"
-    if (values := row.target_values(target)) is None:
-        return [row.name, bound, "", "**not measured**"]
-    result = "met" if row.reaches(values, target.bound) else "**missed**"
-    return [row.name, bound, _spread(values, unit), result]
+    column, values = target.relative_to, row.target_values(target)
+    bound = f"{_bound(row, target)} {column}" if column else _bound(row, target)
+    measured = "" if values is None else _spread(values, "x" if column else row.unit)
+    return [row.name, bound, measured, _result(row, target)]
+
+
+def _verdict(row: Row, target: Target) -> str:
+    return f"{_bound(row, target)}, {_result(row, target)}"
+
+
+def _bound(row: Row, target: Target) -> str:
+    unit = "x" if target.relative_to else row.unit
+    return f"{'≥' if row.higher_is_better else '≤'} {_quantity(target.bound, unit)}"
+
+
+def _result(row: Row, target: Target) -> str:
+    if row.target_values(target) is None:
+        return "**not measured**"
+    return "**missed**" if target in row.unmet_targets else "met"
 
 
 def _spread(values: Sequence[float], unit: str) -> str:
@@ -139,6 +178,13 @@ def _number(value: float) -> str:
         return f"{int(value):,}"
     decimals = max(0, 2 - math.floor(math.log10(abs(value))))
     return f"{value:,.{decimals}f}"
+
+
+def _sparse_table(lines: list[dict[str, str]]) -> str:
+    """Return a table of lines that have their cells by heading, and may lack some."""
+    header = list(dict.fromkeys(heading for line in lines for heading in line))
+    header.sort(key=lambda heading: heading == "Target")
+    return _table(header, [[line.get(heading, "") for heading in header] for line in lines])
 
 
 def _table(header: list[str], lines: list[list[str]]) -> str:

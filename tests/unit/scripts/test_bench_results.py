@@ -1,5 +1,6 @@
 """How the benchmark pairs samples, compares them and generates the docs."""
 
+import re
 from argparse import Namespace
 from contextlib import nullcontext
 from functools import partial
@@ -7,7 +8,7 @@ from functools import partial
 import psutil
 import pytest
 
-from scripts.bench import pages, tables
+from scripts.bench import cli, excerpts, pages, tables
 from scripts.bench.errors import SaturatedError
 from scripts.bench.results import BUSY, MACHINE_STATE, Report, Row, Target
 from scripts.bench.run import ROOT, Run
@@ -32,7 +33,8 @@ def _table_cells(table):
 
 
 def _report(*rows, quick=False, **environment):
-    return Report(list(rows), environment, rounds=3, quick=quick)
+    defaults = {"Date": "2026-12-28", "Statehouse": "commit abc"}
+    return Report(list(rows), defaults | environment, rounds=3, quick=quick)
 
 
 def test_every_system_goes_first_in_turn_and_keeps_its_column():
@@ -67,21 +69,63 @@ def test_ratios_are_computed_within_rounds_and_losses_are_bold():
     ]
 
 
-def test_every_comparison_with_a_peer_is_either_a_win_or_a_loss():
-    assert _table_cells(tables.comparisons([COMMITS_ROW, LATENCY_ROW], wins=False)) == [
-        ["commits", "40/s", "0.900x etcd 3.4"],
-        ["latency", "2.50 ms", "5x SQLite"],
+def test_an_excerpt_has_every_comparison_with_a_peer_and_no_unchosen_row():
+    alone = Row.single("memory", "MiB", 100)
+    text = excerpts.excerpt({"a": _report(COMMITS_ROW, alone), "b": _report(LATENCY_ROW)})
+    table, _ = text.split("\n\n")
+    assert table.split("\n")[0].replace(" ", "") == "||Statehouse|etcd3.4|PostgreSQL|SQLite|"
+    assert _table_cells(table) == [
+        ["commits", "40/s", "20/s, **0.900x**", "20/s, 2x", ""],
+        ["latency", "2.50 ms", "5 ms, 0.500x", "", "0.500 ms, **5x**"],
     ]
-    assert _table_cells(tables.comparisons([COMMITS_ROW, LATENCY_ROW], wins=True)) == [
-        ["commits", "40/s", "2x PostgreSQL"],
-        ["latency", "2.50 ms", "0.500x etcd 3.4"],
+
+
+def test_a_chosen_row_keeps_its_variants_and_says_whether_it_met_its_target():
+    row = Row("CPU", "ms", {"Statehouse": [1, 3], "0.4.0": [2, 2]}, Target(0.95, "0.4.0"))
+    table, _ = excerpts.excerpt({"leader": _report(row)}).split("\n\n")
+    assert _table_cells(table) == [
+        ["CPU", "2 ms", "2 ms, 1x (0.500 to 1.50)", "≤ 0.950x, **missed**"]
+    ]
+
+
+def test_a_grid_has_a_column_for_each_case_and_adds_up_the_seeds():
+    def count(name, first, second):
+        values, totals = {"Seed 1": [first], "Seed 2": [second]}, {"Seed 1": 4, "Seed 2": 6}
+        return Row(name, "", values, totals=totals)
+
+    rows = (
+        count("Judge, a: found", 1, 2),
+        count("Judge, b: found", 4, 6),
+        count("Judge, b: x", 0, 1),
+    )
+    table = tables.grid(rows)
+    assert table.split("\n")[0].replace(" ", "") == "|Judge|a|b|"
+    assert _table_cells(table) == [["found", "3 of 10", "10 of 10"], ["x", "", "1 of 10"]]
+
+
+def test_an_excerpt_names_the_commit_and_release_of_each_section():
+    old = _report(Date="2026-12-26", Statehouse="commit old")
+    assert excerpts.sources({"a": _report(), "b": old, "c": _report()}) == (
+        "`a`, `c`: measured after release 0.4.0, at commit abc. "
+        "`b`: measured before release 0.4.0, at commit old."
+    )
+
+
+def test_only_the_targets_that_are_not_met_are_listed():
+    targets = Target(1, "etcd 3.4"), Target(1, "SQLite"), Target(1, "PostgreSQL")
+    report = _report(Row("latency", "ms", LATENCY_ROW.samples, targets), LATENCY_ROW)
+    score, table, _ = excerpts.missed_targets({"a": report}).split("\n\n")
+    assert score.startswith("2 of 4 targets are met.")
+    assert _table_cells(table) == [
+        ["latency", "≤ 1x SQLite", "5x", "**missed**"],
+        ["latency", "≤ 1x PostgreSQL", "", "**not measured**"],
     ]
 
 
 def test_a_peer_below_the_clock_resolution_has_no_ratio():
     row = Row("CPU", "ms", {"Statehouse": [1], "PostgreSQL": [0]})
     assert _table_cells(tables.section(_report(row))) == [["CPU", "1 ms", "0 ms"]]
-    assert "PostgreSQL" not in tables.comparisons([row], wins=True)
+    assert row.peers == []
 
 
 def test_targets_are_met_missed_or_not_measured():
@@ -129,10 +173,10 @@ def test_the_headline_has_the_differences():
 
 def test_environment_names_the_sections_that_differ():
     reports = {"a": _report(CPUs="2", Date="Monday"), "b": _report(CPUs="2", Date="Friday")}
-    assert _table_cells(tables.environment(reports))[:3] == [
-        ["CPUs", "2"],
+    assert _table_cells(tables.environment(reports, ("Date", "CPUs"))) == [
         ["Date", "Monday (a)"],
         ["Date", "Friday (b)"],
+        ["CPUs", "2"],
     ]
 
 
@@ -140,12 +184,12 @@ def test_environment_names_the_sections_that_differ():
 def test_repeating_a_section_updates_the_summary_and_keeps_the_others(tmp_path, quick):
     page = tmp_path / "docs" / "performance.md"
     page.parent.mkdir()
-    blocks = [f"<!-- results: {name} -->\n<!-- end of results -->" for name in ("losses", "a", "b")]
+    blocks = [f"<!-- results: {name} -->\n<!-- end of results -->" for name in ("a b", "a", "b")]
     page.write_text("\nProse.\n".join(blocks))
     _report(COMMITS_ROW).save(pages.results_file(tmp_path, "a"))
     _report(LATENCY_ROW).save(pages.results_file(tmp_path, "b"))
     pages.update(tmp_path)
-    assert "5x SQLite" in page.read_text()
+    assert "**5x**" in page.read_text()
 
     repeated = _report(Row("latency", "ms", {"Statehouse": [3.5], "SQLite": [0.5]}), quick=quick)
     repeated.save(pages.results_file(tmp_path, "b"))
@@ -153,11 +197,43 @@ def test_repeating_a_section_updates_the_summary_and_keeps_the_others(tmp_path, 
     assert list(pages.outdated(tmp_path)) == [page]
     pages.update(tmp_path)
     summary, first, second = page.read_text().split("\nProse.\n")
-    assert "7x SQLite" in summary
-    assert "5x SQLite" not in summary
+    assert "**7x**" in summary
+    assert "**5x**" not in summary
     assert "40/s" in first
     assert ("--quick" in summary) == ("--quick" in second) == quick
 
 
 def test_the_docs_match_the_saved_results():
     assert list(pages.outdated(ROOT)) == [], "run scripts/bench.py --render"
+
+
+def test_the_performance_page_has_every_comparison_and_missed_target():
+    page = (ROOT / "docs" / "performance.md").read_text("utf-8")
+    shown = {name for block in pages.BLOCK.finditer(page) for name in block[2].split()}
+    compared = {
+        section
+        for section, report in pages.saved_reports(ROOT).items()
+        if any(row.peers for row in report.rows)
+    }
+    assert {"missed", *compared} <= shown
+
+
+def test_no_pattern_of_the_excerpts_is_out_of_date():
+    reports = pages.saved_reports(ROOT)
+    for section, pattern in [*excerpts.FIGURES.items(), *excerpts.GRIDS.items()]:
+        assert any(re.fullmatch(pattern, row.name) for row in reports[section].rows), section
+
+
+def test_show_prints_every_saved_row(capsys):
+    assert cli.main(["--show"]) == 0
+    output = capsys.readouterr().out
+    for report in pages.saved_reports(ROOT).values():
+        assert report.environment["Statehouse"] in output
+        assert [row.name for row in report.rows if row.name not in output] == []
+
+
+def test_show_takes_sections_and_names_one_without_results(capsys):
+    assert cli.main(["fleet", "--show"]) == 0
+    assert re.findall(r"^## (\w+)", capsys.readouterr().out, re.MULTILINE) == ["fleet"]
+    assert cli.main(["search", "--show"]) == 1
+    assert "search has no saved results" in capsys.readouterr().err

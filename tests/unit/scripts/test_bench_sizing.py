@@ -52,14 +52,16 @@ def test_figures_are_derived_from_the_results():
         ({"leader": 97}, "The leader was the limit"),
         ({}, "The machine, which all nodes and clients shared, was the limit"),
         ({"machine": 40, "client": 99}, "A client process was the limit"),
-        ({"machine": 40}, "No process was short"),
+        ({"machine": 40}, "No process used a whole core, and the machine was 40% busy"),
     ],
 )
 def test_the_limit_is_named(cpu_use, limit):
     assert limit in sizing.throughput(saturation(**cpu_use))
+    assert sizing.limits(saturation(**cpu_use)).count(limit) == 2
 
 
 def test_missing_results_are_not_hidden():
     assert sizing.figures({}) == sizing.throughput({}) == "Not measured."
+    assert sizing.limits({}) == sizing.memory({}) == "Not measured."
     with pytest.raises(LookupError, match="Leader CPU"):
         sizing.figures({"turn": report({"A renamed row": 1.0})})
