@@ -687,7 +687,8 @@ def test_the_transcript_of_the_erasure_page(ctl, client):
     for number in (8, 9):
         Chat(f"old-{number}", client).append({"role": "user", "content": "Hi"})
     page = (Path(__file__).parents[2] / "docs/sdk/erasure.md").read_text("utf-8")
-    transcript = page.split("```console\n")[1].split("```")[0].replace("\\\n", "")
+    section = page.partition("### In a script")[2]
+    transcript = section.split("```console\n")[1].split("```")[0].replace("\\\n", "")
     _, *steps = transcript.split("$ statehousectl forget ")
     for step, code in zip(steps, (1, 0), strict=True):
         command, _, expected = step.partition("\n")

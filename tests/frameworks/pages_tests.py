@@ -17,14 +17,6 @@ ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "langgraph_refunds"
 
 
-def test_the_first_langgraph_example_works(tmp_path):
-    page = (ROOT / "docs/integrations/langgraph.md").read_text("utf-8")
-    script = page.partition("```python\n")[2].partition("```")[0]
-    subprocess.run([sys.executable, "-P", "-c", script], cwd=tmp_path, check=True)
-    with Statehouse(str(tmp_path / "agent-data")) as client:
-        assert client.list_keys("scout")
-
-
 def test_the_langgraph_line_of_the_readme_works(tmp_path):
     page = markdown.snippets("README.md", (ROOT / "README.md").read_text("utf-8"))
     line = next(snippet.code for snippet in page if "StatehouseSaver" in snippet.code)

@@ -22,7 +22,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse import conversations
 from tests.helpers import markdown
 
-GUIDE = Path(__file__).parents[4] / "docs/integrations/langgraph.md"
+GUIDE = Path(__file__).parents[4] / "docs/sdk/testing.md"
 MEMORIES = ("memories", "u217")
 CONFIG = {"configurable": {"thread_id": "t-4711", "user_id": "u217"}}
 TURNS = ["remember Oslo", "where do I live?", "refund", Command(resume="yes"), "remember Bergen"]
