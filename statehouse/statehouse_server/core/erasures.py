@@ -123,6 +123,10 @@ class Job(Struct, frozen=True, array_like=True, gc=False):
         """Whether it erases the agent's attributes, which forks may inherit."""
         return self.prefix in (b"", system_records.ATTRIBUTES_KEY)
 
+    def overlaps(self, prefix: bytes) -> bool:
+        """Whether it may erase a key with this encoded prefix."""
+        return prefix.startswith(self.prefix) or self.prefix.startswith(prefix)
+
 
 encode_job = msgpack.Encoder().encode
 decode_job = msgpack.Decoder(Job).decode

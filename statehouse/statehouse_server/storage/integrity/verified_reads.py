@@ -112,8 +112,6 @@ class ReadVerifier:
             keys and all(verified.is_verified((generations, key)) for key in keys)
         ):
             return
-        if self._lineage.erasures:
-            self._lineage.reject_if_erasing(agent_key(*agent))
         if len(segments) == 1 and self._verified_by_recent_events(agent, segments, keys):
             for key in keys:
                 verified.remember((generations, key))
@@ -121,6 +119,9 @@ class ReadVerifier:
         if is_large(self._rows, self._lineage, agent[0], segments):
             self._admit(verified.add_large(agent, generations))
             return
+        if self._lineage.erasures:
+            for segment in segments:
+                self._lineage.reject_if_erasing(segment.agent)
         if not (yield from self._indexes_match(agent, segments)):
             # Erasure, trimming, a concurrent write or tampering: only a full check can decide.
             verification = Verification(self._events, self._rows)

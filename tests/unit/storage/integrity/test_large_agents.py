@@ -300,10 +300,11 @@ def test_erasures_during_the_check_neither_fail_it_nor_wait_for_it(store):
         assert result_of(steps) is None
 
 
-@pytest.mark.parametrize("is_checked", [False, True])
-def test_erasure_of_one_customer_rejects_only_reads_that_could_see_its_keys(store, is_checked):
-    read(store, listing)
-    if is_checked:
+@pytest.mark.parametrize("before", ["never read", "queued", "checked"])
+def test_erasure_of_one_customer_rejects_only_reads_that_could_see_its_keys(store, before):
+    if before != "never read":
+        read(store, listing)
+    if before == "checked":
         check(store)
     store.commit(Writer(2).submit(system_operation(Erasure(prefix="c"))))
     store.apply(entry_body(erases=True))
