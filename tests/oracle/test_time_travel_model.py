@@ -273,6 +273,8 @@ def compare_states(view, model, last, namespace, agent):
             assert list(view.scan(namespace, agent, prefix, at)) == records
             keys = [record.key for record in records]
             assert list(view.keys(namespace, agent, prefix, at)) == keys
+            newest = sorted(records, key=lambda record: -record.committed_at_us)[:2]
+            assert list(filter(None, view.recent_keys(namespace, agent, prefix, at, 2))) == newest
             read = partial(view.scan, namespace, agent, prefix, at)
             assert in_pages(read, reverse=False) == records
             assert in_pages(read, reverse=True) == records[::-1]

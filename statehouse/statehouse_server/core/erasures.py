@@ -53,7 +53,7 @@ def erasures_of(
         commit_ts, _ = decode_record_suffix(row[0])
         if commit_ts <= after:
             return
-        erasure = system_records.erasure_of(codec.record_value(row[1]))
+        erasure = codec.decoded(system_records.erasure_of, codec.record_value(row[1]), "erasure")
         yield StoredErasure(commit_ts, erasure.before or commit_ts, erasure.stored_prefix)
         start = row[0] + b"\x00"
 
@@ -129,7 +129,11 @@ class Job(Struct, frozen=True, array_like=True, gc=False):
 
 
 encode_job = msgpack.Encoder().encode
-decode_job = msgpack.Decoder(Job).decode
+_decode_job = msgpack.Decoder(Job).decode
+
+
+def decode_job(row: bytes) -> Job:
+    return codec.decoded(_decode_job, row, "erasure row")
 
 
 def new_job(erasure: system_records.Erasure, commit_ts: int, committed_at_us: int) -> Job:

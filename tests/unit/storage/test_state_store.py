@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+import traceback
 from contextlib import closing
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import pytest
 from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError
 from statehouse_server.core import codec
 from statehouse_server.core.errors import InvariantViolation, Reason
-from statehouse_server.core.keys import META_FORMAT, META_STATE, Table, u64
+from statehouse_server.core.keys import META_FORMAT, META_STATE, Table, agent_key, latest_key, u64
 from statehouse_server.core.model import Committed
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
@@ -122,9 +123,37 @@ def test_stored_results_survive_a_restart(tmp_path):
 def test_unreadable_entry_stops_the_node_and_changes_nothing(store):
     Log(store).commit(write("k"))
     before = store.head, store.position()
-    with pytest.raises(codec.CodecError, match="unknown format"):
+    with pytest.raises(codec.CodecError, match="unknown format") as raised:
         store.apply([Entry(2, 3, b"\x07garbage")], Position(2, 3), None)
     assert (store.head, store.position()) == before
+    store.record_if_corrupt(raised.value)
+    assert not store.corruption
+
+
+@pytest.mark.parametrize(
+    ("table", "key", "read"),
+    [
+        (Table.LATEST, latest_key("default", "a", "k"), lambda view: view.get("default", "a", "k")),
+        (Table.AGENTS, agent_key("default", "a"), lambda view: list(view.agents("default"))),
+        (Table.EVENTS, u64(1), lambda view: view.event(1)),
+        (Table.ERASURES, agent_key("default", "a"), lambda view: list(view.erasures(after=0))),
+        (Table.LEASES, agent_key("default", "a"), lambda view: list(view.leases("default"))),
+    ],
+    ids=["latest", "agent", "event", "erasure", "lease"],
+)
+def test_malformed_row_is_remembered_after_a_restart(tmp_path, table, key, read):
+    with closing(open_store(tmp_path)) as store:
+        log = Log(store)
+        log.commit(write("k"))
+        log.commit(write("k"))
+        store._database.write([(table, key, b"bad")], [])
+        with store.view() as view, pytest.raises(codec.CodecError) as raised:
+            read(view)
+        traceback.clear_frames(raised.tb)  # An iterator in them would keep the database open.
+        store.record_if_corrupt(raised.value)
+    with closing(open_store(tmp_path)) as store:
+        (problem,) = store.corruption.values()
+    assert "a read found a row malformed" in problem
 
 
 class TestKilled:

@@ -11,6 +11,7 @@ so a value that is read often leaves no trail of deleted rows for the leader to 
 from struct import Struct as Packed
 from typing import NamedTuple
 
+from statehouse_server.core.codec import decoded
 from statehouse_server.core.keys import Table, u64
 from statehouse_server.core.view import Delete, LeaseChange, Put, View
 
@@ -39,7 +40,7 @@ def encode_ttl(ttl: TtlRow) -> bytes:
 
 
 def decode_ttl(row: bytes) -> TtlRow:
-    return TtlRow(*_TTL_ROW.unpack(row))
+    return TtlRow(*decoded(_TTL_ROW.unpack, row, "TTL row"))
 
 
 class LeaseRow(NamedTuple):
@@ -61,7 +62,7 @@ def expiry_key(due_us: int, key: bytes) -> bytes:
 
 def decode_expiry(row: bytes) -> tuple[int, str]:
     """Returns the commit_ts of the write that set a TTL, and its user if known."""
-    return int.from_bytes(row[:8], "big"), row[8:].decode()
+    return int.from_bytes(row[:8], "big"), decoded(bytes.decode, row[8:], "expiry row")
 
 
 def encode_lease(renewed_at: int, ttl_us: int, user: str = "", renewed_at_us: int = 0) -> bytes:
@@ -69,9 +70,10 @@ def encode_lease(renewed_at: int, ttl_us: int, user: str = "", renewed_at_us: in
 
 
 def decode_lease(row: bytes) -> LeaseRow:
-    renewed_at, ttl_us = _LEASE_ROW.unpack_from(row)
-    user, _, renewed_at_us = row[_LEASE_ROW.size :].partition(b"\0")
-    return LeaseRow(renewed_at, ttl_us, user.decode(), int.from_bytes(renewed_at_us, "big"))
+    renewed_at, ttl_us = decoded(_LEASE_ROW.unpack_from, row, "lease row")
+    encoded_user, _, renewed_at_us = row[_LEASE_ROW.size :].partition(b"\0")
+    user = decoded(bytes.decode, encoded_user, "lease row")
+    return LeaseRow(renewed_at, ttl_us, user, int.from_bytes(renewed_at_us, "big"))
 
 
 class Timers:

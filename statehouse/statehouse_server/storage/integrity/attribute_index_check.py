@@ -5,8 +5,6 @@ A missing row would hide an agent from searches, and an extra one would list it 
 
 from collections.abc import Iterator
 
-from msgspec import structs
-
 from statehouse_server.core import codec
 from statehouse_server.core.apply.attribute_indexer import AttributeIndexer, agent_id_of
 from statehouse_server.core.apply.commits import Commits
@@ -15,8 +13,7 @@ from statehouse_server.core.codec import CodecError, Head
 from statehouse_server.core.erasures import LATEST_COMMIT_TS
 from statehouse_server.core.errors import InvariantViolation
 from statehouse_server.core.keys import Table
-from statehouse_server.core.query_results import VerifyRow
-from statehouse_server.storage.table_rows import EngineView, Row, Rows, YieldPoint
+from statehouse_server.storage.table_rows import EngineView, Row, Rows
 
 _INDEX = Table.ATTRIBUTE_INDEX
 _NOW = Head(commit_ts=LATEST_COMMIT_TS, removals=1)
@@ -32,20 +29,7 @@ class AttributeIndexCheck:
         self._last = last
         self._agent = agent
 
-    def after(self, verification: Iterator[VerifyRow | None]) -> Iterator[VerifyRow | None]:
-        """Passes a verification on, and checks the index before it reports success."""
-        due = YieldPoint().due
-        for row in verification:
-            if row is not None and row.finished and not row.fault:
-                for fault in self._faults():
-                    if fault:
-                        yield structs.replace(row, bad_commit_ts=self._last, fault=fault)
-                        return
-                    if due():
-                        yield None
-            yield row
-
-    def _faults(self) -> Iterator[str]:
+    def faults(self) -> Iterator[str]:
         """Yields an error message, or "", for each row."""
         try:
             for agent, _ in self._rows.forward(Table.AGENTS, self._agent, self._agent):

@@ -4,6 +4,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from statehouse_server.core.generations import AgentGeneration
+
 SMALL_SCOPES_MAX: Final = 16 * 1024
 
 Names = tuple[str, str]
@@ -14,6 +16,10 @@ Generations = tuple[tuple[bytes, int], ...]
 
 VerifiedScope = Generations | tuple[Generations, str]
 """A verified agent, or one verified key of it."""
+
+
+AgentRow = tuple[bytes, AgentGeneration | None]
+"""An agent's key, and what one of its rows says about a generation; None if it has no row."""
 
 
 class Fault(NamedTuple):
@@ -48,7 +54,18 @@ class VerifiedAgents:
         self._large: dict[Names, LargeAgent] = {}
         self._queue: dict[Names, LargeAgent] = {}
         """The large agents that wait for their check, in order."""
+        self._agent_rows: set[AgentRow] = set()
         self.bad_commit_ts = 0
+
+    # -- The rows of agents. They are remembered by content, so an altered one is checked again.
+
+    def is_row_verified(self, row: AgentRow) -> bool:
+        return row in self._agent_rows
+
+    def remember_row(self, row: AgentRow) -> None:
+        if len(self._agent_rows) >= SMALL_SCOPES_MAX:
+            self._agent_rows.clear()  # Checking one again takes only a few seeks.
+        self._agent_rows.add(row)
 
     # -- Small agents, and single keys
 

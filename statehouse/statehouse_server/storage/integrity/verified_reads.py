@@ -1,8 +1,9 @@
 """Verified reads: never serve data that was tampered with on disk.
 
-Each value is compared with its event on every read. Once after startup, an agent's events are
-checked against the hash chain, and its key indexes against those events. From then on the node
-itself maintains the indexes.
+Each value is compared with its event on every read, and each row of an agent with its history
+before it is used (generation_check.py). Once after startup, an agent's events are checked against
+the hash chain, and its key indexes against those events. From then on the node itself maintains the
+indexes.
 
 A small agent is checked by its first read. A large one is checked in the background
 (large_agents.py). Until that is done, a read checks each index row that it uses, but cannot know
@@ -13,7 +14,7 @@ from collections.abc import Collection, Generator, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from statehouse_server.core import codec, system_records
+from statehouse_server.core import codec
 from statehouse_server.core.apply.retention.watermarks import (
     EVERYTHING,
     compacted_range_at,
@@ -24,7 +25,7 @@ from statehouse_server.core.apply.retention.watermarks import (
 from statehouse_server.core.codec import HASH_BYTES, CodecError, Latest, event_hash
 from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.generations import next_removal
+from statehouse_server.core.generations import AgentGeneration, next_removal
 from statehouse_server.core.keys import (
     SUFFIX_BYTES,
     Table,
@@ -38,6 +39,10 @@ from statehouse_server.core.keys import (
 )
 from statehouse_server.core.model import EventOperationRow, Kind
 from statehouse_server.storage.events import Events
+from statehouse_server.storage.integrity.generation_check import (
+    GenerationCheck,
+    WrongGenerationError,
+)
 from statehouse_server.storage.integrity.large_agents import generations_of, is_large
 from statehouse_server.storage.integrity.verification import Verification, is_indexed
 from statehouse_server.storage.integrity.verified_agents import LargeAgent, Names, VerifiedAgents
@@ -99,12 +104,11 @@ class ReadVerifier:
 
         If `keys` is not empty, only they will be read. Raises RequestError on a mismatch.
         """
+        self._lineage.check_generations_with(self._check_generation)
         if known.commit_ts:
             self._check_known(agent_key(*agent), known)
         segments = self._lineage.event_segments(*agent, self._last, reads=None)
         generations, verified = generations_of(segments), self._verified
-        if len(segments) > 1:
-            self._check_fork_points(agent)
         if (large := verified.large(agent, generations)) is not None:
             self._admit(large)
             return
@@ -144,18 +148,19 @@ class ReadVerifier:
             self.checks_index_rows = True
             self._commits.clear()  # They were not checked against the events that follow them.
 
-    def _check_fork_points(self, agent: Names) -> None:
-        """Compares where an agent and its ancestors were forked with the commits that did it."""
-        for fork in self._lineage.ancestry(*agent, self._last):
-            key = latest_key(agent[0], fork.agent_id, system_records.FORK)
-            entry = self._rows.first(Table.RECORDS, record_key(key, fork.forked_at))
-            committed = None
-            if entry is not None and entry[0].startswith(key):
-                self.check_value(*entry)
-                committed = system_records.fork_of(codec.record_value(entry[1]))
-            if committed != system_records.Fork(fork.parent_id, fork.commit_ts):
-                fault = "its parent or fork point is not what was committed"
-                raise self._found(fork.agent_id, fork.forked_at, fault)
+    def _check_generation(
+        self, agent: bytes, generation: AgentGeneration | None, through: int
+    ) -> None:
+        """Compares a row of an agent with its history. Raises RequestError."""
+        if self._verified.is_row_verified((agent, generation)):
+            return
+        try:
+            GenerationCheck(self._rows, self.check_value).check(agent, generation, through)
+        except WrongGenerationError as error:
+            raise self._found(names(agent)[-1], through, str(error)) from None
+        # A generation that began after this view could not be compared with its commit.
+        if generation is None or generation.first_commit_ts <= through:
+            self._verified.remember_row((agent, generation))
 
     def _verified_by_recent_events(
         self, agent: Names, segments: list[LineageSegment], keys: Collection[str]

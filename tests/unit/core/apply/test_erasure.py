@@ -77,6 +77,7 @@ def test_another_customer_is_served_during_an_erasure(store, submit, agent):
     with store.view() as view:
         assert view.get("default", agent, "ben/k").value == b"2"
         assert len(list(view.keys("default", agent, "ben/"))) == 3
+        assert len(list(filter(None, view.recent_keys("default", agent, "ben/", None, 4)))) == 3
         with pytest.raises(RequestError, match="being erased"):
             view.get("default", agent, "ann/9")
 
@@ -115,24 +116,25 @@ def test_at_the_level_of_0_4_0_every_write_to_the_agent_waits(store, submit):
     assert [must_wait(result) for result in results] == [True, True]
 
 
-def random_commit(random, submit, commit_ts):
-    agent = random.choice("aaafg")
+KEYS = ["ann", "ann/", "ann/1", "ann/2", "ben/", "ben/1", "ben/2"]
 
-    def key():
-        return random.choice(["ann", "ann/", "ann/1", "ann/2", "ben/", "ben/1", "ben/2"])
 
-    chance = random.random()
-    if chance < 0.12:
-        scope = random.choice([{"prefix": "ann/"}, {"prefix": "ben/"}, {"key": key()}, {}])
-        erasure = Erasure(**scope, before=random.choice([0, 0, commit_ts]))
-        return submit(system_operation(erasure, agent=agent))
-    if chance < 0.18:
-        fork = Fork(random.choice("af"), max(1, commit_ts - random.randrange(3)))
-        return submit(system_operation(fork, agent=random.choice("fg")))
-    operation = random.choice([write, write, delete, create, append])(key(), agent=agent)
-    if chance < 0.3:
-        operation = add(key(), 1, agent=agent)
-    condition = expect(key(), Expectation.UNCHANGED_SINCE, commit_ts // 2, agent=agent)
+def random_system_commit(random, submit, commit_ts):
+    agent = random.choice("aafg")
+    scope = random.choice([{"prefix": "ann/"}, {"prefix": "ben/"}, {"key": "ann/1"}, {}])
+    erasure = Erasure(**scope, before=random.choice([0, 0, commit_ts]))
+    fork = Fork(random.choice("af"), max(1, commit_ts - random.randrange(3)))
+    record = random.choice([erasure, erasure, erasure, fork, fork, Removal()])
+    return submit(system_operation(record, agent=agent))
+
+
+def random_write(random, submit, commit_ts):
+    agent, key = random.choice("aaafg"), random.choice(KEYS)
+    operation = random.choice([write, write, delete, create, append])(key, agent=agent)
+    if random.random() < 0.1:
+        operation = add(key, 1, agent=agent)
+    other_key = random.choice(KEYS)
+    condition = expect(other_key, Expectation.UNCHANGED_SINCE, commit_ts // 2, agent=agent)
     return submit(operation, preconditions=[condition] if random.random() < 0.2 else [])
 
 
@@ -140,19 +142,35 @@ def random_commit(random, submit, commit_ts):
 def test_commits_between_the_steps_have_the_same_effect_as_after_them(seed):
     random, submit = Random(seed), Writer().submit
     interleaved, serial = MemoryStore(), MemoryStore()
-    commits_between_steps = 0
-    for _ in range(250):
-        submission = random_commit(random, submit, serial.head.commit_ts)
+    log, commits_between_steps = [], 0
+
+    def append_entry(*submissions):
+        # A leader builds some entries before it has applied the erasure.
+        has_step = interleaved.head.erasures > 0 and random.random() < 0.7
+        log.append(entry_body(*submissions, erases=has_step))
+        return interleaved.apply(log[-1])[0]
+
+    for _ in range(300):
+        if random.random() < 0.2:
+            while interleaved.head.erasures:
+                append_entry()
+            submission = random_system_commit(random, submit, serial.head.commit_ts)
+        else:
+            submission = random_write(random, submit, serial.head.commit_ts)
         (expected,) = apply(serial, submission)
         finish_erasures(serial)
         while True:
             was_erasing = interleaved.head.erasures > 0
-            (result,) = apply(interleaved, submission)
+            (result,) = append_entry(submission)
             if not must_wait(result):
                 break
         assert result == expected
         commits_between_steps += was_erasing and isinstance(result, Committed)
-    finish_erasures(interleaved)
     assert commits_between_steps > 10
+
+    replica = MemoryStore()
+    replica.apply(*log)  # In batches that are as large as possible.
+    assert replica.rows.tables == interleaved.rows.tables
+    finish_erasures(interleaved)
     for table in (Table.EVENTS, Table.RECORDS, Table.LATEST, Table.LIVE, Table.AGENT_EVENTS):
         assert interleaved.rows.tables[table] == serial.rows.tables[table], table
