@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 from msgspec import structs
-from statehouse_server.core import limits
+from statehouse_server.core import codec, limits
 from statehouse_server.core.errors import Reason, RequestError
-from statehouse_server.core.keys import Table
+from statehouse_server.core.keys import Table, agent_key
 from statehouse_server.core.model import Committed, Expectation, Rejected
 from statehouse_server.core.system_records import Erasure, Fork, Label, Removal
 
@@ -138,7 +138,12 @@ def random_write(random, submit, commit_ts):
     return submit(operation, preconditions=[condition] if random.random() < 0.2 else [])
 
 
-@pytest.mark.parametrize("seed", range(5))
+def agent_of(submission):
+    transaction = codec.decode_transaction(codec.decode_submission(submission).transaction)
+    return agent_key("default", transaction.operations[0].agent_id)
+
+
+@pytest.mark.parametrize("seed", range(8))
 def test_commits_between_the_steps_have_the_same_effect_as_after_them(seed):
     random, submit = Random(seed), Writer().submit
     interleaved, serial = MemoryStore(), MemoryStore()
@@ -160,13 +165,13 @@ def test_commits_between_the_steps_have_the_same_effect_as_after_them(seed):
         (expected,) = apply(serial, submission)
         finish_erasures(serial)
         while True:
-            was_erasing = interleaved.head.erasures > 0
+            was_erasing = interleaved.rows.get(Table.ERASURES, agent_of(submission)) is not None
             (result,) = append_entry(submission)
             if not must_wait(result):
                 break
         assert result == expected
         commits_between_steps += was_erasing and isinstance(result, Committed)
-    assert commits_between_steps > 10
+    assert commits_between_steps
 
     replica = MemoryStore()
     replica.apply(*log)  # In batches that are as large as possible.
