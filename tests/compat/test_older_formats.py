@@ -21,6 +21,7 @@ from statehouse_server.core.feature_levels import FEATURE_LEVEL
 
 from statehouse import Head, Statehouse, StatehouseError
 from tests.compat import features
+from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.extended
 
@@ -111,7 +112,7 @@ def test_verify_warns_of_a_backup_that_may_be_of_0_3_0(tmp_path):
 
 def check_upgraded(directory):
     with Statehouse(str(directory)) as client:
-        assert client.cluster.status().level == FEATURE_LEVEL
+        eventually(lambda: client.cluster.status().level == FEATURE_LEVEL)
         assert client.get("library", "manual") == features.LARGE_TEXT
         client.integrity.verify_consistency(HEAD_IN_0_3_0)
         assert client.increment("scout", "steps") == 1
