@@ -48,6 +48,11 @@ def test_text_is_found_in_any_case_and_encoding(encode):
         assert found(texts, encode(f"{'é' * padding} Hi {TEXT}. Bye for now")) == 0b110
 
 
+def test_repeated_class_names_do_not_make_up_a_text():
+    messages = msgpack.encode([["HumanMessage", {"content": "Hello"}]] * 6)
+    assert not found(["zzzz"], messages, ignore_punctuation=True)
+
+
 def test_punctuation_counts_unless_it_is_ignored():
     data = b"Call **(555) 010**-0199"
     assert not found(["555-010-0199"], data)
