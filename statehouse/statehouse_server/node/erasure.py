@@ -11,6 +11,7 @@ only delays confirmation: the steps run in a separate task, and later erasures a
 
 import asyncio
 import contextlib
+import gc
 import time
 from collections import deque
 from pathlib import Path
@@ -42,6 +43,9 @@ _PAUSE_S: Final = TICK_S / 2
 _RETRY_S: Final = 2.0
 _WARN_INTERVAL_S: Final = 30.0
 """How often a node logs why it cannot confirm an erasure."""
+_COLLECT_AFTER_S: Final = 2.0
+_COLLECT_INTERVAL_S: Final = 30.0
+"""How often at most replaced files cause a full garbage collection, which pauses the node."""
 
 
 class _Unconfirmed(NamedTuple):
@@ -77,6 +81,7 @@ class ErasureWorker:
         self._stepped_index = -1
         """The value of `_truncate_index` when the last successful step began."""
         self._warn_at_s = 0.0
+        self._collect_at_s = 0.0
         self.pause_s = TICK_S
         """How often to poll for work."""
 
@@ -180,11 +185,23 @@ class ErasureWorker:
         """List the files that may still hold the values, after trying to remove them."""
         remove_stalled_checkpoints(self._settings, erasure.checkpoints)
         paths = erasure.checkpoints & list_checkpoints(self._settings)
-        paths |= self._store.still_on_disk(erasure.files)
+        if pinned_files := self._store.still_on_disk(erasure.files):
+            paths |= pinned_files
+            self._release_abandoned_readers(erasure)
         names = sorted(map(str, paths))
         if self._consensus.status().log_first_index <= erasure.log_index:
             names.append("the journal")
         return names
+
+    def _release_abandoned_readers(self, erasure: _Unconfirmed) -> None:
+        """Free the iterators of reads that have ended, but are garbage in a reference cycle.
+
+        The traceback of a failed gRPC call is such a cycle. An idle node would never collect it.
+        """
+        now_s = time.monotonic()
+        if now_s >= max(erasure.since_s + _COLLECT_AFTER_S, self._collect_at_s):
+            self._collect_at_s = now_s + _COLLECT_INTERVAL_S
+            gc.collect()
 
     def _warn(self, **fields: object) -> None:
         if time.monotonic() >= self._warn_at_s:

@@ -159,7 +159,9 @@ class _PrefixCommits:
         self, rows: Rows, segments: Sequence[LineageSegment], prefix: str, first: int, last: int
     ) -> None:
         self.commits: set[int] = set()
-        self._sizes = self._read_versions(rows, segments, prefix, first, last)
+        # The generator must not refer to `self`. In a cycle, its iterator would keep the files of
+        # erased values on the disk until the next full garbage collection.
+        self._sizes = self._read_versions(rows, segments, prefix, first, last, self.commits)
 
     def advance(self, steps: Iterable[int]) -> bool:
         """Reads one more version per step, up to a megabyte. Returns whether all have been read."""
@@ -173,10 +175,16 @@ class _PrefixCommits:
                 break
         return False
 
+    @staticmethod
     def _read_versions(
-        self, rows: Rows, segments: Sequence[LineageSegment], prefix: str, first: int, last: int
+        rows: Rows,
+        segments: Sequence[LineageSegment],
+        prefix: str,
+        first: int,
+        last: int,
+        commits: set[int],
     ) -> Iterator[int]:
-        """Yields the size of each version that it has read."""
+        """Adds to `commits`, and yields the size of each version that it has read."""
         prefixes = [escaped(prefix), *map(terminated, system_records.NEVER_TRIMMED)]
         for segment, name in product(segments, prefixes):
             start = segment.agent + name
@@ -184,7 +192,7 @@ class _PrefixCommits:
             for key, row in rows.forward(Table.RECORDS, start, start):
                 commit_ts = decode_record_suffix(key)[0]
                 if begin <= commit_ts <= end:
-                    self.commits.add(commit_ts)
+                    commits.add(commit_ts)
                 yield len(row)
 
 

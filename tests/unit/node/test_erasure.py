@@ -1,6 +1,8 @@
 """Erased values are removed from every file of a node, despite concurrent activity."""
 
 import asyncio
+import gc
+import math
 import os
 import shutil
 from contextlib import nullcontext, suppress
@@ -88,9 +90,9 @@ class Follower:
             None, _settings(self.directory), self.store, consensus
         )._advance
 
-    def apply(self, operation):
+    def apply(self, *operations):
         position = Position(self.store.position().index + 1, 1)
-        payload = self.store.build_payload([self.writer.submit(operation)])
+        payload = self.store.build_payload([self.writer.submit(*operations)])
         self.store.apply([Entry(*position, payload)], position, None)
 
     def write_secret(self, key):
@@ -196,6 +198,39 @@ def test_a_reader_delays_confirmations_but_not_later_erasures(follower):
     reader.close()
     follower.confirm(commit_ts)
     assert not follower.holds(first)
+
+
+@pytest.fixture
+def idle_collector():
+    """As on an idle node, no garbage collection begins by itself."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("idle_collector")
+def test_a_finished_replay_with_a_prefix_keeps_no_file(follower, monkeypatch):
+    monkeypatch.setattr("statehouse_server.storage.events._SHORT_RANGE_COMMITS", 0)
+    monkeypatch.setattr("statehouse_server.node.erasure._COLLECT_AFTER_S", math.inf)
+    for _ in range(5):  # With more versions than events, the search of the versions stops early.
+        follower.apply(*[write(f"k{number}") for number in range(200)])
+    secret = follower.write_secret("k")
+    with follower.store.view() as view:
+        assert any(list(view.events("default", "a", prefix="k")))
+    follower.confirm(follower.erase(key="k"))
+    assert not follower.holds(secret)
+
+
+@pytest.mark.usefixtures("idle_collector")
+def test_a_reader_that_is_garbage_in_a_cycle_does_not_block_an_erasure(follower, monkeypatch):
+    monkeypatch.setattr("statehouse_server.node.erasure._COLLECT_AFTER_S", 0)
+    secret = follower.write_secret("k")
+    cycle = [follower.store._database.forward(Table.RECORDS, b"", b"")]
+    next(cycle[0])
+    cycle.append(cycle)
+    del cycle
+    follower.confirm(follower.erase(key="k"))
+    assert not follower.holds(secret)
 
 
 @pytest.mark.parametrize("name", ["outgoing/7-1-0a", "incoming/1", "outgoing/copy-0a.new"])
