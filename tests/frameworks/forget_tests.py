@@ -619,6 +619,22 @@ def test_a_new_thread_with_the_same_id_does_not_restore_a_lost_link(client, remo
     assert [(gap.kind, gap.names) for gap in plan_of(client, "user_id=u1").gaps] == lost
 
 
+def test_a_deleted_thread_without_a_user_is_counted_after_its_id_is_reused(ctl, client):
+    talk(client, "t", {"user_id": "u1"})
+    talk(client, "reused", {})
+    StatehouseSaver(client).delete_thread("reused")
+    talk(client, "reused", {"user_id": "u2"})
+    assert gaps_in(ctl("user_id=u1", *JSON, code=1)) == {"no-user": ["reused"]}
+
+
+def test_memories_of_scripts_are_reported_as_not_attributed(ctl, client):
+    talk(client, "t", {"user_id": "u1"})
+    for namespace in (("cases",), ("memories", "u1")):
+        StatehouseStore(client).put(namespace, "17", {"text": EMAIL})
+    assert ctl(*BOTH, *JSON)["unlinked"] == ["cases/17"]
+    assert "1 memory item(s) were written outside any thread" in ctl(*BOTH, *CONFIRMED)
+
+
 def test_imported_memories_are_counted(ctl, client, url, tmp_path):
     source = str(tmp_path / "store.db")
     with SqliteStore.from_conn_string(source) as official:

@@ -133,8 +133,12 @@ def test_agents_that_ever_had_an_attribute_can_be_left_out(client):
         client.set_attributes(agent_id, {"plan": "free"})
     client.remove_agent("removed")
     client.fork("earlier", "heir")
+    for agent_id, first in (("reused", {"plan": "free"}), ("reused by users", {"user_id": "bo"})):
+        client.set_attributes(agent_id, first)
+        client.remove_agent(agent_id)
+        client.set_attributes(agent_id, {"user_id": "ada"})
     found = client.attribute_history(without=["customer", "user_id"])
-    assert [agent.agent_id for agent in found] == ["empty", "never", "removed"]
+    assert [agent.agent_id for agent in found] == ["empty", "never", "removed", "reused"]
 
 
 def test_invalid_search_is_rejected(client):

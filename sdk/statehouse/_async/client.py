@@ -1017,8 +1017,9 @@ class AsyncStatehouse:
         Args:
             where: An agent must have had at least one of these values. Defaults to any attribute.
             names: Further attributes whose past values to return, besides those in `where`.
-            without: An agent must never have had a non-empty value of any of these attributes. A
-                node of release 0.4.0 ignores this.
+            without: An agent must never have had a non-empty value of any of these attributes. If
+                its name was reused, one such generation is enough, and the result has only that
+                one's attributes. A node of release 0.4.0 ignores this.
             agent_id: Examine only this agent.
             **options: `stale`; see `ReadOptions`.
 

@@ -2,12 +2,13 @@
 
 A plan finds what has evidence. These are the places where the evidence is missing, so that finding
 nothing there proves nothing. Each is a `Gap`, and fails the request until it is closed or accepted.
+Only the memories of scripts are counted without failing it.
 
 They concern the whole namespace and can be large, so they are counted from a few streams. A
 thread is read only if it wrote a memory without a user, and its id may have been reused since.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Self
 
 from statehouse._forget import memories
@@ -28,7 +29,8 @@ _ASSIGN_ADVICE: Final = (
 async def threads_without_user(client: Client, plan: Report) -> Gap:
     """Return the threads that never named a user, such as imported ones. Deleted threads count.
 
-    A thread that the plan lists is left out, because the operator decides about it by name.
+    They do so even if a thread with a user has taken the id since. A thread that the plan lists is
+    left out, because the operator decides about it by name.
     """
     # For `forget account=7`, a thread with account=8 is someone else's even if it has no user.
     identity = dict.fromkeys(user_metadata(), "any") | identifying_conditions(plan.request.filter)
@@ -50,7 +52,34 @@ async def threads_without_user(client: Client, plan: Report) -> Gap:
     )
 
 
-async def memories_with_lost_link(client: Client, plan: Report) -> Gap:
+async def unlisted_versions(client: Client, plan: Report) -> list[memories.MemoryVersion]:
+    """Return the versions of memories that name no user, unless the plan lists those memories.
+
+    Raises:
+        PermissionDeniedError: The caller may not read the commits of the store.
+    """
+    # These include whatever the request's own threads wrote, whether or not they are erased yet.
+    not_erased = [item for item in plan.items if item.state != "erased"]
+    return [
+        version
+        for version in await memories.versions_without_user(client)
+        if not any(item.contains(version.address) for item in not_erased)
+    ]
+
+
+def memories_of_scripts(versions: Sequence[memories.MemoryVersion]) -> tuple[str, ...]:
+    """Return the memories that were written outside any thread, so only their names say whose.
+
+    They are reported, but are no `Gap`. Nearly every application has some, such as its policies or
+    a list of products, and nothing could close that gap. The operator would learn to accept a large
+    count with every request, and would then overlook the links that were really lost.
+    """
+    return _names_of({version.address for version in versions if version.source == "script"})
+
+
+async def memories_with_lost_link(
+    client: Client, versions: Sequence[memories.MemoryVersion]
+) -> Gap:
     """Return the memories whose only link to a user was a thread that can no longer be read.
 
     If a run names no user, only its thread says whose the memories are that it writes. Suppose
@@ -61,18 +90,8 @@ async def memories_with_lost_link(client: Client, plan: Report) -> Gap:
     Raises:
         PermissionDeniedError: The caller may not read the commits of the store.
     """
-    lost: set[Address] = set()
-    written_by_threads = []
-    # These include whatever the request's own threads wrote, whether or not they are erased yet.
-    not_erased = [item for item in plan.items if item.state != "erased"]
-    for version in await memories.versions_without_user(client):
-        if any(item.contains(version.address) for item in not_erased):
-            continue
-        if version.is_imported:
-            lost.add(version.address)
-        else:
-            written_by_threads.append(version)
-
+    lost = {version.address for version in versions if version.source == "import"}
+    written_by_threads = [version for version in versions if version.source == "thread"]
     if written_by_threads:
         writers = await memories.writers_of_versions(client, written_by_threads)
         threads = await _ReadableThreads.read(client)

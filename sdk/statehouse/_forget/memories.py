@@ -12,8 +12,8 @@ thread or the memory has been erased.
 """
 
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Final, Literal
 
 from statehouse._forget.model import SEARCHED_CHARS_MAX, Address, Item
 from statehouse._values.names import fit_name
@@ -176,11 +176,12 @@ class MemoryVersion:
 
     address: Address
     commit_ts: int
-    is_imported: bool
+    source: Literal["import", "thread", "script"]
+    """A script is any writer that names no thread."""
 
 
 async def versions_without_user(client: Client) -> list[MemoryVersion]:
-    """Return the versions that were imported, or that a thread wrote in a run without a user."""
+    """Return the versions of the store's items whose writer named no user."""
     names_thread = f"{_THREAD_FIELD}="
     has_details = store_layout.DETAILS
     names_user = f'"{store_layout.USERS}":['
@@ -191,21 +192,20 @@ async def versions_without_user(client: Client) -> list[MemoryVersion]:
     async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("attachment",)):
         if names_user not in hit.texts and not hit.match.is_inherited:
             address = Address(hit.match.agent_id, key=hit.match.key)
+            version = MemoryVersion(address, hit.match.commit_ts, source="script")
             is_imported = marks_import in hit.texts
-            versions.append(MemoryVersion(address, hit.match.commit_ts, is_imported=is_imported))
+            versions.append(replace(version, source="import") if is_imported else version)
     if not versions:
         return []
 
-    # What a script wrote, such as a list of products, never had a thread to lose.
     commits_of_threads = set()
     texts = [names_thread]
     async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("commit",)):
         commits_of_threads.add(hit.match.commit_ts)
-    return [
-        version
-        for version in versions
-        if version.is_imported or version.commit_ts in commits_of_threads
-    ]
+    for index, version in enumerate(versions):
+        if version.source == "script" and version.commit_ts in commits_of_threads:
+            versions[index] = replace(version, source="thread")
+    return versions
 
 
 # -- By the thread that wrote them -----------------------------------------------------------------

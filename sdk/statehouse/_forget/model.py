@@ -24,7 +24,7 @@ GapKind = Literal["no-user", "lost-link", "unsearched"]
 
 LIMITS: Final = (
     "This covers one namespace. Names, reasons, backups, and text that your application copied"
-    " elsewhere are not erased."
+    " elsewhere or still holds are not erased."
 )
 UNREADABLE: Final = "you may not read every agent in this namespace, so data may have been missed"
 
@@ -403,6 +403,7 @@ class Report:
         items: All that was found, in the order in which it was found.
         unknown: Why something may be missing from `items`, where that cannot be counted.
         gaps: What could not be attributed or searched. None of them is empty.
+        unlinked: The memories that were written outside any thread, and are not in `items`.
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
     """
@@ -411,6 +412,7 @@ class Report:
     items: tuple[Item, ...]
     unknown: tuple[str, ...] = ()
     gaps: tuple[Gap, ...] = ()
+    unlinked: tuple[str, ...] = ()
     check: Check | None = None
     waiting: tuple[str, ...] = ()
 
@@ -453,6 +455,17 @@ class Report:
     def check_summary(self) -> str:
         """A sentence that says which search was made, if any."""
         return self.check.summary if self.check else "No text was searched."
+
+    @property
+    def unlinked_summary(self) -> str:
+        """A sentence that says how little is known about `unlinked`. Empty if there are none."""
+        if not self.unlinked:
+            return ""
+        evidence = "their names and the checked texts" if self.check else "their names"
+        return (
+            f"{len(self.unlinked):,} memory item(s) were written outside any thread, so only"
+            f" {evidence} could show that they are this customer's."
+        )
 
     @property
     def problems(self) -> list[str]:
@@ -534,6 +547,7 @@ class Report:
             }
             for gap in self.gaps
         ]
+        document["unlinked"] = list(self.unlinked)
         document["check"] = self.check.to_dict() if self.check else None
         document["waiting"] = list(self.waiting)
         return document

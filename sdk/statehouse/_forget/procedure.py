@@ -325,7 +325,9 @@ async def _add_gaps(client: Client, report: Report, progress: ProgressCallback) 
         progress("Counting what has no user")
         found.append(await gaps.threads_without_user(client, report))
         try:
-            found.append(await gaps.memories_with_lost_link(client, report))
+            versions = await gaps.unlisted_versions(client, report)
+            report = replace(report, unlinked=gaps.memories_of_scripts(versions))
+            found.append(await gaps.memories_with_lost_link(client, versions))
         except PermissionDeniedError:
             report = report.with_unknown(UNREADABLE)
     if report.check is not None:

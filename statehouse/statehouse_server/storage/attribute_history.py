@@ -53,13 +53,40 @@ class AttributeHistorySearch:
             agent_id = last_name(agent, len(scope))
             if not may_read(agent_id):
                 continue
-            segments = self._segments(agent_id, agent, generations.decode_agent(row))
+            latest = generations.decode_agent(row)
+            if query.without:
+                yield from self._first_matching_generation(agent_id, agent, latest)
+                continue
+            segments = self._segments(agent_id, agent, latest)
             for record in self._records(segments):
                 if record is None:
                     yield None
                 elif self._may_match(record):
                     yield from self._history(agent_id, agent, segments)
                     break
+
+    def _first_matching_generation(
+        self, agent_id: str, agent: bytes, latest: generations.AgentGeneration
+    ) -> Iterator[AttributeHistory | None]:
+        """Examines each generation alone: a reused name says nothing about the earlier agent."""
+        through = self._last
+        for generation in self._generations(agent, latest):
+            segments = [LineageSegment(agent_id, agent, through, generation.removed_at)]
+            start = generation.first_commit_ts
+            if generation.parent_id is not None and start <= through:
+                segments += self._lineage.ancestors(self._query.namespace, agent_id, start)
+            for history in self._history(agent_id, agent, segments):
+                yield history
+                if history is not None:
+                    return
+            through = min(through, generation.removed_at)
+
+    def _generations(
+        self, agent: bytes, latest: generations.AgentGeneration
+    ) -> list[generations.AgentGeneration]:
+        """Returns all generations of an agent, the newest first."""
+        ended = self._rows.forward(Table.GENERATIONS, agent, agent) if latest.removed_at else ()
+        return [latest, *[generations.decode_agent(row) for _, row in ended][::-1]]
 
     def _may_match(self, record: bytes) -> bool:
         return not self._encoded_pairs or any(map(record.__contains__, self._encoded_pairs))
@@ -97,9 +124,8 @@ class AttributeHistorySearch:
         self, agent_id: str, agent: bytes, latest: generations.AgentGeneration
     ) -> list[LineageSegment]:
         """Returns where the versions of all generations of an agent are, the newest first."""
-        ended = self._rows.forward(Table.GENERATIONS, agent, agent) if latest.removed_at else ()
         segments, through = [], self._last
-        for generation in (latest, *[generations.decode_agent(row) for _, row in ended][::-1]):
+        for generation in self._generations(agent, latest):
             start = generation.first_commit_ts
             if generation.parent_id is not None and start <= through:
                 segments.append(LineageSegment(agent_id, agent, through, start - 1))
