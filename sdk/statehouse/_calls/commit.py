@@ -14,6 +14,7 @@ from statehouse._session.session import Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse._wire.commits import OP_ID, field
 from statehouse.errors import (
+    ConflictError,
     NotFoundError,
     OutcomeUnknownError,
     StatehouseError,
@@ -132,6 +133,10 @@ class LargeCommit(PendingCommit):
             try:
                 await self._upload()
                 return await super().send(skips_queue=skips_queue)
+            except ConflictError as error:
+                # The leader may have rejected it without the log, which leaves the upload open.
+                await uploads.abort(self._session, self._upload_id, error)
+                raise
             except (TransactionAbortedError, OutcomeUnknownError) as error:
                 # Its subclasses are about labels and agents.
                 if type(error.cause) is not NotFoundError:
@@ -144,8 +149,9 @@ class LargeCommit(PendingCommit):
     async def _upload(self) -> None:
         if self._upload_id:
             return
+        conditions = uploads.conditions_in(self._own_fields)
         try:
-            self._upload_id = await uploads.upload(self._session, self._values)
+            self._upload_id = await uploads.upload(self._session, self._values, conditions)
         except OutcomeUnknownError as error:
             # That is the outcome of a part, which nobody can read.
             raise self._failure(UnavailableError(f"the upload failed: {error}")) from None

@@ -1,6 +1,7 @@
 """Sends the values that do not fit into a commit ahead of it, in parts."""
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -15,6 +16,8 @@ _WRITES: Final = (state.ACTION_WRITE, state.ACTION_CREATE)
 _UPLOADED_BYTES_MIN: Final = 256
 """A manifest would save next to nothing on a shorter value."""
 _PARTS_PER_CALL_MAX: Final = 128
+_CONDITIONS_MAX: Final = 100
+"""Each call repeats this many conditions of the commit. Integrations add their fences first."""
 
 
 class LargeValue(NamedTuple):
@@ -80,8 +83,20 @@ def _check_size(subject: str, size_bytes: int, limit: str) -> None:
         raise errors.TooLargeError.for_limit(limit, maximum, size_bytes, problem, "split it")
 
 
-async def upload(session: Session, values: list[LargeValue]) -> bytes:
+def conditions_in(fields: list[bytes]) -> list[state.Precondition]:
+    """Return the preconditions of a commit that an erasure can make fail for good."""
+    encoded = b"".join(field for field in fields if field.startswith(commits.PRECONDITION))
+    preconditions = state.CommitRequest.FromString(encoded).preconditions
+    return [each for each in preconditions if each.HasField("unchanged_since")][:_CONDITIONS_MAX]
+
+
+async def upload(
+    session: Session, values: list[LargeValue], conditions: Sequence[state.Precondition] = ()
+) -> bytes:
     """Upload the values, and return the id for their commit. Each call has its own timeout.
+
+    The upload stops early once an erasure has doomed one of the commit's `conditions`, since the
+    values may be the erased ones. The commit then reports the conflict, or that it is a repeat.
 
     Raises:
         NotFoundError: The cluster closed the upload meanwhile.
@@ -95,7 +110,11 @@ async def upload(session: Session, values: list[LargeValue]) -> bytes:
     ]
     try:
         while parts:
-            response = await session.unary("UploadPart", _next_request(upload_id, parts))
+            part_request = _next_request(upload_id, parts)
+            part_request.conditions.extend(conditions)
+            response = await session.unary("UploadPart", part_request)
+            if response.is_refused:
+                break
             del parts[: 1 + response.further_stored]
     except errors.StatehouseError as error:
         await abort(session, upload_id, error)

@@ -5,6 +5,7 @@ import asyncio
 from statehouse_proto.v2 import state_pb2
 
 from statehouse_server.core import limits, validation
+from statehouse_server.core.apply.erased_reads import older_than_an_erasure
 from statehouse_server.core.errors import invalid_argument, too_large
 from statehouse_server.core.keys import latest_key
 from statehouse_server.core.large_values import UPLOAD_ID_BYTES, PartAddress
@@ -22,6 +23,7 @@ from statehouse_server.core.model import (
 )
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED, Caller
 from statehouse_server.rpc.services.reads import Reads
+from statehouse_server.rpc.wire import commits
 
 _EMPTY_TRANSACTION = Transaction(b"", 0, "", ())
 _FURTHER_PARTS_MAX = 127
@@ -48,11 +50,29 @@ class LargeValues:
         self, request: state_pb2.UploadPartRequest, caller: Caller = UNRESTRICTED
     ) -> state_pb2.UploadPartResponse:
         caller.authorize(_EMPTY_TRANSACTION)
+        if self._is_doomed(request, caller):
+            return state_pb2.UploadPartResponse(is_refused=True)
         parts = [(request.value, request.part, request.data)]
         parts += [(part.value, part.part, part.data) for part in request.further]
         commands = [UploadPart(request.upload_id, *part) for part in parts]
         await self._commit_together([_submission(command, caller) for command in commands])
         return state_pb2.UploadPartResponse(further_stored=len(request.further))
+
+    def _is_doomed(self, request: state_pb2.UploadPartRequest, caller: Caller) -> bool:
+        """Whether the parts may have erased values, which must stay out of the log."""
+        backend, conditions = self._reads.backend, commits.conditions_from_wire(request)
+        validation.check_conditions(conditions)
+        # The answer would reveal an erasure. The commit will be denied for any other condition.
+        readable = [
+            condition
+            for condition in older_than_an_erasure(conditions, backend.head())
+            if caller.may_read(condition.namespace, condition.agent_id)
+        ]
+        if not readable:
+            return False
+        backend.require_leading()
+        with backend.applied() as view:
+            return view.is_doomed(readable)
 
     async def abort_upload(
         self, request: state_pb2.AbortUploadRequest, caller: Caller = UNRESTRICTED

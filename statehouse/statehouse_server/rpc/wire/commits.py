@@ -63,6 +63,11 @@ def transaction_from_wire(
     return transaction, frozenset(system_indexes) if system_indexes else _NO_INDEXES
 
 
+def conditions_from_wire(request: state_pb2.UploadPartRequest) -> list[Precondition]:
+    _check_counts(0, len(request.conditions), 0)
+    return [_precondition(*entry) for entry in enumerate(request.conditions)]
+
+
 def count_lease_acquisitions(request: state_pb2.CommitRequest) -> int:
     """Count the operations that acquire a lease. The request need not be valid."""
     operations, count = request.operations, 0
