@@ -1,6 +1,7 @@
 """A run whose thread is deleted, erased or expired writes nothing more, and other runs go on."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from functools import partial
 from pathlib import Path
@@ -167,6 +168,7 @@ def test_the_fence_costs_a_turn_no_read_and_no_retry(client, monkeypatch, durabi
     monkeypatch.setattr("statehouse.integrations.langgraph.saver.fence_at", None)
     monkeypatch.setattr("statehouse.integrations.langgraph.fences.fence_at", None)
     monkeypatch.setattr("statehouse.integrations._base.fence.Fence.check", None)
+    monkeypatch.setattr("statehouse.integrations._base.fence.MemoryFence.check", None)
     for is_async in (False, True):
         bot.say("Hello", durability, is_async=is_async)
     assert len(bot.texts()) == 4
@@ -205,13 +207,16 @@ def test_a_run_that_starts_from_an_erased_checkpoint_writes_nothing(client, how,
     assert bot.later_commits() == []
 
 
+@pytest.mark.parametrize("has_own_saver", [False, True])
 @pytest.mark.parametrize(
     ("durability", "is_async"), [("sync", False), ("async", True), ("exit", False)]
 )
-def test_a_subagent_with_its_own_thread_is_fenced_by_its_callers(client, durability, is_async):
+def test_a_subagent_with_its_own_thread_is_fenced_by_its_callers(
+    client, durability, is_async, has_own_saver
+):
     bot, contexts = Bot(client), []
     helper = StateGraph(MessagesState).add_node("read", lambda state: None).add_edge(START, "read")
-    graph = helper.compile(bot.saver)
+    graph = helper.compile(StatehouseSaver(client) if has_own_saver else bot.saver)
 
     def delegate(thread_id):
         graph.invoke({"messages": [SECRET]}, {"configurable": {"thread_id": thread_id}})
@@ -229,6 +234,112 @@ def test_a_subagent_with_its_own_thread_is_fenced_by_its_callers(client, durabil
     assert bot.later_commits() == []
     contexts[0].run(delegate, "of a worker that an earlier task started")
     assert len(client.list_agents(prefix="of a worker")) == 1
+
+
+@pytest.mark.parametrize("work", ["put", "subagent"])
+def test_a_plain_thread_pool_is_fenced_by_the_task_that_uses_it(client, work):
+    bot = Bot(client)
+    bot.say(SECRET)
+    helper = graph_of(client, lambda store: None)
+    write = {
+        "put": lambda: bot.store.put(("memories",), "late", {"text": SECRET}),
+        "subagent": lambda: helper.invoke({"messages": [SECRET]}, thread("helper")),
+    }[work]
+
+    with ThreadPoolExecutor(1) as pool:
+
+        def erase_and_write():
+            bot.remove()
+            pool.submit(write).result()
+
+        bot.meanwhile = erase_and_write
+        with pytest.raises(ThreadDeletedError):
+            bot.say("Delete my data")
+        assert bot.later_commits() == []
+        pool.submit(write).result()  # The worker has kept nothing of that task.
+
+
+def graph_of(client, use_store, store_client=None, **store_options):
+    """Return a graph whose one node calls `use_store`, and says what that returns."""
+
+    def node(state, store):
+        return {"messages": [("ai", str(use_store(store)))]}
+
+    builder = StateGraph(MessagesState).add_node(node).add_edge(START, "node")
+    store = StatehouseStore(store_client or client, **store_options)
+    return builder.compile(StatehouseSaver(client), store=store)
+
+
+def thread(thread_id):
+    return {"configurable": {"thread_id": thread_id}}
+
+
+def has_secret(client):
+    return any(page.matches for page in client.find_text(SECRET, history=True))
+
+
+@pytest.mark.parametrize("durability", DURABILITIES)
+@pytest.mark.parametrize("first_use", ["get", "search", "put"])
+@pytest.mark.parametrize("target", ["memory", "thread"])
+def test_a_new_threads_run_cannot_store_an_erased_memory(client, durability, first_use, target):
+    own = ("memories", "u1")
+    StatehouseStore(client).put(own, "email", {"text": SECRET})
+
+    def remember_again(store):
+        uses = {
+            "get": lambda: store.get(own, "email"),
+            "search": lambda: store.search(own),
+            "put": lambda: store.put(own, "new", {"text": SECRET}),
+        }
+        uses[first_use]()
+        client.erase("store/memories", prefix="u1/", timeout=0)
+        if target == "memory":
+            store.put(own, "profile", {"text": SECRET})
+        return SECRET
+
+    with pytest.raises(ThreadDeletedError, match="'store/memories' was erased"):
+        graph_of(client, remember_again).invoke(
+            {"messages": []}, thread("t"), durability=durability
+        )
+    assert not has_secret(client)
+
+
+def test_a_runnable_outside_a_graph_cannot_store_an_erased_memory(client):
+    store = StatehouseStore(client)
+    store.put(("memories", "u1"), "email", {"text": SECRET})
+
+    def consolidate(_):
+        (item,) = store.search(("memories", "u1"))
+        client.erase("store/memories", prefix="u1/", timeout=0)
+        store.put(("memories", "u1"), "profile", item.value)
+
+    with pytest.raises(ThreadDeletedError):
+        RunnableLambda(consolidate).invoke(None)
+    assert not has_secret(client)
+
+
+@pytest.mark.parametrize("event", ["other customer", "overwrite", "own delete", "other delete"])
+def test_other_changes_of_memories_do_not_stop_a_run(client, event):
+    other_store, own = StatehouseStore(client, erase_on_delete=True), ("memories", "u1")
+    for user in ("u1", "u2"):
+        other_store.put(("memories", user), "note", {"text": user})
+
+    def merge(store):
+        item = store.get(own, "note")
+        events = {
+            "other customer": lambda: client.erase("store/memories", prefix="u2/", timeout=0),
+            "overwrite": lambda: Context().run(other_store.put, own, "note", {}),
+            "own delete": lambda: store.delete(own, "note"),
+            "other delete": lambda: Context().run(other_store.delete, own, "note"),
+        }
+        events[event]()
+        store.put(own, "merged", item.value)
+        return "done"
+
+    graph = graph_of(client, merge, erase_on_delete=True)
+    graph.invoke({"messages": []}, thread("t"), durability="exit")
+    assert graph.get_state(thread("t")).values["messages"][-1].text == "done"
+    assert other_store.get(own, "merged").value == {"text": "u1"}
 
 
 def test_background_work_survives_a_prune_but_not_an_erasure(client):
@@ -259,13 +370,18 @@ def test_an_extraction_after_the_turn_is_fenced_from_its_first_read(client):
     assert bot.later_commits() == []
 
 
-def test_a_store_that_may_not_read_threads_writes_and_warns(tmp_path, caplog):
+def test_a_store_or_saver_that_may_not_read_the_other_writes_and_warns(tmp_path, caplog):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         cluster.create_user("ada", Grant.on("default/store/*", "read", "write"))
+        cluster.create_user("bo", Grant.on("default/own", "read", "write"))
         with cluster.client() as admin, cluster.client("ada") as ada:
             bot = Bot(admin, store_client=ada)
             bot.say("Hello")
             assert bot.store.get(("memories",), "first").value == {"text": "Hello"}
+            with cluster.client("bo") as bo:
+                graph = graph_of(bo, lambda store: store.get(("memories",), "first").value, ada)
+                graph.invoke({"messages": []}, thread("own"))
+                assert "Hello" in graph.get_state(thread("own")).values["messages"][-1].text
     assert "may not read the thread" in caplog.text
 
 

@@ -1,14 +1,17 @@
 """In every integration, a run writes nothing more once its conversation has been erased."""
 
+from types import SimpleNamespace
 from uuid import uuid4
 
 import agents
 import pydantic_ai
 import pytest
+from agents.memory import OpenAIResponsesCompactionSession
 from claude_agent_sdk import query
 from google.adk.agents import LlmAgent
 from google.adk.errors import StaleSessionError
 from google.adk.errors.session_not_found_error import SessionNotFoundError
+from google.adk.memory.memory_entry import MemoryEntry
 from google.adk.runners import Runner
 from google.genai import types
 from pydantic_ai.conversation import Conversation
@@ -22,6 +25,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, ThreadDeletedError
 from tests.frameworks import conversation_data as data
+from tests.frameworks import quickstarts
 
 QUESTION = "parcel is lost"
 """The scripted models answer it by calling the tool `pay`."""
@@ -77,6 +81,60 @@ async def test_a_chat_step_and_its_writes_are_rejected(client, remove, seen_by):
     with pytest.raises(ThreadDeletedError):
         await step.commit()
     assert (await chat.messages(), await client.get("memories", "ben")) == ([user("Hello")], None)
+
+
+@pytest.mark.parametrize("erased", ["chat/ben", "memories"])
+async def test_a_step_that_never_read_its_chat_is_fenced_from_its_first_read(client, erased):
+    eraser = Eraser(client)
+    await AsyncChat("ben", client).append(user("secret"))
+    await client.put("memories", "ben", "secret")
+    step = AsyncChat("ben", client).step()
+    step.append(user(await step.get("memories", "ben")))
+    await eraser.erase(erased, remove=erased == "chat/ben")
+    with pytest.raises(ThreadDeletedError):
+        await step.commit()
+    assert await eraser.was_last()
+
+
+async def test_a_step_goes_on_after_an_erasure_of_what_it_has_not_read(client):
+    chat = AsyncChat("ben", client)
+    for name in ("ada", "ben", "deleted"):
+        await client.put("memories", name, name)
+    await client.delete("memories", "deleted")
+    async with chat.step() as step:
+        step.append(user(await step.get("memories", "ben")))
+        await step.get("memories", "deleted")
+        for name in ("ada", "deleted"):
+            await client.erase("memories", key=name, timeout=0)
+    assert await chat.messages() == [user("ben")]
+
+
+@pytest.mark.parametrize("then", ["nothing", "new conversation"])
+@pytest.mark.parametrize("remove", [True, False])
+@pytest.mark.parametrize("is_manual", [True, False])
+async def test_an_openai_compaction_does_not_bring_a_session_back(client, is_manual, remove, then):
+    agents.set_tracing_disabled(True)
+    session = StatehouseSession("s", client)
+    await StatehouseSession("s", client).add_items([user("secret")])
+    expected = [user("Hello")] if then == "new conversation" else []
+
+    async def compact(**_):
+        await Eraser(client).erase(session.agent_id, remove)
+        await StatehouseSession("s", client).add_items(expected)
+        compactions.append("requested")
+        return SimpleNamespace(output=[user("a summary of the secret")])
+
+    compactions, provider = [], SimpleNamespace(responses=SimpleNamespace(compact=compact))
+    compacting = OpenAIResponsesCompactionSession(
+        "s", session, client=provider, should_trigger_compaction=lambda _: True
+    )
+    if is_manual:
+        with pytest.raises(ThreadDeletedError):
+            await compacting.run_compaction({"force": True, "compaction_mode": "input"})
+    else:
+        scout = agents.Agent(name="Scout", model=quickstarts.OpenAIModel())
+        await agents.Runner.run(scout, "How far?", session=compacting)
+    assert (compactions, await session.get_items()) == (["requested"], expected)
 
 
 async def test_a_chat_goes_on_after_a_pop_or_its_own_delete(client):
@@ -137,6 +195,34 @@ async def test_google_adk(client):
     with pytest.raises(ThreadDeletedError):
         await memory.add_session_to_memory(session)
     assert await client.list_agents(prefix="google-adk-memory/") == []
+
+
+async def test_a_tool_of_google_adk_adds_no_memory_after_its_session(client):
+    eraser, names = Eraser(client), {"user_id": "ada", "session_id": "s"}
+    sessions, memory = StatehouseSessionService(client), StatehouseMemoryService(client)
+    await sessions.create_session(app_name="shop", **names)
+    entries = [MemoryEntry(content=types.UserContent("secret"))]
+
+    async def pay(amount: int, tool_context) -> str:
+        """Stands for a tool that deletes the customer's data."""
+        await tool_context.add_memory(memories=entries)
+        await eraser.erase("google-adk-memory/shop/ada")
+        await eraser.erase("google-adk/shop/ada/s")
+        with pytest.raises(ThreadDeletedError):
+            await tool_context.add_memory(memories=entries)
+        return "paid"
+
+    agent = LlmAgent(name="desk", model=data.GoogleModel(model="m"), tools=[pay])
+    runner = Runner(app_name="shop", agent=agent, session_service=sessions, memory_service=memory)
+    with pytest.raises(SessionNotFoundError):
+        async for _ in runner.run_async(new_message=types.UserContent(QUESTION), **names):
+            pass
+    assert await eraser.was_last()
+
+    await memory.add_memory(app_name="shop", user_id="bo", memories=entries)
+    await sessions.delete_session(app_name="shop", **names)
+    await memory.add_memory(app_name="shop", user_id="ada", memories=entries)
+    assert len(await client.list_agents(prefix="google-adk-memory/")) == 2
 
 
 async def test_pydantic_ai(client):

@@ -2168,13 +2168,16 @@ export interface components {
          * CheckpointGetResponse
          * @description `checkpoint` and `etag` are null if there is none. `langgraph/store/batch` needs `saver`.
          *
-         *     A run begins at the `position` of its first call.
+         *     A run begins at the `position` of its first call. It must not begin if the requested checkpoint
+         *     `was_deleted`, erased or expired, because its input may come from that checkpoint.
          */
         CheckpointGetResponse: {
             checkpoint: components["schemas"]["StoredCheckpoint"] | null;
             etag: string | null;
             saver: components["schemas"]["SaverLocation"];
             position: components["schemas"]["ThreadPosition"] | null;
+            /** @default false */
+            was_deleted?: boolean;
         };
         /**
          * StoredCheckpoint
@@ -2302,6 +2305,7 @@ export interface components {
             inputs?: components["schemas"]["StepInputs"];
             /** @default null */
             position?: components["schemas"]["ThreadPosition"] | null;
+            sources?: components["schemas"]["RunSources"];
             thread_id: string;
             /** @default  */
             checkpoint_ns?: string;
@@ -2363,6 +2367,38 @@ export interface components {
             task_id?: string | null;
         };
         /**
+         * RunSources
+         * @description What a run holds besides its own thread. Pass it to each write of that run.
+         *
+         *     The write fails with the reason `ThreadDeleted` if the thread of one of `callers` was deleted,
+         *     or one of `memories` was erased. Those come from `langgraph/store/batch`.
+         */
+        RunSources: {
+            /** @default [] */
+            callers?: components["schemas"]["CallerPosition"][];
+            /** @default [] */
+            memories?: components["schemas"]["UsedMemory"][];
+        };
+        /**
+         * CallerPosition
+         * @description Where a run is that has started a subagent in another thread of the same cluster.
+         */
+        CallerPosition: {
+            namespace: string;
+            thread_id: string;
+            position: components["schemas"]["ThreadPosition"];
+        };
+        /**
+         * UsedMemory
+         * @description An item of the store, and the commit at which a run has read or written it.
+         */
+        UsedMemory: {
+            namespace: string;
+            agent_id: string;
+            key: string;
+            used_at: number;
+        };
+        /**
          * CheckpointPutResponse
          * @description Unless `has_stored_tasks`, send each task to `put_writes`, which reports what is wrong.
          *
@@ -2386,6 +2422,7 @@ export interface components {
             inputs?: components["schemas"]["StepInputs"];
             /** @default null */
             position?: components["schemas"]["ThreadPosition"] | null;
+            sources?: components["schemas"]["RunSources"];
         };
         /**
          * Done
@@ -2536,7 +2573,7 @@ export interface components {
          *
          *     `path` is the task's `checkpoint_ns`. `checkpoints` has the checkpoint id of its graph and of
          *     each enclosing one, by `checkpoint_ns`. If it `has_returned`, the caller is background work, and
-         *     its writes record the `reads` that it has made. `position` is its run's.
+         *     its writes record the `reads` that it has made. `position` and `sources` are its run's.
          */
         StoreTask: {
             saver: components["schemas"]["SaverLocation"];
@@ -2551,6 +2588,7 @@ export interface components {
             reads?: components["schemas"]["Receipt"][];
             /** @default null */
             position?: components["schemas"]["ThreadPosition"] | null;
+            sources?: components["schemas"]["RunSources"];
         };
         /**
          * StoreIndex
@@ -2586,12 +2624,16 @@ export interface components {
         /**
          * StoreBatchResponse
          * @description One result per operation. Pass `reads` and `store_writes` on in the task's `inputs`.
+         *
+         *     Add `memories` to the `sources` of the task's run.
          */
         StoreBatchResponse: {
             results: components["schemas"]["StoreResult"][];
             reads: components["schemas"]["Receipt"][];
             store_writes: number[];
             missing_vectors?: components["schemas"]["StoreTexts"];
+            /** @default [] */
+            memories?: components["schemas"]["UsedMemory"][];
         };
         /**
          * StoreResult

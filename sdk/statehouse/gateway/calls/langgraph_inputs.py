@@ -11,10 +11,12 @@ from msgspec import Meta
 
 from statehouse import AsyncStatehouse
 from statehouse.gateway.call import Body, Count, Name
-from statehouse.gateway.receipts import Receipt, require_current
+from statehouse.gateway.receipts import Receipt, ThreadPosition, require_current
 from statehouse.integrations._base.bridge import location_of
+from statehouse.integrations._base.fence import MEMORIES_MAX, Fence, Memory
 from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.step_inputs import WRITES_MAX, Inputs
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 # One more than a commit can hold marks it as truncated.
@@ -26,6 +28,47 @@ class SaverLocation(Body):
 
     cluster_id: str
     namespace: Name
+
+
+class CallerPosition(Body):
+    """Where a run is that has started a subagent in another thread of the same cluster."""
+
+    namespace: Name
+    thread_id: Name
+    position: ThreadPosition
+
+
+class UsedMemory(Body):
+    """An item of the store, and the commit at which a run has read or written it."""
+
+    namespace: Name
+    agent_id: Name
+    key: Name
+    used_at: Count
+
+
+class RunSources(Body):
+    """What a run holds besides its own thread. Pass it to each write of that run.
+
+    The write fails with the reason `ThreadDeleted` if the thread of one of `callers` was deleted,
+    or one of `memories` was erased. Those come from `langgraph/store/batch`.
+    """
+
+    callers: Annotated[list[CallerPosition], Meta(max_length=100)] = msgspec.field(
+        default_factory=list
+    )
+    memories: Annotated[list[UsedMemory], Meta(max_length=MEMORIES_MAX)] = msgspec.field(
+        default_factory=list
+    )
+
+    def caller_fences(self) -> list[Fence]:
+        return [
+            caller.position.fence(caller.namespace, thread_agent(caller.thread_id))
+            for caller in self.callers
+        ]
+
+    def used_memories(self) -> list[Memory]:
+        return [Memory(*msgspec.structs.astuple(memory)) for memory in self.memories]
 
 
 class ThreadLink(Body):

@@ -11,11 +11,16 @@ from msgspec import UNSET, UnsetType
 from statehouse import InvalidRequestError
 from statehouse._shared.extras import requires_extra
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
-from statehouse.gateway.calls.langgraph_inputs import SaverLocation, StepInputs
+from statehouse.gateway.calls.langgraph_inputs import RunSources, SaverLocation, StepInputs
 from statehouse.gateway.fields import Limit
 from statehouse.gateway.receipts import ThreadPosition
 from statehouse.integrations._base.bridge import location_of
-from statehouse.integrations.langgraph.layout import JAVASCRIPT_KINDS, RECORD_FIELDS, Serialized
+from statehouse.integrations.langgraph.layout import (
+    JAVASCRIPT_KINDS,
+    RECORD_FIELDS,
+    GraphKeys,
+    Serialized,
+)
 from statehouse.integrations.langgraph.raw_values import (
     Appended,
     Changes,
@@ -24,7 +29,6 @@ from statehouse.integrations.langgraph.raw_values import (
     RawValue,
     TaskWrites,
 )
-from statehouse.integrations.langgraph.thread_ids import thread_agent
 
 if TYPE_CHECKING:
     from langchain_core.runnables import RunnableConfig
@@ -122,13 +126,15 @@ class StoredCheckpoint(msgspec.Struct):
 class CheckpointGetResponse(msgspec.Struct):
     """`checkpoint` and `etag` are null if there is none. `langgraph/store/batch` needs `saver`.
 
-    A run begins at the `position` of its first call.
+    A run begins at the `position` of its first call. It must not begin if the requested checkpoint
+    `was_deleted`, erased or expired, because its input may come from that checkpoint.
     """
 
     checkpoint: StoredCheckpoint | None
     etag: str | None
     saver: SaverLocation
     position: ThreadPosition | None
+    was_deleted: bool = False
 
 
 async def get(caller: Caller, request: CheckpointAddress) -> CheckpointGetResponse:
@@ -138,7 +144,8 @@ async def get(caller: Caller, request: CheckpointAddress) -> CheckpointGetRespon
     location = SaverLocation(*location_of(caller.client))
     position = ThreadPosition.of(saver.position)
     if loaded is None:
-        return CheckpointGetResponse(None, None, location, position)
+        was_deleted = await saver.was_deleted(request.config())
+        return CheckpointGetResponse(None, None, location, position, was_deleted)
     return CheckpointGetResponse(StoredCheckpoint.of(loaded[0]), loaded[1], location, position)
 
 
@@ -213,6 +220,7 @@ class CheckpointPutRequest(CheckpointAddress):
     run_tags: list[str] = msgspec.field(default_factory=list)
     inputs: StepInputs = msgspec.field(default_factory=StepInputs)
     position: ThreadPosition | None = None
+    sources: RunSources = msgspec.field(default_factory=RunSources)
 
     def changes(self) -> Changes:
         changes: dict[str, RawValue | Appended | None] = dict.fromkeys(self.unchanged)
@@ -271,7 +279,7 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
         raise InvalidRequestError("`tasks` and `parent_etag` need the parent's `checkpoint_id`")
     config = request.config()
     config["metadata"], config["tags"] = request.run_metadata, request.run_tags
-    saver = _saver_of_run(caller, request.thread_id, request.position)
+    saver = _saver_of_run(caller, request)
     tasks = [task.raw() for task in request.tasks]
     inputs = await request.inputs.in_thread(caller.client, request.thread_id)
     values = await saver.resolve(config, request.changes(), request.parent_etag)
@@ -288,6 +296,7 @@ class PutWritesRequest(CheckpointAddress, kw_only=True):
     task: TaskResult
     inputs: StepInputs = msgspec.field(default_factory=StepInputs)
     position: ThreadPosition | None = None
+    sources: RunSources = msgspec.field(default_factory=RunSources)
 
 
 class Done(msgspec.Struct):
@@ -302,7 +311,7 @@ async def put_writes(caller: Caller, request: PutWritesRequest) -> Done:
     """
     task = request.task.raw()
     inputs = await request.inputs.in_thread(caller.client, request.thread_id)
-    saver = _saver_of_run(caller, request.thread_id, request.position)
+    saver = _saver_of_run(caller, request)
     await saver.store_writes(request.config(), task, inputs, caller.idempotency_key)
     return Done()
 
@@ -365,10 +374,16 @@ def _saver(caller: Caller) -> "RawSaver":
     return caller.cached(_saver_class())
 
 
-def _saver_of_run(caller: Caller, thread_id: str, position: ThreadPosition | None) -> "RawSaver":
-    if position is None:
-        return _saver(caller)
-    return _saver(caller).for_run(position.fence(caller.client.namespace, thread_agent(thread_id)))
+def _saver_of_run(caller: Caller, request: CheckpointPutRequest | PutWritesRequest) -> "RawSaver":
+    saver = _saver(caller)
+    if request.position is None:
+        return saver
+    from statehouse.integrations.langgraph.fences import FencedRun, memory_fence
+
+    graph, sources = GraphKeys.of(request.config()), request.sources
+    fence = request.position.fence(caller.client.namespace, graph.thread)
+    memories = memory_fence(sources.used_memories())
+    return saver.for_run(FencedRun(fence, graph, memories, sources.caller_fences()))
 
 
 def _raw_items(items: list[str]) -> list[Serialized]:

@@ -13,9 +13,16 @@ from statehouse import AsyncStatehouse, InvalidRequestError
 from statehouse._shared.extras import requires_extra
 from statehouse._values.codec import parse_json
 from statehouse.gateway.call import Body, Call, Caller, Name
-from statehouse.gateway.calls.langgraph_inputs import Reads, SaverLocation, receipts_of
+from statehouse.gateway.calls.langgraph_inputs import (
+    Reads,
+    RunSources,
+    SaverLocation,
+    UsedMemory,
+    receipts_of,
+)
 from statehouse.gateway.receipts import Receipt, ThreadPosition
 from statehouse.integrations._base.bridge import Location
+from statehouse.integrations._base.fence import Memory
 from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.step_inputs import Task
 
@@ -101,7 +108,7 @@ class StoreTask(Body):
 
     `path` is the task's `checkpoint_ns`. `checkpoints` has the checkpoint id of its graph and of
     each enclosing one, by `checkpoint_ns`. If it `has_returned`, the caller is background work, and
-    its writes record the `reads` that it has made. `position` is its run's.
+    its writes record the `reads` that it has made. `position` and `sources` are its run's.
     """
 
     saver: SaverLocation
@@ -111,6 +118,7 @@ class StoreTask(Body):
     has_returned: bool = False
     reads: Reads = msgspec.field(default_factory=list)
     position: ThreadPosition | None = None
+    sources: RunSources = msgspec.field(default_factory=RunSources)
 
 
 class StoreStep(Body):
@@ -161,12 +169,16 @@ class StoreTexts(msgspec.Struct):
 
 
 class StoreBatchResponse(msgspec.Struct):
-    """One result per operation. Pass `reads` and `store_writes` on in the task's `inputs`."""
+    """One result per operation. Pass `reads` and `store_writes` on in the task's `inputs`.
+
+    Add `memories` to the `sources` of the task's run.
+    """
 
     results: list[StoreResult]
     reads: list[Receipt]
     store_writes: list[int]
     missing_vectors: StoreTexts | UnsetType = UNSET
+    memories: list[UsedMemory] = msgspec.field(default_factory=list)
 
 
 async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchResponse:
@@ -193,6 +205,7 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
     task = None if step is None else _remote_task(step)
     vectors = Vectors(dict(request.vectors.documents), dict(request.vectors.queries))
     attempt = Attempt(caller.idempotency_key)
+    known_memories = set(_memories_of(task))
     try:
         results, inputs = await store.run(ops, name, task, vectors, attempt)
     except MissingVectorsError as missing:
@@ -202,7 +215,13 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
     finally:
         caller.may_have_written = attempt.has_written
     converted = list(map(_result, request.operations, results))
-    return StoreBatchResponse(converted, receipts_of(caller.client, inputs), inputs.writes)
+    reads = receipts_of(caller.client, inputs)
+    used = [UsedMemory(*memory) for memory in _memories_of(task) if memory not in known_memories]
+    return StoreBatchResponse(converted, reads, inputs.writes, memories=used)
+
+
+def _memories_of(task: "RemoteTask | None") -> list[Memory]:
+    return task.memories.memories if task and task.memories else []
 
 
 def _stores(client: AsyncStatehouse) -> "Callable[[str, bool], RemoteStore]":
@@ -247,6 +266,7 @@ def _object(text: str | None, name: str) -> dict[str, Any] | None:
 
 
 def _remote_task(step: StoreStep) -> "RemoteTask | None":
+    from statehouse.integrations.langgraph.fences import memory_fence
     from statehouse.integrations.langgraph.remote_store import RemoteTask
 
     if (given := step.task) is None:
@@ -255,8 +275,10 @@ def _remote_task(step: StoreStep) -> "RemoteTask | None":
     task = Task(graph, given.id, given.path, given.checkpoints, False, given.has_returned)
     reads = [(read.namespace, read.agent_id, read.record(), read.rank) for read in given.reads]
     saver = Location(given.saver.cluster_id, given.saver.namespace)
-    fence = given.position.fence(saver.namespace, graph.thread) if given.position else None
-    return RemoteTask(task, saver, reads, fence)
+    fences = given.sources.caller_fences()
+    if given.position:
+        fences.append(given.position.fence(saver.namespace, graph.thread))
+    return RemoteTask(task, saver, reads, fences, memory_fence(given.sources.used_memories()))
 
 
 def _result(operation: StoreOperation, result: Any) -> StoreResult:

@@ -9,18 +9,22 @@ of its commits therefore has two preconditions, both `unchanged_since` the point
 - One on the *parent*: the checkpoint or message that the writer continues from. This fails if the
   thread's keys were erased or deleted, and its agent stayed.
 
-Neither conflicts with other writers. See docs/design/data-lifecycle.md#fencing-writers.
+Neither conflicts with other writers. A run also holds the memories that it has read or written, and
+those can be erased while its thread stays, or before it has one. `MemoryFence` covers that. See
+docs/design/data-lifecycle.md#fencing-writers.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Final, NamedTuple, TypeVar
 
-from statehouse import AsyncStatehouse, AsyncTransaction
+from statehouse import AsyncStatehouse, AsyncTransaction, Get
 from statehouse._values.names import RESERVED
 from statehouse.errors import (
+    AgentNotFoundError,
     Conflict,
     ConflictError,
     PermissionDeniedError,
@@ -29,10 +33,16 @@ from statehouse.errors import (
     TrimmedError,
 )
 from statehouse.integrations._base.conflicts import retry_conflicts
+from statehouse.models.events import ErasureChange
 
 Result = TypeVar("Result")
 
+MEMORIES_MAX: Final = 1000
+"""A `MemoryFence` keeps this many of the most recently used keys. One read can check them all."""
+
 _UNWRITTEN_KEY: Final = f"{RESERVED}fence"
+_ERASURES_KEY: Final = f"{RESERVED}erasures"
+"""For a precondition, every erasure in an agent changes this key. That needs feature level 3."""
 
 
 class Position(NamedTuple):
@@ -94,6 +104,17 @@ class Fence:
         else:
             self.advance(Position(since))
 
+    async def verify(self, client: AsyncStatehouse) -> None:
+        """Raise ThreadDeletedError if the thread was removed or the parent erased. Only reads."""
+        since, parent = self.position
+        reader = client.with_options(namespace=self.namespace, stale=False)
+        try:
+            is_removed = (await reader.lineage(self.agent_id)).removed_at > since
+        except AgentNotFoundError:
+            is_removed = True
+        if is_removed or (parent and await self._is_erased(client, parent, since)):
+            raise thread_deleted(self.agent_id)
+
     def _conflict_on(self, key: str, error: ConflictError) -> Conflict | None:
         address = self.namespace, self.agent_id, key
         for conflict in error.conflicts:
@@ -111,10 +132,130 @@ class Fence:
         return record.erased
 
 
+class Memory(NamedTuple):
+    """A key that a writer has used, and the commit_ts at which it read or wrote the value."""
+
+    namespace: str
+    agent_id: str
+    key: str
+    used_at: int
+
+
+class MemoryFence:
+    """Stops a writer once a value that it has read or written is erased. It is thread-safe.
+
+    Its commits require that there was no erasure in those values' agents. So an ordinary write
+    never conflicts with them. After an erasure of other keys, one commit is checked and repeated.
+
+    Args:
+        memories: What the writer has used so far.
+        own_actor: The erasures of this actor do not stop the writer. With `erase_on_delete`, a
+            store erases whenever the application deletes, as when it merges two memories.
+    """
+
+    def __init__(self, memories: Iterable[Memory] = (), *, own_actor: str | None = None) -> None:
+        self._own_actor = own_actor
+        self._lock = threading.Lock()
+        self._memories: dict[tuple[str, str, str], tuple[Memory, int]] = {}
+        """By address: the first use, and the commit_ts up to which no erasure stops the writer."""
+        self.note(memories)
+
+    def __bool__(self) -> bool:
+        return bool(self._memories)
+
+    @property
+    def memories(self) -> list[Memory]:
+        """What the writer has used."""
+        with self._lock:
+            return [memory for memory, _ in self._memories.values()]
+
+    def note(self, memories: Iterable[Memory]) -> None:
+        """Add memories. The first use of a key counts: the writer may still hold that value."""
+        with self._lock:
+            for memory in memories:
+                address = memory.namespace, memory.agent_id, memory.key
+                self._memories[address] = self._memories.pop(address, (memory, memory.used_at))
+                if len(self._memories) > MEMORIES_MAX:
+                    del self._memories[next(iter(self._memories))]
+
+    def add_to(self, tx: AsyncTransaction) -> None:
+        """Add one precondition for each agent."""
+        oldest: dict[tuple[str, str], int] = {}
+        with self._lock:
+            for memory, since in self._memories.values():
+                agent = memory.namespace, memory.agent_id
+                oldest[agent] = min(since, oldest.get(agent, since))
+        for (namespace, agent_id), since in oldest.items():
+            tx.require(agent_id, _ERASURES_KEY, unchanged_since=since, namespace=namespace)
+
+    async def check(
+        self,
+        client: AsyncStatehouse,
+        error: ConflictError,
+        *,
+        needs_parent: bool = False,
+    ) -> None:
+        """Like `Fence.check`. Memories have no parent, so `needs_parent` has no effect."""
+        for conflict in filter(is_erasure_conflict, error.conflicts):
+            agent, erased_at = (conflict.namespace, conflict.agent_id), conflict.actual_commit_ts
+            with self._lock:
+                older = {
+                    address: memory
+                    for address, (memory, since) in self._memories.items()
+                    if (memory.namespace, memory.agent_id) == agent and since < erased_at
+                }
+            reader = client.with_options(namespace=conflict.namespace, stale=False)
+            if older and await self._is_any_erased(reader, list(older.values()), erased_at):
+                raise _memory_erased(conflict.agent_id) from None
+            with self._lock:
+                for address in older.keys() & self._memories.keys():
+                    memory, since = self._memories[address]
+                    self._memories[address] = memory, max(since, erased_at)
+
+    async def _is_any_erased(
+        self, client: AsyncStatehouse, memories: Sequence[Memory], through: int
+    ) -> bool:
+        """Return whether another actor has erased one of some memories of one agent."""
+        reads = [Get(memory.agent_id, memory.key, at=memory.used_at) for memory in memories]
+        try:
+            rows = await client.read(*reads, preview_bytes=0)
+            unexplained = [row for row in rows if row.erased]
+            if not unexplained or self._own_actor is None:
+                return bool(unexplained)
+            start = min(memory.used_at for memory in memories) + 1
+            events = client.replay(memories[0].agent_id, start, through, preview_bytes=0)
+            erasures = [
+                (event.metadata.actor, operation.system_change)
+                async for event in events
+                for operation in event.operations
+                if isinstance(operation.system_change, ErasureChange)
+            ]
+        except TrimmedError:  # Retention has removed the evidence.
+            return True
+        for row in unexplained:
+            actors = {actor for actor, change in erasures if change.covers(row.key, row.commit_ts)}
+            if actors != {self._own_actor}:
+                return True
+        return False
+
+
+AnyFence = Fence | MemoryFence
+
+
+def is_erasure_conflict(conflict: Conflict) -> bool:
+    """Return whether a failed precondition is that of a `MemoryFence`."""
+    return conflict.key == _ERASURES_KEY
+
+
+def is_denied(error: TransactionAbortedError) -> bool:
+    """Return whether a commit lacked a permission. A fence needs one to read its agent."""
+    return isinstance(error.cause, PermissionDeniedError)
+
+
 async def commit_memory(
     client: AsyncStatehouse,
-    fences: Sequence[Fence],
-    commit: Callable[[Sequence[Fence]], Awaitable[Result]],
+    fences: Sequence[AnyFence],
+    commit: Callable[[Sequence[AnyFence]], Awaitable[Result]],
     *,
     needs_parent: bool,
 ) -> Result:
@@ -122,7 +263,7 @@ async def commit_memory(
 
     Args:
         client: The client.
-        fences: Those of the threads.
+        fences: Those of the threads, and of the memories that they have used.
         commit: Commits one transaction, to which it adds the fences that it is given.
         needs_parent: As for `Fence.check`.
     """
@@ -138,20 +279,28 @@ async def commit_memory(
     try:
         return await retry_conflicts(client, attempt)
     except TransactionAbortedError as error:
-        if not (fences and isinstance(error.cause, PermissionDeniedError)):
+        if not (any(fences) and is_denied(error)):
             raise
-    # A precondition needs permission to read the thread, which a user of memories may lack.
+    # A user of memories may lack the permission to read threads.
     result = await retry_conflicts(client, partial(commit, ()))
-    _warn_of_unfenced_write()
+    warn_of_unfenced_write()
     return result
 
 
 @cache
-def _warn_of_unfenced_write() -> None:
+def warn_of_unfenced_write() -> None:
+    """Log, once, that a commit had to do without a fence."""
     logging.getLogger("statehouse").warning(
-        "the user who writes memories may not read the thread that they come from, so a run can"
-        " write memories even after its thread was erased. Grant that user read on the threads."
-        " This is logged once"
+        "the user of a saver or store may not read the threads or memories that a run has used, so"
+        " that run can write even after they were erased. Grant that user read on both. This is"
+        " logged once"
+    )
+
+
+def _memory_erased(agent_id: str) -> ThreadDeletedError:
+    return ThreadDeletedError(
+        f"a value of {agent_id!r} was erased after this run had used it. Nothing was written."
+        " Discard what the run holds in memory; to continue, start a new run"
     )
 
 

@@ -30,9 +30,15 @@ from statehouse._values.names import agent_path, fit_name
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clients
 from statehouse.integrations._base.deletion import erase_values
-from statehouse.integrations._base.fence import Fence, Position, commit_memory, thread_deleted
+from statehouse.integrations._base.fence import (
+    AnyFence,
+    Fence,
+    Position,
+    commit_memory,
+    thread_deleted,
+)
 from statehouse.integrations._base.locations import one_location, url_of_service
-from statehouse.integrations.google_adk import records
+from statehouse.integrations.google_adk import records, running
 from statehouse.models.state import At
 
 with requires_extra("google-adk"):
@@ -89,11 +95,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         Raises:
             ThreadDeletedError: The session was deleted, erased or expired after it was read.
         """
-        revision = str(getattr(session, "_storage_update_marker", ""))
-        fence = None
-        if revision.isdecimal():  # `StatehouseSessionService` marks it with a commit_ts.
-            thread = records.agent_of(session.app_name, session.user_id, session.id)
-            fence = Fence(self._client.namespace, thread, Position(int(revision), "session"))
+        fence = self._fence_at(session)
         agent_id, events = (
             _agent_id(session.app_name, session.user_id),
             _without_rewound_events(session.events),
@@ -117,11 +119,23 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         """Remember those of the events that are new, each with the metadata.
 
         Raises:
-            ThreadDeletedError: The session `session_id` is deleted, erased or expired.
+            ThreadDeletedError: The session `session_id`, or else the one that is running, is
+                deleted, erased or expired.
         """
-        fence = await self._fence_of(app_name, user_id, session_id) if session_id else None
+        fence = self._fence_at(running.session_of(app_name, user_id, session_id))
+        if fence is None and session_id:
+            fence = await self._fence_of(app_name, user_id, session_id)
         entries = [_entry(event, custom_metadata) for event in events]
         await self._add(_agent_id(app_name, user_id), session_id or "", entries, fence=fence)
+
+    def _fence_at(self, session: Session | None) -> Fence | None:
+        """Return the fence of a session as it was read, or None if it is not stored here."""
+        # `StatehouseSessionService` marks it with a commit_ts.
+        revision = str(getattr(session, "_storage_update_marker", ""))
+        if session is None or not revision.isdecimal():
+            return None
+        thread = records.agent_of(session.app_name, session.user_id, session.id)
+        return Fence(self._client.namespace, thread, Position(int(revision), "session"))
 
     async def _fence_of(self, app_name: str, user_id: str, session_id: str) -> Fence | None:
         """Return a session's fence from now on, or None if it is not stored here."""
@@ -142,7 +156,11 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         memories: Sequence[MemoryEntry],
         custom_metadata: Mapping[str, object] | None = None,
     ) -> None:
-        """Write memories, replacing those with the same id. One without an id gets a random one."""
+        """Write memories, replacing those with the same id. One without an id gets a random one.
+
+        Raises:
+            ThreadDeletedError: The user's session that is running was deleted, erased or expired.
+        """
         entries = [
             memory.model_dump(mode="json", exclude_none=True)
             | {"id": memory.id or str(uuid4())}
@@ -151,7 +169,8 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
         ]
         if not all(_texts(entry) for entry in entries):
             raise InvalidRequestError("every memory needs a text part; nothing was written")
-        await self._add(_agent_id(app_name, user_id), "", entries, replace=True)
+        fence = self._fence_at(running.session_of(app_name, user_id))
+        await self._add(_agent_id(app_name, user_id), "", entries, replace=True, fence=fence)
 
     async def search_memory(
         self, *, app_name: str, user_id: str, query: str, at: At | None = None
@@ -236,7 +255,7 @@ class StatehouseMemoryService(ClientOwner, BaseMemoryService):
                 )
 
     async def _commit(
-        self, write: Callable[[AsyncTransaction], Awaitable[None]], fences: Sequence[Fence]
+        self, write: Callable[[AsyncTransaction], Awaitable[None]], fences: Sequence[AnyFence]
     ) -> None:
         async with self._client.begin_transaction(actor=_ACTOR, reason="remember") as tx:
             for fence in fences:

@@ -19,7 +19,7 @@ from statehouse.integrations._base.clients import ClientOrUrl, ClientOwner, Clie
 from statehouse.integrations._base.deletion import delete_agent
 from statehouse.integrations._base.items import items_of
 from statehouse.integrations._base.locations import one_location, url_of_service
-from statehouse.integrations.google_adk import records
+from statehouse.integrations.google_adk import records, running
 from statehouse.integrations.google_adk.records import agent_of
 
 with requires_extra("google-adk"):
@@ -226,6 +226,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         agent_id = agent_of(app_name, user_id, session_id.strip())
         metadata = {"actor": records.ACTOR, "reason": "session deleted"}
         await delete_agent(self._client, agent_id, erase=self._erase_on_delete, **metadata)
+        running.leave(app_name, user_id, session_id.strip())
 
     async def get_user_state(self, *, app_name: str, user_id: str) -> dict[str, Any]:
         """Read the state that all sessions of a user share.
@@ -260,6 +261,7 @@ class StatehouseSessionService(ClientOwner, BaseSessionService):
         """
         if event.partial:
             return event
+        running.enter(session)
         agent_id = agent_of(session.app_name, session.user_id, session.id)
         delta = records.json_safe_state(event.actions.state_delta)
         append = partial(self._append, session=session, new=event, delta=delta)

@@ -5,14 +5,33 @@ which it derives those of all its checkpoints, tasks and subgraphs. So the fence
 """
 
 import threading
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, TypeVar
 
-from langchain_core.runnables.config import var_child_runnable_config
-
-from statehouse import AsyncStatehouse, ConflictError, StateResult, TrimmedError
-from statehouse.integrations._base.fence import Fence, Position, thread_deleted
+from statehouse import (
+    AsyncStatehouse,
+    ConflictError,
+    StateResult,
+    TransactionAbortedError,
+    TrimmedError,
+)
+from statehouse.integrations._base.conflicts import retry_conflicts
+from statehouse.integrations._base.fence import (
+    AnyFence,
+    Fence,
+    Memory,
+    MemoryFence,
+    Position,
+    is_denied,
+    thread_deleted,
+    warn_of_unfenced_write,
+)
+from statehouse.integrations.langgraph import runs
 from statehouse.integrations.langgraph.layout import GraphKeys
+from statehouse.integrations.langgraph.store_layout import STORE_ACTOR
+
+Result = TypeVar("Result")
 
 RECENT_RUNS_MAX: Final = 10_000
 
@@ -24,16 +43,31 @@ _TASK_ID: Final = "__pregel_task_id"
 Config = Mapping[str, Any]
 
 
-class FencedRun(NamedTuple):
-    """A run's fence, and the graph whose checkpoints are its parents: the outermost one.
+@dataclass(slots=True)
+class FencedRun:
+    """The fences of one run.
 
-    A subagent that has a thread of its own is given its caller's conversation. So its commits must
-    pass `callers` too: the fences of the runs that started it.
+    Attributes:
+        fence: That of its thread.
+        graph: The graph whose checkpoints are its parents: the outermost one.
+        memories: That of the memories that it has used. It shares this with its callers.
+        callers: Those of the runs that started it, if it is a subagent with a thread of its own.
+            It may have been given their conversations.
+        cluster_id: Where its thread is stored.
+        is_denied: Whether the saver's user turned out not to be allowed to check `others`.
     """
 
     fence: Fence
     graph: GraphKeys
-    callers: tuple[Fence, ...] = ()
+    memories: MemoryFence
+    callers: Sequence[Fence] = ()
+    cluster_id: str = ""
+    is_denied: bool = False
+
+    @property
+    def others(self) -> list[AnyFence]:
+        """The fences besides its thread's that the saver's commits must pass."""
+        return [] if self.is_denied else [*self.callers, self.memories]
 
     def note_checkpoint(self, graph: GraphKeys, checkpoint_id: str, commit_ts: int) -> None:
         """Make a checkpoint that the run has stored its parent, since older ones may be pruned."""
@@ -58,7 +92,7 @@ class RunFences:
         """By thread and `RunControl`. If a thread id is not a string, LangGraph loads with a
         second copy of the config, so the run's tasks do not have the entry."""
 
-    def begin(self, config: Config, fence: Fence) -> None:
+    def begin(self, config: Config, fence: Fence, cluster_id: str) -> None:
         """Note that a checkpoint was loaded. Only a run's first load sets its fence."""
         settings = config["configurable"]
         if not is_run(config):
@@ -68,7 +102,11 @@ class RunFences:
         is_subgraph = _TASK_ID in settings and self.find(config) is not None
         if is_repeated_load or is_subgraph:
             return
-        run = FencedRun(fence, GraphKeys.of(config), self._callers_of(fence.agent_id))
+        runs.follow_thread_pools()
+        caller = _calling_run(fence.agent_id, cluster_id)
+        memories = caller.memories if caller else memory_fence()
+        callers = (caller.fence, *caller.callers) if caller else ()
+        run = FencedRun(fence, GraphKeys.of(config), memories, callers, cluster_id)
         settings[_RUN] = _Entry(self, settings[_RUNTIME], run)
         name = _name_of(config)
         with self._lock:
@@ -80,22 +118,12 @@ class RunFences:
     def find(self, config: Config) -> FencedRun | None:
         """Return the run that a config belongs to, or None for a call outside any run."""
         if entry := self._entry_in(config):
+            if _TASK_ID in config["configurable"] and is_run(config):
+                # Its tasks have the entry, so the names of its memories need not outlive it.
+                with self._lock:
+                    self._recent.pop(_name_of(config), None)
             return entry.run
         return self._recent.get(_name_of(config)) if is_run(config) else None
-
-    def _callers_of(self, thread: str) -> tuple[Fence, ...]:
-        """Return the fences of the task that is starting a run in another thread, if one is."""
-        config = var_child_runnable_config.get()
-        settings = config.get("configurable", {}) if isinstance(config, dict) else {}
-        if _TASK_ID not in settings or settings.get("thread_id") is None:
-            return ()
-        # A worker keeps the context of the task that started it, while it serves other customers.
-        if task_has_returned(settings):
-            return ()
-        caller = self.find({"configurable": settings})
-        if caller is None or caller.graph.thread == thread:
-            return ()
-        return caller.fence, *caller.callers
 
     def _entry_in(self, config: Config) -> _Entry | None:
         entry = config["configurable"].get(_RUN)
@@ -105,17 +133,41 @@ class RunFences:
 
 
 class RemoteFences(RunFences):
-    """For runs in another process, which send their position with each call."""
+    """For runs in another process, which send their fences with each call."""
 
-    def __init__(self, fence: Fence | None) -> None:
-        self.fence = fence
+    def __init__(self, run: FencedRun | None) -> None:
+        self.run = run
         """The caller's, or else that of the first load."""
 
-    def begin(self, config: Config, fence: Fence) -> None:
-        self.fence = self.fence or fence
+    def begin(self, config: Config, fence: Fence, cluster_id: str) -> None:
+        self.run = self.run or FencedRun(fence, GraphKeys.of(config), memory_fence())
 
     def find(self, config: Config) -> FencedRun | None:
-        return FencedRun(self.fence, GraphKeys.of(config)) if self.fence else None
+        return self.run
+
+
+def memory_fence(memories: Iterable[Memory] = ()) -> MemoryFence:
+    """Return a fence for items of the store. The store's own deletes do not trigger it."""
+    return MemoryFence(memories, own_actor=STORE_ACTOR)
+
+
+def _calling_run(thread: str, cluster_id: str) -> FencedRun | None:
+    """Return the run whose task is starting a run in another thread, with whichever saver."""
+    innermost, config = runs.current()
+    enclosing = [run.caller for run in innermost.lineage()] if innermost else []
+    for candidate in (config, *enclosing):
+        settings = candidate.get("configurable") or {}
+        if _TASK_ID not in settings or settings.get("thread_id") is None:
+            continue
+        # A worker keeps the context of the task that started it, while it serves other customers.
+        if task_has_returned(settings):
+            return None
+        fences = getattr(settings.get("__pregel_checkpointer"), "run_fences", None)
+        caller: FencedRun | None = fences and fences.find(candidate)
+        # Commit numbers mean nothing in another cluster.
+        if caller and caller.cluster_id == cluster_id and caller.graph.thread != thread:
+            return caller
+    return None
 
 
 def is_run(config: Config) -> bool:
@@ -135,14 +187,30 @@ def _name_of(config: Config) -> tuple[str, object]:
 
 
 async def check_rejection(
-    client: AsyncStatehouse, error: ConflictError, *, own: Sequence[Fence], callers: Sequence[Fence]
+    client: AsyncStatehouse, error: ConflictError, *, own: Sequence[Fence], run: FencedRun | None
 ) -> None:
     """Raise ThreadDeletedError if a fence has rejected a run's commit for good."""
     for fence in own:
         await fence.check(client, error, needs_parent=True)
     # A subagent in the background may outlive the checkpoint of its caller.
-    for fence in callers:
-        await fence.check(client, error, needs_parent=False)
+    for other in run.others if run else ():
+        await other.check(client, error, needs_parent=False)
+
+
+async def commit_for_run(
+    client: AsyncStatehouse, run: FencedRun | None, attempt: Callable[[], Awaitable[Result]]
+) -> Result:
+    """Retry conflicts. If the user may not read what the run's `others` name, do without them."""
+    has_others = run is not None and any(run.others)
+    try:
+        return await retry_conflicts(client, attempt)
+    except TransactionAbortedError as error:
+        if run is None or not (has_others and is_denied(error)):
+            raise
+        run.is_denied = True
+    result = await retry_conflicts(client, attempt)
+    warn_of_unfenced_write()
+    return result
 
 
 async def read_fence(client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str) -> Fence:

@@ -25,6 +25,7 @@ from statehouse import (
     Get,
     IdempotencyKeyError,
     InvalidRequestError,
+    ThreadDeletedError,
 )
 from statehouse._values.cache import Cache, Partition
 from statehouse._values.names import fit_name
@@ -32,11 +33,11 @@ from statehouse._values.retry_key import RetryKey
 from statehouse.conversations.content import as_dict
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import to_bytes
-from statehouse.integrations._base.fence import Fence, Position
+from statehouse.integrations._base.fence import Position
 from statehouse.integrations.langgraph import deletion, reasons
 from statehouse.integrations.langgraph.cache import GraphCache
 from statehouse.integrations.langgraph.decoder import serialization
-from statehouse.integrations.langgraph.fences import RemoteFences
+from statehouse.integrations.langgraph.fences import FencedRun, RemoteFences, read_fence
 from statehouse.integrations.langgraph.group_commit import (
     CheckpointCommit,
     TaskResult,
@@ -151,17 +152,18 @@ class RawSaver(StatehouseSaver):
     def _task_inputs(self, config: Config, graph: GraphKeys, task_id: str) -> Inputs:
         return cast("Inputs", config.get(_INPUTS, NO_INPUTS))
 
-    def for_run(self, fence: Fence | None) -> Self:
-        """Return a saver for one request of a run. Only a load may be without a fence."""
+    def for_run(self, run: FencedRun | None) -> Self:
+        """Return a saver for one request of a run. Only a load may be without its fences."""
         saver = copy.copy(self)
-        saver.run_fences = RemoteFences(fence)
+        saver.run_fences = RemoteFences(run)
         return saver
 
     @property
     def position(self) -> Position | None:
         """For a saver from `for_run`: where its load or its checkpoint has left the run."""
         fences = self.run_fences
-        return fences.fence.position if isinstance(fences, RemoteFences) and fences.fence else None
+        run = fences.run if isinstance(fences, RemoteFences) else None
+        return run.fence.position if run else None
 
     # -- Reading --------------------------------------------------------------------------------
 
@@ -179,6 +181,15 @@ class RawSaver(StatehouseSaver):
         if is_latest:
             self._remember(loaded)
         return loaded
+
+    async def was_deleted(self, config: Config) -> bool:
+        """Return whether a config names a checkpoint that was stored once, and is gone."""
+        if checkpoint_id := get_checkpoint_id(config):
+            try:
+                await read_fence(self._client, GraphKeys.of(config), checkpoint_id)
+            except ThreadDeletedError:
+                return True
+        return False
 
     async def page(
         self,

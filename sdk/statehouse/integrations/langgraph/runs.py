@@ -10,10 +10,11 @@ on one thread. See docs/design/history.md#reads-outside-a-task.
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial, wraps
 from itertools import islice
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -23,7 +24,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langchain_core.tracers.context import register_configure_hook
 
 from statehouse.integrations._base.bridge import Location
-from statehouse.integrations._base.fence import Fence
+from statehouse.integrations._base.fence import Fence, MemoryFence
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 RUNS_MAX: Final = 50_000
@@ -66,6 +67,7 @@ class Run:
         inherited: How many of its parent's reads it knows. None means all.
         checkpoints: By thread, the latest checkpoint when it first used the store, and the fence
             of its writes since.
+        memories: Outside a task, the fence of the memories that it has used itself, for each store.
         on_unrecorded: Called if the outermost run ends, and nothing has recorded a read.
         reads: Its own reads and those of its finished children, in order.
         has_written: Whether it or a descendant has written to the store.
@@ -77,6 +79,7 @@ class Run:
     group: str = ""
     inherited: int | None = None
     checkpoints: dict[tuple[Location, str], tuple[str, Fence | None]] = field(default_factory=dict)
+    memories: dict[Location, MemoryFence] = field(default_factory=dict)
     on_unrecorded: Callable[[], None] | None = None
     reads: dict[Version, _Read] = field(default_factory=dict)
     has_written: bool = False
@@ -167,10 +170,14 @@ def unreported_run(config: Config | None) -> Iterator[None]:
 _NO_CONFIG: Final[Config] = {}
 
 
+_submitter: ContextVar[Config] = ContextVar("statehouse_submitter", default=_NO_CONFIG)
+"""In a function that a task has submitted to a thread pool: that task's config."""
+
+
 def _ambient_config() -> Config:
     config = var_child_runnable_config.get()
     # LangMem's worker leaves `Token.MISSING` behind.
-    return config if isinstance(config, dict) else _NO_CONFIG
+    return config if isinstance(config, dict) else _submitter.get()
 
 
 def _child_of(parent: Run | None, tags: Sequence[str]) -> Run:
@@ -221,3 +228,33 @@ class _Handler(BaseCallbackHandler):
 def follow_runs() -> None:
     """Add the handler to all runs of this process that start from now on."""
     register_configure_hook(ContextVar("statehouse_runs", default=_Handler()), inheritable=True)  # noqa: B039
+
+
+@cache
+def follow_thread_pools() -> None:
+    """Let a function that a task submits to a `ThreadPoolExecutor` count as part of that task.
+
+    A pool does not pass context variables on, so nothing else ties such a function to its run, and
+    it could write a conversation back after its erasure. Tracing libraries wrap `submit` likewise.
+    Only tasks of our saver are affected, and only this module sees the difference.
+    """
+    submit: Any = ThreadPoolExecutor.submit
+
+    @wraps(submit)
+    def submit_for_task(pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        config = _ambient_config()
+        saver = (config.get("configurable") or {}).get("__pregel_checkpointer")
+        # A subclass may copy the context itself, or send the function to another interpreter.
+        if hasattr(saver, "run_fences") and type(pool) is ThreadPoolExecutor:
+            function = partial(_call_for, config, function)
+        return submit(pool, function, *args, **kwargs)
+
+    ThreadPoolExecutor.submit = submit_for_task  # type: ignore[method-assign]
+
+
+def _call_for(config: Config, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    token = _submitter.set(config)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _submitter.reset(token)

@@ -26,6 +26,9 @@ Namespace = tuple[str, ...]
 AGENTS: Final = "store/"
 """The prefix of the store's agent ids."""
 
+STORE_ACTOR: Final = "langgraph"
+"""The actor of the store's commits."""
+
 WRITER_NAME_CHARS_MAX: Final = 256
 """A write's metadata has this much of the names of the thread and the node that made it."""
 

@@ -47,7 +47,8 @@ export class CallingStep {
   }
 
   /** Keep the receipts of a call for the saver. */
-  record({ reads, store_writes }: Schemas["StoreBatchResponse"]): void {
+  record({ reads, store_writes, memories = [] }: Schemas["StoreBatchResponse"]): void {
+    this.#recorder?.[0].use(memories);
     this.#recorder?.[0].add(this.#recorder[1], reads, store_writes);
   }
 }

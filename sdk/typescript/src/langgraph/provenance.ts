@@ -15,6 +15,7 @@ type Receipt = Schemas["Receipt"];
 type Link = Schemas["ThreadLink"];
 type Position = Schemas["ThreadPosition"];
 type Location = Schemas["SaverLocation"];
+type Memory = Schemas["UsedMemory"];
 
 /** The provenance of one commit of a thread. */
 export type Inputs = Required<Omit<Schemas["StepInputs"], "cluster_id">>;
@@ -22,6 +23,7 @@ export type Inputs = Required<Omit<Schemas["StepInputs"], "cluster_id">>;
 /** One more than a commit can hold, so that it is marked as truncated. */
 const ENTRIES_MAX = 1025;
 const WRITES_MAX = 100;
+const MEMORIES_MAX = 1000;
 
 /** A task that is running. */
 export class Task {
@@ -104,12 +106,45 @@ export class Run {
   readonly #completedTasks = new Set<string>();
   readonly #latestCheckpoints = new Map<string, string>();
 
-  /** @param position Sent with each write, which then fails if the thread was deleted since. */
+  /** The items of the store that it has used, in order of first use. Its caller has the same map. */
+  readonly #memories: Map<string, Memory>;
+
+  /**
+   * @param position Sent with each write, which then fails if the thread was deleted since.
+   * @param caller The run that started it, if it is a subagent with a thread of its own.
+   */
   constructor(
     readonly threadId: string,
     readonly saver: Location,
     public position: Position | null,
-  ) {}
+    readonly caller?: Run,
+  ) {
+    this.#memories = caller ? caller.#memories : new Map();
+  }
+
+  /** The fields by which a write fails if anything that the run may hold was erased. */
+  fences(): { position: Position | null; sources?: Schemas["RunSources"] } {
+    const callers: Schemas["CallerPosition"][] = [];
+    for (let run = this.caller; run; run = run.caller) {
+      const { saver, threadId: thread_id, position } = run;
+      if (position) callers.push({ namespace: saver.namespace, thread_id, position });
+    }
+    const memories = [...this.#memories.values()];
+    const hasSources = callers.length > 0 || memories.length > 0;
+    return { position: this.position, ...(hasSources && { sources: { callers, memories } }) };
+  }
+
+  /** Note items that were read or written. The first use of each counts. */
+  use(memories: Memory[]): void {
+    for (const memory of memories) {
+      const name = JSON.stringify([memory.namespace, memory.agent_id, memory.key]);
+      if (!this.#memories.has(name)) this.#memories.set(name, memory);
+    }
+    for (const oldest of this.#memories.keys()) {
+      if (this.#memories.size <= MEMORIES_MAX) break;
+      this.#memories.delete(oldest);
+    }
+  }
 
   /** Whether a task's result is stored, so that the caller is work that it left running. */
   hasReturned(task: Task): boolean {
@@ -127,9 +162,9 @@ export class Run {
     // The task's commit must link to its checkpoint even if it does not wait for this call.
     if (!has_returned) this.#pendingOf(task);
     const reads = (has_returned && this.#backgroundReads.get(id)?.list()) || [];
-    const { saver, position } = this;
+    const { saver } = this;
     const ids = Object.fromEntries(checkpoints);
-    return { saver, id, path, checkpoints: ids, has_returned, reads, position };
+    return { saver, id, path, checkpoints: ids, has_returned, reads, ...this.fences() };
   }
 
   /** Note what a task has read from the store, and the commits of its writes. */
@@ -250,12 +285,27 @@ export function beginRun(
   if (!configurable || !("writer" in config)) return undefined;
   const isNested = "__pregel_read" in configurable;
   const threadId = String(configurable.thread_id);
-  const run = (isNested && runOf(config)) || new Run(threadId, location, position);
+  const run =
+    (isNested && runOf(config)) ||
+    new Run(threadId, location, position, isNested ? callerOf(configurable, location) : undefined);
   Object.assign(configurable, { [RUN]: run });
   // To replay from a subgraph's checkpoint, LangGraph passes us a copy of `configurable`.
   if (!isNested && configurable.checkpoint_map)
     Object.assign(config.metadata ?? {}, { [RUN]: run });
   return run;
+}
+
+/** Return the run whose task is starting a graph in another thread, which inherits its config. */
+function callerOf(
+  configurable: NonNullable<RunnableConfig["configurable"]>,
+  location: Location,
+): Run | undefined {
+  const caller = (configurable as Carrier)?.[RUN];
+  const { __pregel_task_id: id, checkpoint_ns = "", checkpoint_map } = configurable;
+  // Commit numbers mean nothing in another cluster.
+  if (caller?.saver.cluster_id !== location.cluster_id || !id || !checkpoint_map) return undefined;
+  // A worker keeps the context of the task that started it, while it serves other customers.
+  return caller.hasReturned(new Task(id, checkpoint_ns, checkpoint_map)) ? undefined : caller;
 }
 
 /** Return what `putWrites` must send. Call it before the first `await`, to keep LangGraph's order. */

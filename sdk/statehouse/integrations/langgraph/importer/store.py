@@ -11,8 +11,7 @@ from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph.sql_vectors import Vector, to_embedding
 from statehouse.integrations.langgraph.store_items import StoredItem, server_ttl, stored_form
-from statehouse.integrations.langgraph.store_layout import VECTOR_FIELDS, item_address
-from statehouse.integrations.langgraph.store_writer import ACTOR
+from statehouse.integrations.langgraph.store_layout import STORE_ACTOR, VECTOR_FIELDS, item_address
 from statehouse.limits import ATTACHMENT_BYTES_MAX
 
 
@@ -75,7 +74,7 @@ async def copy_item(
     # A touch restarts the TTL that was written, so the remainder would shorten every later one.
     ttl = server_ttl(None if expires_at is None else ttl_minutes or remaining_minutes)
     try:
-        async with client.begin_transaction(actor=ACTOR, reason=IMPORT_REASON) as tx:
+        async with client.begin_transaction(actor=STORE_ACTOR, reason=IMPORT_REASON) as tx:
             tx.require(agent_id, key, version=old.row.version, unchanged_since=old.row.served_at)
             tx.put(agent_id, key, stored, ttl=ttl)
     except ConflictError:
