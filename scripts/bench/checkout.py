@@ -10,7 +10,7 @@ from scripts.bench.run import ROOT, Run
 
 RELEASE: Final = "0.4.0"
 RELEASE_DATE: Final = "2026-12-27"
-_RELEASE_COMMIT: Final = "37006ea3"
+RELEASE_COMMIT: Final = "37006ea3"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
@@ -42,4 +42,4 @@ def export(commit: str, directory: Path) -> Path:
 
 def beside_release(run: Run) -> dict[str, Path]:
     """Return this checkout and a new one of `RELEASE`, by the names of their columns."""
-    return {STATEHOUSE: ROOT, RELEASE: export(_RELEASE_COMMIT, run.directory / "release")}
+    return {STATEHOUSE: ROOT, RELEASE: export(RELEASE_COMMIT, run.directory / "release")}
