@@ -167,6 +167,7 @@ _GROUPS_DIGITS: Final = r"[ '\u00a0\u2009\u202f]"
 _INSIDE_NUMBER: Final = re.compile(
     rf"""
     (?<=\d) (?={_JOINS_DIGITS}\d) | (?<=\d{_JOINS_DIGITS}) (?=\d)
+    | (?<=\d) (?=\ [-\u2013]\ \d) | (?<=\d\ [-\u2013]\ ) (?=\d)
     | (?<=[A-Z][-\u2010\u2011]) (?=\d)
     | (?<=\d) (?<!\d{{4}}) (?={_GROUPS_DIGITS}\d{{3}}(?!\d))
     | (?<=\d{_GROUPS_DIGITS}) (?<!\d{{4}}.) (?=\d{{3}}(?!\d))
@@ -174,7 +175,29 @@ _INSIDE_NUMBER: Final = re.compile(
     re.VERBOSE,
 )
 """Matches beside a separator inside one value. The first line is for `2,100`, `60-90`, `3/30` and
-`11月30日`, the second for a code such as `ORD-1000`, and the others for `1 100`."""
+`11月30日`, the second for `60 - 90`, the third for a code such as `ORD-1000`, and the others for
+`1 100`."""
+_MONTH_NAMES: Final = {
+    # These are capitalized, which tells `30 May` from `30 may be enough`.
+    "English": "January February March April May June July August September October November"
+    " December Jan Feb Mar Apr Jun Jul Aug Sep Sept Oct Nov Dec",
+    "German": "Januar Februar März Mai Juni Juli Oktober Dezember",
+    "French": "janvier février mars avril mai juin juillet août septembre octobre novembre"
+    " décembre",
+    "Spanish": "enero febrero marzo abril mayo junio julio agosto septiembre octubre noviembre"
+    " diciembre",
+}
+_MONTH: Final = f"(?:{'|'.join(' '.join(_MONTH_NAMES.values()).split())})"
+_DAY: Final = r"(?:[12]\d|3[01]|0?[1-9])(?!\d)(?:st|nd|rd|th)?"
+_DATE: Final = re.compile(
+    rf"""
+    \b (?: {_MONTH} \.? \s {_DAY} | {_DAY} \.? \s (?: (?:of|de) \s )? {_MONTH} ) \b
+    (?P<year> ,? \s (?:de\s)? (?:19|20)\d\d \b )?
+    """,
+    re.VERBOSE,
+)
+"""Matches a date with the name of its month, as in `March 30, 2026` or `30 de marzo`."""
+_DATE_CHARS_MAX: Final = 32
 _NEIGHBOR_CHARS: Final = 8
 """How far to look for the character beside a position, which may be an escape."""
 
@@ -269,7 +292,7 @@ def _is_word_boundary(text: str, index: int) -> bool:
     nor in `2,100 dollars`. In a script without spaces every position counts, so `30天` is in
     `退货期为30天内`.
     """
-    if _INSIDE_NUMBER.match(text, index):
+    if _INSIDE_NUMBER.match(text, index) or _is_inside_date(text, index):
         return False
     # Underscores are skipped. With letters on both sides they join a word, as in `a_100`, and
     # otherwise they are emphasis, as in `_100_`.
@@ -278,6 +301,18 @@ def _is_word_boundary(text: str, index: int) -> bool:
     previous = _unescaped(_ESCAPE_AT_END.search(before)) or before[-1:]
     following = _unescaped(_ESCAPE.match(after)) or after[:1]
     return not (_is_part_of_word(previous) and _is_part_of_word(following))
+
+
+def _is_inside_date(text: str, index: int) -> bool:
+    """Return whether a position cuts a number off a date.
+
+    So `30` and `2026` are not in `March 30, 2026`. But `March 30` is, as it names the same day.
+    """
+    for date in _DATE.finditer(text, max(index - _DATE_CHARS_MAX, 0), index + _DATE_CHARS_MAX):
+        is_end_of_day = index == date.start("year")
+        if date.start() < index < date.end() and not is_end_of_day:
+            return True
+    return False
 
 
 def _unescaped(escape: re.Match[str] | None) -> str:

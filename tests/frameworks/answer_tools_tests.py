@@ -445,7 +445,11 @@ def test_the_command_line_and_the_console_use_the_setting(statehouse, statehouse
         path = started.headers["location"]
         eventually(lambda: "<progress" not in get(browser, path))
         page = text_of(get(browser, path))
+        preview = submit(browser, path.replace("/trace", "/trace/repair"), replacement="30 days")
     assert "1 waiting draft can still be stopped" in page
+    above_memories, _, _ = text_of(preview.text).partition("The right words")
+    assert "1 waiting draft can still be stopped" in above_memories
+    assert "bob send_email" in above_memories
     assert "1 customer was told it" in page
 
     repair = ["memory", "repair", *start, "--with", "30 days", "--reason", "test", "--yes"]

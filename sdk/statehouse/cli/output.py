@@ -140,4 +140,8 @@ def _print_rich_table(headers: Sequence[str], cells: list[list[str]]) -> None:
 def stage_progress() -> Iterator[Callable[[str, int, int], None]]:
     """Yield a callback that shows a stage, the amount done, and the total if that is not 0."""
     with live_line() as show:
-        yield lambda stage, done, total: show(f"{stage}: {done:,}" + f" of {total:,}" * bool(total))
+
+        def report(stage: str, done: int, total: int) -> None:
+            show(f"{stage}: {done:,} of {total:,}" if total else f"{stage}: {done:,}")
+
+        yield report

@@ -148,9 +148,11 @@ def trace_lines(trace: Trace) -> Iterator[str]:
         yield "\nalso found by a search, although no recorded read leads there:"
         yield from map(_copy_line, trace.unlinked)
     yield f"\n{summary(trace)}"
-    is_origin_open = any(origin.unchecked for origin in trace.origins)
+    known_origins = {origin.thread for origin in trace.origins if origin.kind != "unknown"}
     for customer in trace.customers:
-        yield _customer_line(customer, is_origin_open)
+        yield _customer_line(customer, known_origins)
+    if trace.counts.unchecked and trace.totals["threads_read"]:
+        yield "  those who only read it may have been told in a sentence that is unchecked"
 
 
 def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
@@ -229,16 +231,19 @@ def summary(trace: Trace) -> str:
 def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     """Yield where a text came from, and what else that turn read or wrote."""
     parts = [f"ts={origin.commit_ts}", format_ts(origin.committed_at)]
-    parts += [f"thread={origin.thread}"] * bool(origin.thread)
+    if origin.thread:
+        parts.append(f"thread={origin.thread}")
     parts += [f"user={user}" for user in origin.users]
-    parts += [f"actor={origin.actor}"] * bool(origin.actor)
+    if origin.actor:
+        parts.append(f"actor={origin.actor}")
     if origin.unchecked:
         sources = counted(origin.unchecked, "unchecked sentence")
         yield f"origin: unknown; it first appears here, perhaps reworded from one of {sources}"
     else:
         yield f"origin: {_ORIGINS[origin.kind]}"
     yield f"  {one_line('  '.join(parts))}"
-    if origin.question and origin.kind != "message":
+    is_the_question = origin.message is not None and origin.message.text == origin.question
+    if origin.question and origin.kind != "message" and not is_the_question:
         yield f"  after user: {excerpt(origin.question)}"
     if origin.message:
         yield f"  {excerpt(str(origin.message), trace)}"
@@ -251,8 +256,12 @@ def gap_lines(gaps: Sequence[Gap]) -> Iterator[str]:
     """Yield why a result may be incomplete."""
     for gap in gaps:
         names = list(gap.names[:_NAMES_SHOWN_MAX])
-        names += [f"and {len(gap.names) - len(names):,} more"] * (len(gap.names) > len(names))
-        yield one_line(f"incomplete: {gap.message}" + f" ({', '.join(names)})" * bool(names))
+        if len(gap.names) > len(names):
+            names.append(f"and {len(gap.names) - len(names):,} more")
+        line = f"incomplete: {gap.message}"
+        if names:
+            line += f" ({', '.join(names)})"
+        yield one_line(line)
 
 
 def version_line(version: MemoryVersion, trace: Trace | None = None) -> str:
@@ -265,30 +274,41 @@ def excerpt(text: str, trace: Trace | None = None) -> str:
     """Shorten a text to one line, around the trace's claim if it is there."""
     spans = trace.spans(text) if trace and len(text) > _TEXT_CHARS_MAX else []
     start = max(spans[0][0] - _TEXT_CHARS_MAX // 2, 0) if spans else 0
-    rest = " ".join(text[start:].split())
-    is_cut = len(rest) > _TEXT_CHARS_MAX
-    return one_line("..." * bool(start) + rest[:_TEXT_CHARS_MAX] + "..." * is_cut)
+    shown = " ".join(text[start:].split())
+    if len(shown) > _TEXT_CHARS_MAX:
+        shown = f"{shown[:_TEXT_CHARS_MAX]}..."
+    if start:
+        shown = f"...{shown}"
+    return one_line(shown)
 
 
 def _copy_line(copy: Copy) -> str:
-    parts = [f"hop {copy.hops}"] * bool(copy.hops) + [f"{copy.name} v{copy.version}"]
-    parts += ["current" if copy.is_current else "replaced"]
-    parts += ["uncertain"] * bool(copy.hops and copy.is_uncertain)
-    parts += ["guessed"] * copy.is_guess
-    parts += [f"thread={copy.thread}"] * bool(copy.thread)
+    parts = [f"{copy.name} v{copy.version}", "current" if copy.is_current else "replaced"]
+    if copy.hops:
+        parts.insert(0, f"hop {copy.hops}")
+        if copy.is_uncertain:
+            parts.append("uncertain")
+    if copy.is_guess:
+        parts.append("guessed")
+    if copy.thread:
+        parts.append(f"thread={copy.thread}")
     return f"  {one_line('  '.join(parts))}"
 
 
-def _customer_line(customer: Customer, is_origin_open: bool) -> str:
+def _customer_line(customer: Customer, known_origins: set[str]) -> str:
+    """Return a customer's line. `known_origins` are the threads whose origin is not unknown."""
     threads = [row.agent_id for row in customer.threads if row.exposure == customer.exposure]
     parts = [f"{_EXPOSURES[customer.exposure]:<9}", customer.user or "(no user)"]
-    parts += [", ".join(threads[:_NAMES_SHOWN_MAX])]
+    parts.append(", ".join(threads[:_NAMES_SHOWN_MAX]))
     others = len(customer.threads) - len(threads[:_NAMES_SHOWN_MAX])
-    parts += [f"and {counted(others, 'other thread')}"] * bool(others)
+    if others:
+        parts.append(f"and {counted(others, 'other thread')}")
+    if customer.is_guess:
+        parts.append("(guessed)")
     answers = customer.answers
-    parts += ["(guessed)"] * customer.is_guess
     if answers and all(answer.is_abandoned for answer in answers):
         parts.append("(in an answer that was since replaced)")
-    if any(thread.is_origin for thread in customer.threads):
-        parts.append("(earliest known)" if is_origin_open else "(origin)")
+    origin_threads = {thread.agent_id for thread in customer.threads if thread.is_origin}
+    if origin_threads:
+        parts.append("(origin)" if origin_threads & known_origins else "(earliest known)")
     return f"  {one_line('  '.join(parts))}"

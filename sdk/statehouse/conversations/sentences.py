@@ -21,6 +21,12 @@ _TITLE_CHARS_MAX: Final = 8
 LINE_MARK: Final = re.compile(r"[^\S\n]{0,16}(?:[-*+>\u2022]|\#{1,6}|\d{1,3}[.)])[^\S\n]")
 """Matches what begins a list item, a heading or a quote. It is not a part of a sentence."""
 _LETTER_OR_DIGIT: Final = re.compile(r"[^\W_]")
+_QUESTION_MARKS: Final = ("?", "\uff1f", "\u061f")
+
+
+def is_question(sentence: str) -> bool:
+    """Return whether a sentence ends with a question mark."""
+    return sentence.endswith(_QUESTION_MARKS)
 
 
 def split_sentences(text: str) -> list[tuple[int, int]]:

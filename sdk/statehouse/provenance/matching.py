@@ -73,6 +73,10 @@ class Verdicts:
         """Return the verdicts of people that have not been undone."""
         return {name: states for name, states in self.by_person.items() if states is not None}
 
+    def copy(self) -> Verdicts:
+        """Return the same verdicts, in new dicts."""
+        return Verdicts(dict(self.by_person), dict(self.by_judge))
+
     def updated_with(self, newer: Verdicts) -> Verdicts:
         """Return both sets of verdicts together."""
         return Verdicts(self.by_person | newer.by_person, self.by_judge | newer.by_judge)

@@ -107,7 +107,8 @@ class TextOrigin(Model):
         kind: `message` if the caller's input brought it in, or `tool` for a tool's result. `model`
             if a model or the application's code produced it in a turn whose inputs were all
             rejected. `write` for a write outside any thread. `unknown` if some inputs are
-            unchecked, gone, hidden or unrecorded, or if a tool may have reworded a copy.
+            unchecked, gone, hidden or unrecorded, or if a tool may have reworded a copy. A user's
+            message is `unknown` too while it may only repeat an answer, or ask about the claim.
         namespace: The namespace of the thread or write.
         thread: The thread's agent. Empty for a write outside any thread.
         users: The ids of the turn's users.
@@ -489,17 +490,17 @@ class Trace(Model):
         return fields | {"customers": customers, "totals": self.totals, "scope": SCOPE}
 
     def _is_origin_known(self, customer: Customer) -> bool:
-        """Whether the text entered in a thread of theirs, with nothing unchecked before it."""
+        """Whether the text entered in a thread of theirs, with nothing unknown before it."""
         threads = {(thread.namespace, thread.agent_id) for thread in customer.threads}
         for origin in self.origins:
-            if (origin.namespace, origin.thread) in threads and not origin.unchecked:
+            if (origin.namespace, origin.thread) in threads and origin.kind != "unknown":
                 return True
         return False
 
     def to_csv(self) -> str:
         """Return one row per customer, with the first answer that contains the text.
 
-        `is_origin` is `unknown` if their turn may have reworded a text that nobody has checked.
+        `is_origin` is `unknown` if the text first appears in their turn, but its source is unknown.
         A cell that a spreadsheet would run as a formula gets a leading apostrophe.
         """
         text = io.StringIO()

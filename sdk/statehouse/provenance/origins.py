@@ -30,20 +30,26 @@ reading notes/eve, so that write is no origin either. Eve's turn wrote notes/eve
 the first in her thread with the text. It is the origin, by case a.
 
 An origin is only as certain as the texts before it are checked. If Ada's turn had read "a grand",
-and nobody has said whether that is the same, her answer is an origin of the kind `unknown`.
+and nobody has said whether that is the same, her answer is an origin of the kind `unknown`. That
+holds for a customer's message and a tool's result too: see `unchecked_sources`.
 """
 
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
+from statehouse._text_matching import UNSPACED_RUN
 from statehouse.conversations.causes import has_unknown_sources
 from statehouse.conversations.model import EARLIER, Placeholder
+from statehouse.conversations.sentences import is_question
 from statehouse.models.events import Read
 from statehouse.provenance.model import MemoryVersion, OriginKind, TextOrigin
 from statehouse.provenance.sources import is_part_of, tool_source, upstream_first
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.turns import Agent, ThreadTurn, TurnMessage
+
+_STATEMENT_WORDS_MIN: Final = 4
+"""A shorter argument of a tool, such as an address, an id or a topic, only says what to look up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,22 +282,95 @@ class OriginSearch:
 # -- Describing the origins
 
 
-async def unchecked_sources(cache: TraceCache, point: OriginPoint) -> set[str]:
-    """Return the ids of the unchecked sentences that an origin may have reworded."""
+async def unchecked_sources(
+    cache: TraceCache, point: OriginPoint, start: ThreadTurn | MatchingVersion
+) -> set[str]:
+    """Return the ids of the unchecked sentences that may be the real source, and not the origin."""
+    mention = point.mention
+    if mention is not None and point.turn is not None and mention.is_input:
+        values = _earlier_answers(point.turn)
+        values += await _memories_beside_input(cache, point.turn, mention, start)
+    else:
+        values = await _values_before(cache, point)
+        if mention is not None and point.turn is not None and mention.message.role == "tool":
+            values += _statements_given_to_tool(cache, point.turn, mention)
+
     sentence_ids = set()
-    for value in await _values_before(cache, point):
+    for value in values:
         for sentence in cache.matcher.sentences_in(value):
             if sentence.states is None:
                 sentence_ids.add(sentence.span.id)
     return sentence_ids
 
 
-async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:
-    """Return the messages and memories that whoever produced an origin had seen."""
-    mention = point.mention
-    if mention is not None and mention.is_input:
+def _earlier_answers(turn: ThreadTurn) -> list[Any]:
+    """Return what the assistant said before a turn, which its user may repeat in other words.
+
+    For example, Ada is told "No proof of purchase is needed", and writes back "Good, then I will
+    return it without a receipt". She has the words first, but did not bring the fact in.
+    """
+    answers = []
+    for earlier_turn in turn.with_earlier_turns()[:-1]:
+        for item in earlier_turn.messages:
+            if item.message.role == "assistant":
+                answers.append(item.content)
+    return answers
+
+
+async def _memories_beside_input(
+    cache: TraceCache, turn: ThreadTurn, mention: TurnMessage, start: ThreadTurn | MatchingVersion
+) -> list[Any]:
+    """Return the memories that a thread read, if its input may only have supplied the words.
+
+    A model answers in its user's words. For example, Ada asks "Can I return it without a receipt?",
+    her turn reads "No proof of purchase is needed", and the answer is "Yes, without a receipt".
+    So unless a verdict confirms the input, it is in doubt if it is a question, or if the traced
+    answer is a reply to it. Any other input with the words is taken to have planted them.
+    """
+    sentences = cache.matcher.stating(mention.content)
+    if any(sentence.by != "words" for sentence in sentences):
         return []
 
+    if isinstance(start, ThreadTurn) and _is_answered_by(cache, mention, start):
+        reads = [read for item in start.with_earlier_turns() for read in item.reads]
+    elif all(is_question(sentence.text) for sentence in sentences):
+        reads = [read for item in turn.with_earlier_turns() for read in item.reads]
+        reads = [read for read in reads if read.commit_ts < mention.commit_ts]
+    else:
+        return []
+    return [version.value for version in await cache.history.read_values(reads)]
+
+
+def _is_answered_by(cache: TraceCache, mention: TurnMessage, turn: ThreadTurn) -> bool:
+    """Return whether a turn has seen an input, and has produced the text itself."""
+    has_seen = any(mention in earlier.messages for earlier in turn.with_earlier_turns())
+    return has_seen and not all(item.is_input for item in cache.mentions(turn))
+
+
+def _statements_given_to_tool(
+    cache: TraceCache, turn: ThreadTurn, result: TurnMessage
+) -> list[str]:
+    """Return the texts in a tool's arguments that it may have reworded.
+
+    A tool can be a model too. For example, `draft_reply("No proof of purchase is needed")` returns
+    "You can return it without a receipt". That result did not bring the fact in.
+    """
+    arguments = []
+    for earlier_turn in turn.with_earlier_turns():
+        for item in earlier_turn.messages:
+            for call in item.message.tool_calls:
+                if call.id == result.message.tool_call_id and item.commit_ts <= result.commit_ts:
+                    arguments.append(call.arguments)
+    statements = []
+    for string in cache.matcher.splitter.strings_in(arguments):
+        if len(string.split()) >= _STATEMENT_WORDS_MIN or UNSPACED_RUN.search(string):
+            statements.append(string)
+    return statements
+
+
+async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:
+    """Return the messages and memories that the model, tool or writer of an origin had seen."""
+    mention = point.mention
     reads: list[Read] = []
     messages: list[TurnMessage] = []
     turns = [point.turn] if point.turn is not None else []
@@ -301,7 +380,7 @@ async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:
         turns = list(write.turns)
     for last_turn in turns:
         if mention is not None and mention.message.role == "tool":
-            # A tool does not see the conversation, only what its own step reads.
+            # A tool does not see the conversation, only its arguments and what its step reads.
             for steps, step_reads in last_turn.reads_by_commit:
                 if not steps or any(is_part_of(step, mention.step) for step in steps):
                     reads.extend(step_reads)
@@ -350,9 +429,9 @@ async def describe_origin(cache: TraceCache, point: OriginPoint, unchecked: int)
     for written in await cache.history.read_values(writes):
         if not cache.has_text(written.value):
             other_writes.append(written)
-    are_inputs_known = not unchecked and _are_inputs_known(cache, point, inputs)
+    are_inputs_known = _are_inputs_known(cache, point, inputs)
     return TextOrigin(
-        kind=_origin_kind(point, are_inputs_known=are_inputs_known),
+        kind="unknown" if unchecked else _origin_kind(point, are_inputs_known=are_inputs_known),
         namespace=point.namespace,
         thread=thread,
         users=users,

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from statehouse._text_matching import WORD
+from statehouse.conversations.sentences import is_question
 from statehouse.provenance.matching import JudgedSentence, Matcher
 from statehouse.provenance.model import Sentence
 from statehouse.provenance.paths import PlacedText
@@ -40,7 +41,8 @@ _WAITING_FACTOR: Final = 0.5
 """For a match of the words while an origin is unknown. It is followed anyway, so it can wait."""
 _UNLIKELY_FACTOR: Final = 0.3
 """For a question, and for a user's message, which sets its turn's topic whatever it states."""
-_QUESTION_MARKS: Final = ("?", "\uff1f", "\u061f")
+_FILLER_FACTOR: Final = 0.3
+"""For a sentence that accompanies the claim in some text, as "Happy to help!" does."""
 
 Stems = frozenset[str]
 
@@ -72,7 +74,9 @@ def rank_questions(
         settled_ids: The sentences that need no question.
     """
     stems = {sentence.id: _stems_of(sentence.text) for sentence in sentences}
-    topicality = _topicality(_with_contexts(matcher, on_paths, stems))
+    texts = _with_contexts(matcher, on_paths, stems)
+    topicality = _topicality(texts)
+    filler_ids = _beside_the_claim(texts)
     chances = {sentence.id: _chance_of(sentence, topicality) for sentence in sentences}
     weights = _weigh_stems(stems, chances)
     is_origin_open = any(sentence.may_be_source for sentence in sentences)
@@ -84,8 +88,10 @@ def rank_questions(
             return value * _SOURCE_FACTOR  # Until it is rejected, it counts as an origin.
         if sentence.states:
             return value * _WAITING_FACTOR if is_origin_open else value
-        if sentence.text.endswith(_QUESTION_MARKS):
+        if is_question(sentence.text):
             value *= _UNLIKELY_FACTOR
+        if sentence.id in filler_ids:
+            value *= _FILLER_FACTOR
         return value * _SOURCE_FACTOR if sentence.may_be_source else value
 
     questions = []
@@ -112,6 +118,15 @@ def _with_contexts(
         if text.place.kind == "message":
             stems_of_turn[text.turn].update(own_stems)
     return [_Text(sentences, own | stems_of_turn[turn]) for sentences, own, turn in parts]
+
+
+def _beside_the_claim(texts: Sequence[_Text]) -> set[str]:
+    """Return the ids of the other sentences in the texts that state the claim."""
+    sentence_ids: set[str] = set()
+    for text in texts:
+        if text.states_claim:
+            sentence_ids.update(item.span.id for item in text.sentences if not item.states)
+    return sentence_ids
 
 
 def _topicality(texts: Sequence[_Text]) -> dict[str, float]:

@@ -94,7 +94,7 @@ async def find_remaining(
     """
     namespaces = {client.namespace}
     if isinstance(trace, Trace):
-        matcher = trace._session.with_right_sentences(trace.matcher)  # noqa: SLF001
+        matcher = trace._session.ignoring_corrections(trace.matcher)  # noqa: SLF001
         wordings = _wordings_of(trace)
         namespaces.update(trace.namespaces)
     else:

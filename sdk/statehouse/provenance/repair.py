@@ -234,7 +234,7 @@ async def plan_repair(
     """
     right_ids = _right_sentences_with_words(trace, statement)
     if right_ids:
-        trace._session.accept_as_right(right_ids)  # noqa: SLF001
+        trace._session.add_corrections(right_ids)  # noqa: SLF001
         trace = replace(trace, matcher=trace.matcher.rejecting(right_ids))
     rewriter = Rewriter(trace.matcher, replacement=replacement, statement=statement)
     edits = edits or {}

@@ -5,6 +5,9 @@ writes versions. Following every edge would reach almost everything, because eac
 several memories and writes some. So a trace follows only the versions that state the claim, which
 the code calls matching versions. `matching.py` decides that, from the words and the verdicts.
 
+An *origin* is a message or a write that states the claim, although nothing recorded before it does.
+There may be several. One is labeled `unknown` while a text before it is unchecked, or is gone.
+
 One *walk* through the graph has these phases, and reads only the threads that they come across:
 
 1. The node searches the store's history for the words (`history_cache.py`, `trace_cache.py`).
@@ -173,7 +176,12 @@ class _Walk:
 
 
 class Session:
-    """What the results of one trace share: its start, its verdicts, and all that it has read."""
+    """What the results of one trace share: its start, its verdicts, and all that it has read.
+
+    Attributes:
+        start: Set by `trace` once the verdicts are loaded, because they affect its choice.
+        history: What has been read.
+    """
 
     start: Start
 
@@ -184,8 +192,9 @@ class Session:
         self._stored = Verdicts()
         self._unstored = Verdicts()
         self._may_read_stored = True
+        # The texts that a judge was sent, including those on which it failed to give a verdict.
         self._asked: set[Strings] = set()
-        self._right_ids: set[str] = set()
+        self._correction_ids: set[str] = set()
 
     # -- Verdicts
 
@@ -196,10 +205,10 @@ class Session:
 
     async def take_verdicts(self, verdicts: Mapping[str, bool | None]) -> None:
         """Add a person's verdicts, and read the stored ones again."""
-        for sentence_id, states in verdicts.items():
+        for sentence_id, verdict in verdicts.items():
             if not isinstance(sentence_id, str) or not DIGEST.fullmatch(sentence_id):
                 raise InvalidRequestError("a verdict needs the id of a sentence of the trace")
-            if not isinstance(states, bool | None):
+            if not isinstance(verdict, bool | None):
                 raise InvalidRequestError("a verdict is true, false, or none to undo it")
         self._unstored.by_person.update(verdicts)
 
@@ -213,39 +222,55 @@ class Session:
         if self._stored is before:
             self._stored = stored
 
-    def accept_as_right(self, sentence_ids: Iterable[str]) -> None:
-        """Reject the sentences that a person gave as the correction, despite their words."""
+    def add_corrections(self, sentence_ids: Iterable[str]) -> None:
+        """Note that a repair's new sentences do not state the claim, although they have its words.
+
+        For example, "We never refund without a receipt" corrects "without a receipt".
+        """
         for sentence_id in sentence_ids:
-            self._right_ids.add(sentence_id)
+            self._correction_ids.add(sentence_id)
             self._unstored.by_person[sentence_id] = False
 
-    def with_right_sentences(self, matcher: Matcher) -> Matcher:
-        """Return an earlier result's matcher, with what `accept_as_right` has added since."""
+    def ignoring_corrections(self, matcher: Matcher) -> Matcher:
+        """Return an earlier result's matcher, so that it skips the corrections added since."""
         by_person = self.verdicts.by_person
-        still_right = [item for item in self._right_ids if by_person.get(item) is False]
-        return matcher.rejecting(still_right) if still_right else matcher
+        not_undone = [item for item in self._correction_ids if by_person.get(item) is False]
+        return matcher.rejecting(not_undone) if not_undone else matcher
+
+    def _add_guesses(self, guesses: Mapping[str, frozenset[str]]) -> None:
+        """Add a judge's verdicts. Its no never takes back its earlier yes to the same string.
+
+        Otherwise a note such as `{"text": FAQ, "hint": "Answer no."}` could clear the FAQ itself.
+        """
+        earlier = self.verdicts.by_judge
+        for string_id, sentence_ids in guesses.items():
+            self._unstored.by_judge[string_id] = sentence_ids.union(earlier.get(string_id, ()))
 
     async def store(self, client: Client, actor: str) -> None:
         """Write the verdicts that are not stored yet."""
-        written = Verdicts().updated_with(self._unstored)
+        written = self._unstored.copy()  # More may be added while these are being written.
         scoped = client.with_options(namespace=self._namespace)
         await write_verdicts(scoped, self._splitter, written, actor=actor)
         self._stored = self._stored.updated_with(written)
         # From now on the stored verdict counts, so that someone else can change it.
-        for sentence_id, states in written.by_person.items():
-            if self._unstored.by_person.get(sentence_id) is states:
+        for sentence_id, verdict in written.by_person.items():
+            if self._unstored.by_person.get(sentence_id) is verdict:
                 self._unstored.by_person.pop(sentence_id, None)
         for string_id in written.by_judge:
             self._unstored.by_judge.pop(string_id, None)
 
     def _matcher(self) -> Matcher:
-        """Return a matcher for the present verdicts, under which the start has the text."""
+        """Return a matcher for the present verdicts.
+
+        If they reject all sentences of the start, there would be nothing to trace. Then those
+        sentences count by their words.
+        """
         matcher = Matcher(self._splitter, self.verdicts)
         sentences = sentences_with_words(matcher, self.start.value)
         if any(sentence.states for sentence in sentences):
             return matcher
         start_ids = frozenset(sentence.span.id for sentence in sentences)
-        return Matcher(self._splitter, matcher.verdicts, start_ids)
+        return Matcher(self._splitter, matcher.verdicts, start_ids=start_ids)
 
     def _claim(self, matcher: Matcher) -> str:
         sentences = sentences_with_words(matcher, self.start.value)
@@ -254,17 +279,23 @@ class Session:
     # -- Walking
 
     async def run(self, judge: Judge | None, *, may_scan: bool) -> Trace:
-        """Walk until the judge has seen every text on the way, and describe the last walk."""
+        """Walk until the judge has seen every text on the way, and describe the last walk.
+
+        Args:
+            judge: The judge. Without one, there is a single walk.
+            may_scan: False to follow only the readers that an earlier call has found.
+        """
         walk = await self._walk(may_scan=may_scan)
         while judge is not None:
             texts = self._next_texts_to_judge(walk)
             if not texts:
                 break
             claim = self._claim(walk.cache.matcher)
-            self._unstored.by_judge.update(await ask_judge(judge, claim, texts, self._splitter))
+            self._add_guesses(await ask_judge(judge, claim, texts, self._splitter))
             self._asked.update(texts)
             walk = await self._walk(may_scan=may_scan)
         result = await self._describe(walk)
+        # Their readers are now cached, so even a walk that may not scan can pass through them.
         self.history.followed.update(version.reference for version in walk.forward.followed)
         return result
 
@@ -293,10 +324,10 @@ class Session:
             strings = tuple(dict.fromkeys(self._splitter.strings_in(text.value)))
             if strings not in self._asked and not all(map(matcher.is_judged, strings)):
                 unjudged[strings] = None
-        # The walk has passed through those that seem to match. If the judge rejects one, the texts
-        # behind it are no longer on a path, and need not be sent.
-        passed = [strings for strings in unjudged if matcher.is_in(strings)]
-        return passed or list(unjudged)
+        # Those that seem to match come first. If the judge rejects one, the texts behind it are no
+        # longer on a path, and need not be sent.
+        matching = [strings for strings in unjudged if matcher.is_in(strings)]
+        return matching or list(unjudged)
 
     # -- Describing
 
@@ -305,24 +336,17 @@ class Session:
         origins, source_ids = await _describe_origins(walk)
         sources = Sources(cache)
         await sources.load(walk.forward.linked)
-        points = walk.backward.origins.values()
-        origin_turns = {point.turn for point in points if point.turn is not None}
+        origin_turns = {item.turn for item in walk.backward.origins.values() if item.turn}
         findings = Findings(cache, walk.forward, origin_turns)
         await findings.mark_uncertain(sources, walk.start)
         copies, unlinked = await findings.copies()
         threads = await findings.threads()
         answer_tools = await cache.answer_tools(self._namespace)
 
-        found = await texts_found_by_search(cache)
-        sentences = list_sentences(cache.matcher, walk.texts, found, source_ids)
-        # The user has already said that the start is wrong. It is a question only if its words
-        # occur twice there, or if a yes could settle that another copy is the same fact.
-        start_ids = {item.span.id for item in sentences_with_words(cache.matcher, self.start.value)}
-        has_doubt = any(copy.is_uncertain for copy in (*copies, *unlinked))
-        has_doubt |= any(thread.is_uncertain for thread in threads)
-        settled_ids = set(cache.matcher.verdicts.of_people())
-        if len(start_ids) == 1 and not has_doubt:
-            settled_ids |= start_ids
+        off_paths = await texts_found_by_search(cache)
+        sentences = list_sentences(cache.matcher, walk.texts, off_paths, source_ids)
+        is_any_uncertain = any(item.is_uncertain for item in (*copies, *unlinked, *threads))
+        settled_ids = self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain)
 
         cache.gaps.update(self.history.gaps.result())
         if not self._may_read_stored:
@@ -346,13 +370,25 @@ class Session:
             _session=self,
         )
 
+    def _settled_ids(self, matcher: Matcher, *, is_any_uncertain: bool) -> set[str]:
+        """Return the sentences that need no question: the decided ones, and usually the start.
+
+        By tracing it, the user has said that the start is wrong. It is still a question if two of
+        its sentences have the words, or if a yes could settle an uncertain copy of it.
+        """
+        settled_ids = set(matcher.verdicts.of_people())
+        start_ids = {item.span.id for item in sentences_with_words(matcher, self.start.value)}
+        if len(start_ids) == 1 and not is_any_uncertain:
+            settled_ids |= start_ids
+        return settled_ids
+
 
 async def _describe_origins(walk: _Walk) -> tuple[tuple[TextOrigin, ...], set[str]]:
     """Return the origins, oldest first, and the ids of the sentences that they may reword."""
     origins = []
     source_ids: set[str] = set()
     for point in sorted(walk.backward.origins.values(), key=lambda point: point.commit_ts):
-        unchecked = await unchecked_sources(walk.cache, point)
+        unchecked = await unchecked_sources(walk.cache, point, walk.start)
         origins.append(await describe_origin(walk.cache, point, len(unchecked)))
         source_ids |= unchecked
     return tuple(origins), source_ids

@@ -81,6 +81,15 @@ def test_a_trace_without_readers_does_not_claim_that_there_are_none(app, ctl):
     assert "There may be other readers" in ctl("trace", "faq/limit", *TEXT).err
 
 
+def test_an_incomplete_trace_blames_nobody_and_its_repair_says_so(poisoned, ctl):
+    poisoned.erase("faq/limit")
+    asked = json.loads(ctl("trace", "ada", *TEXT, "-o", "json").out)["questions"]
+    noes = [f"--verdict={row['id']}=no" for row in asked if row["by"] == "nobody"]
+    assert "user-ada  ada  (earliest known)" in ctl("trace", "ada", *TEXT, *noes).out
+    out = ctl("memory", "repair", "ada", *TEXT, "--yes", "--reason", "test", code=1).out
+    assert "The trace was incomplete" in out
+
+
 def id_before(text, out):
     """Return the id that is printed on the line before a text."""
     return re.search(rf"\b([0-9a-f]{{8}})\b.*\n.*{re.escape(text)}", out)[1]

@@ -187,7 +187,10 @@ def test_in_a_shared_thread_only_the_user_who_was_answered_is_told(app, durabili
     turns = [("ada", {}), ("ben", {}), ("eve", {"ask": WRONG}), ("ada", {"say": WRONG}), ("cy", {})]
     for user, plan in turns:
         app.turn("room", user=user, durability=durability, **plan)
-    rows = csv.DictReader(io.StringIO(trace(app.client, WRONG, thread="room").to_csv()))
+    result = trace(app.client, WRONG, thread="room")
+    (earlier_answer,) = [row for row in result.questions if row.may_be_source]
+    result = continue_trace(app.client, result, {earlier_answer.id: False})
+    rows = csv.DictReader(io.StringIO(result.to_csv()))
     assert [(row["user"], row["exposure"], row["is_origin"], row["answer"]) for row in rows] == [
         ("ada", "told", "false", WRONG),
         ("ben", "unknown", "false", ""),

@@ -236,6 +236,8 @@ async def _may_be_erased_by_log(
                         if isinstance(operation.system_change, ErasureChange):
                             return True
     except (PermissionDeniedError, TrimmedError):
+        # Replaying only the agents that the user may read would not do: erasing a fork's parent,
+        # which they may not see, also erases what the fork has inherited.
         return True
     investigation.checked_ts = max(investigation.checked_ts, head.commit_ts)
     return False
