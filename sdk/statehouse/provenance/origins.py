@@ -74,6 +74,13 @@ class OriginPoint:
     version: MatchingVersion | None = None
     may_be_copy: bool = False
 
+    @property
+    def value(self) -> Any:
+        """The message, or the version's value."""
+        if self.version is not None:
+            return self.version.stored.value
+        return self.mention.content if self.mention else None
+
 
 @dataclass(slots=True)
 class _ThreadEvidence:

@@ -63,7 +63,9 @@ def rank_questions(
     matcher: Matcher,
     on_paths: Iterable[PlacedText],
     sentences: Sequence[Sentence],
+    *,
     settled_ids: set[str],
+    origin_ids: set[str],
 ) -> tuple[Sentence, ...]:
     """Return the sentences that are disputed or that nobody has judged, the likeliest first.
 
@@ -72,6 +74,7 @@ def rank_questions(
         on_paths: The texts on the recorded paths.
         sentences: The trace's distinct sentences, which include all of those texts.
         settled_ids: The sentences that need no question.
+        origin_ids: The sentences because of which a message or a write counts as an origin.
     """
     stems = {sentence.id: _stems_of(sentence.text) for sentence in sentences}
     texts = _with_contexts(matcher, on_paths, stems)
@@ -84,7 +87,7 @@ def rank_questions(
     def score(sentence: Sentence) -> float:
         telling = sorted(map(weights.__getitem__, stems[sentence.id]))[-_TELLING_WORDS:]
         value = chances[sentence.id] + sum(telling) / _TELLING_WORDS
-        if sentence.states and sentence.place.role == "user":
+        if sentence.states and (sentence.id in origin_ids or sentence.place.role == "user"):
             return value * _SOURCE_FACTOR  # Until it is rejected, it counts as an origin.
         if sentence.states:
             return value * _WAITING_FACTOR if is_origin_open else value

@@ -346,7 +346,13 @@ class Session:
         off_paths = await texts_found_by_search(cache)
         sentences = list_sentences(cache.matcher, walk.texts, off_paths, source_ids)
         is_any_uncertain = any(item.is_uncertain for item in (*copies, *unlinked, *threads))
-        settled_ids = self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain)
+        questions = rank_questions(
+            cache.matcher,
+            walk.texts,
+            sentences,
+            settled_ids=self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain),
+            origin_ids=self._origin_ids(walk),
+        )
 
         cache.gaps.update(self.history.gaps.result())
         if not self._may_read_stored:
@@ -362,7 +368,7 @@ class Session:
             commit_ts=cache.end_ts,
             answer_tools=None if answer_tools is None else tuple(sorted(answer_tools)),
             other_tools=tuple(sorted(findings.other_tools)),
-            questions=rank_questions(cache.matcher, walk.texts, sentences, settled_ids),
+            questions=questions,
             decided=tuple(item for item in sentences if item.by in ("person", "judge")),
             counts=count_sentences(sentences),
             pending=len(walk.forward.pending),
@@ -377,10 +383,19 @@ class Session:
         its sentences have the words, or if a yes could settle an uncertain copy of it.
         """
         settled_ids = set(matcher.verdicts.of_people())
-        start_ids = {item.span.id for item in sentences_with_words(matcher, self.start.value)}
+        start_ids = self._start_ids(matcher)
         if len(start_ids) == 1 and not is_any_uncertain:
             settled_ids |= start_ids
         return settled_ids
+
+    def _origin_ids(self, walk: _Walk) -> set[str]:
+        """Return the origins' sentences that state the claim, other than those of the start."""
+        matcher = walk.cache.matcher
+        values = [point.value for point in walk.backward.origins.values()]
+        return {item.span.id for item in matcher.stating(values)} - self._start_ids(matcher)
+
+    def _start_ids(self, matcher: Matcher) -> set[str]:
+        return {item.span.id for item in sentences_with_words(matcher, self.start.value)}
 
 
 async def _describe_origins(walk: _Walk) -> tuple[tuple[TextOrigin, ...], set[str]]:

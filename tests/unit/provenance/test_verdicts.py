@@ -356,6 +356,27 @@ def test_an_answer_on_the_topic_is_asked_first_although_it_shares_no_word(app):
     assert result.questions[0].text == "Top rack works."
 
 
+def test_a_denial_that_counts_as_an_origin_is_asked_first(reworded):
+    denial = "We never refund without a receipt."
+    reworded.turn("dee", read=["notes/ada"], say=denial)
+    reworded.turn("dee", read=["faq/refunds"], say=WRONG[3])
+    result = trace(reworded.client, WORDS, thread="dee")
+    assert (result.origins[0].message.text, result.questions[0].text) == (denial, denial)
+
+
+def test_a_greeting_that_accompanies_the_claim_is_asked_late(app):
+    greeting = "Happy to help with the jug!"
+    app.put("faq/jug", "The jug is dishwasher safe.")
+    for thread, question, answer in [
+        ("ada", "How do I clean my blender?", f"{greeting} The jug is dishwasher safe."),
+        ("ben", "How do I clean my blender?", f"{greeting} Top rack works."),
+        ("cy", "Can I pay by card?", "Cards are accepted."),
+    ]:
+        app.turn(thread, question, read=["faq/jug"], say=answer)
+    result = trace(app.client, "dishwasher safe", thread="ada")
+    assert result.questions[0].text == "Top rack works."
+
+
 @pytest.mark.parametrize(
     ("before", "after"),
     [
