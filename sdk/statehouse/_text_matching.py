@@ -187,7 +187,8 @@ _MONTH_NAMES: Final = {
     "Spanish": "enero febrero marzo abril mayo junio julio agosto septiembre octubre noviembre"
     " diciembre",
 }
-_MONTH: Final = f"(?:{'|'.join(' '.join(_MONTH_NAMES.values()).split())})"
+_MONTH_CHOICES: Final = "|".join(" ".join(_MONTH_NAMES.values()).split())
+_MONTH: Final = f"(?=[A-Za-z])(?:{_MONTH_CHOICES})"  # The lookahead saves trying each name.
 _DAY: Final = r"(?:[12]\d|3[01]|0?[1-9])(?!\d)(?:st|nd|rd|th)?"
 _DATE: Final = re.compile(
     rf"""

@@ -345,7 +345,8 @@ class Session:
 
         off_paths = await texts_found_by_search(cache)
         sentences = list_sentences(cache.matcher, walk.texts, off_paths, source_ids)
-        is_any_uncertain = any(item.is_uncertain for item in (*copies, *unlinked, *threads))
+        is_any_uncertain = any(copy.is_uncertain for copy in (*copies, *unlinked))
+        is_any_uncertain |= any(thread.is_uncertain for thread in threads)
         questions = rank_questions(
             cache.matcher,
             walk.texts,

@@ -365,12 +365,13 @@ def test_a_denial_that_counts_as_an_origin_is_asked_first(reworded):
 
 
 def test_a_greeting_that_accompanies_the_claim_is_asked_late(app):
-    greeting = "Happy to help with the jug!"
+    greeting = "The jug is a fine choice!"
     app.put("faq/jug", "The jug is dishwasher safe.")
     for thread, question, answer in [
         ("ada", "How do I clean my blender?", f"{greeting} The jug is dishwasher safe."),
         ("ben", "How do I clean my blender?", f"{greeting} Top rack works."),
-        ("cy", "Can I pay by card?", "Cards are accepted."),
+        ("cy", "How do I clean my blender?", f"{greeting} Top rack works."),
+        ("dee", "Can I pay by card?", "Cards are accepted."),
     ]:
         app.turn(thread, question, read=["faq/jug"], say=answer)
     result = trace(app.client, "dishwasher safe", thread="ada")
