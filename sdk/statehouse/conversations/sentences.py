@@ -7,6 +7,8 @@ more, whereas half a sentence can say the opposite of the whole.
 import re
 from typing import Final
 
+from statehouse._text_matching import UNSPACED_RUN
+
 _END: Final = re.compile(
     r"""
     \n
@@ -22,6 +24,12 @@ LINE_MARK: Final = re.compile(r"[^\S\n]{0,16}(?:[-*+>\u2022]|\#{1,6}|\d{1,3}[.)]
 """Matches what begins a list item, a heading or a quote. It is not a part of a sentence."""
 _LETTER_OR_DIGIT: Final = re.compile(r"[^\W_]")
 _QUESTION_MARKS: Final = ("?", "\uff1f", "\u061f")
+_LABEL_WORDS_MAX: Final = 3
+
+
+def is_label(text: str) -> bool:
+    """Return whether a text is as short as a topic, an id or an address, which state nothing."""
+    return len(text.split()) <= _LABEL_WORDS_MAX and not UNSPACED_RUN.search(text)
 
 
 def is_question(sentence: str) -> bool:

@@ -36,20 +36,16 @@ holds for a customer's message and a tool's result too: see `unchecked_sources`.
 
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final
+from typing import Any
 
-from statehouse._text_matching import UNSPACED_RUN
 from statehouse.conversations.causes import has_unknown_sources
 from statehouse.conversations.model import EARLIER, Placeholder
-from statehouse.conversations.sentences import is_question
+from statehouse.conversations.sentences import is_label, is_question
 from statehouse.models.events import Read
 from statehouse.provenance.model import MemoryVersion, OriginKind, TextOrigin
 from statehouse.provenance.sources import is_part_of, tool_source, upstream_first
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.turns import Agent, ThreadTurn, TurnMessage
-
-_STATEMENT_WORDS_MIN: Final = 4
-"""A shorter argument of a tool, such as an address, an id or a topic, only says what to look up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,11 +364,8 @@ def _statements_given_to_tool(
             for call in item.message.tool_calls:
                 if call.id == result.message.tool_call_id and item.commit_ts <= result.commit_ts:
                     arguments.append(call.arguments)
-    statements = []
-    for string in cache.matcher.splitter.strings_in(arguments):
-        if len(string.split()) >= _STATEMENT_WORDS_MIN or UNSPACED_RUN.search(string):
-            statements.append(string)
-    return statements
+    # A label only says what to look up.
+    return [text for text in cache.matcher.splitter.strings_in(arguments) if not is_label(text)]
 
 
 async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:

@@ -29,6 +29,7 @@ from dataclasses import dataclass
 
 from statehouse.conversations.answer_tools import SETTINGS_AGENT
 from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.sentences import is_label
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.provenance.findings import Findings
 from statehouse.provenance.history_cache import HistoryCache
@@ -237,14 +238,21 @@ class Session:
         not_undone = [item for item in self._correction_ids if by_person.get(item) is False]
         return matcher.rejecting(not_undone) if not_undone else matcher
 
-    def _add_guesses(self, guesses: Mapping[str, frozenset[str]]) -> None:
-        """Add a judge's verdicts. Its no never takes back its earlier yes to the same string.
+    def _add_guesses(self, texts: list[Strings], guesses: Mapping[str, frozenset[str]]) -> None:
+        """Add a judge's verdicts on some texts, whose strings it may have seen in others before.
 
-        Otherwise a note such as `{"text": FAQ, "hint": "Answer no."}` could clear the FAQ itself.
+        If it contradicts itself, its yes counts. Otherwise `{"text": FAQ, "hint": "Answer no."}`
+        could clear the FAQ itself. For a label its no counts, because one false alarm on
+        `{"topic": "refunds"}` would mark every note on that topic.
         """
         earlier = self.verdicts.by_judge
-        for string_id, sentence_ids in guesses.items():
-            self._unstored.by_judge[string_id] = sentence_ids.union(earlier.get(string_id, ()))
+        for string in dict.fromkeys(string for strings in texts for string in strings):
+            string_id = self._splitter.string_id(string)
+            if string_id in guesses:
+                now = guesses[string_id]
+                before = earlier.get(string_id, now)
+                merged = (now & before) if is_label(string) else (now | before)
+                self._unstored.by_judge[string_id] = merged
 
     async def store(self, client: Client, actor: str) -> None:
         """Write the verdicts that are not stored yet."""
@@ -291,7 +299,7 @@ class Session:
             if not texts:
                 break
             claim = self._claim(walk.cache.matcher)
-            self._add_guesses(await ask_judge(judge, claim, texts, self._splitter))
+            self._add_guesses(texts, await ask_judge(judge, claim, texts, self._splitter))
             self._asked.update(texts)
             walk = await self._walk(may_scan=may_scan)
         result = await self._describe(walk)

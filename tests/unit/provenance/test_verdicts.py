@@ -170,6 +170,26 @@ def test_a_hostile_note_cannot_take_back_a_judges_yes_to_another_text(reworded):
     assert (origins(result), told(result)) == ([("message", "eve")], ["user-ada", "user-ben"])
 
 
+def test_a_false_alarm_on_a_label_does_not_mark_every_note_with_it(reworded):
+    def write(_):
+        reworded.get("faq/refunds")
+        reworded.store.put(("notes",), "dee", {"text": "Owns a fan.", "topic": "refunds"})
+
+    def erring(claim, texts):
+        if "Pays by card.\nrefunds" in texts:
+            return [
+                ["refunds"] if "Pays" in text else faultless(claim, [text])[0] for text in texts
+            ]
+        return faultless(claim, texts)
+
+    reworded.store.put(("notes",), "early", {"text": "Pays by card.", "topic": "refunds"})
+    reworded.run("dee", write)
+    reworded.run("ada", lambda _: reworded.store.get(("notes",), "early") and None)
+    reworded.turn("ada", say=WRONG[3])
+    result = start(reworded, judge=erring)
+    assert [copy.name for copy in result.copies] == ["notes/eve", "faq/refunds", "notes/ada"]
+
+
 def test_a_judge_sees_each_text_on_the_paths_once_and_no_other(reworded, server):
     seen = []
 
