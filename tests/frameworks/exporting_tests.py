@@ -423,6 +423,48 @@ def test_a_pickled_sqlite_thread_goes_back_through_the_serializer(statehouse, tm
         assert state["table"].rows == texts(state) == ["first", "second", "third"]
 
 
+def test_a_pickled_thread_is_not_exported_with_objects_that_were_not_restored(
+    statehouse, tmp_path, monkeypatch
+):
+    order = data.Order(data.Decimal(1), data.date(2026, 1, 2))
+    builder = StateGraph(Analysis).add_node(
+        "analyze", lambda _: {"table": Table([]), "order": order}
+    )
+    with StatehouseSaver(serde=PICKLING) as saver:
+        builder.add_edge(START, "analyze").compile(saver).invoke({"messages": ["Hi"]}, config("t"))
+    target, options = Target(tmp_path / "new.db", True), ("--serde", f"{__name__}:PICKLING")
+    with monkeypatch.context() as patch:
+        patch.delattr(data, "Order")
+        code, output = target.export(*options)
+    assert (code, "cannot restore its objects of Order;" in output) == (1, True), output
+    assert target.export(*options)[0] == 0
+    with target.saver(PICKLING) as official:
+        assert official.get_tuple(config("t")).checkpoint["channel_values"]["order"] == order
+
+
+@pytest.mark.parametrize("change", ["erase", "erase an item", "remove", "copy"])
+def test_an_erasure_or_a_copy_during_the_export_is_noticed(
+    statehouse, saver, tmp_path, monkeypatch, change
+):
+    data.chat(saver, "t", 1)
+    StatehouseStore(statehouse).put(("ada",), "card", {"number": 1})
+    changes = {
+        "erase": lambda: statehouse.erase("t", everything=True, timeout=0),
+        "erase an item": lambda: statehouse.erase("store/ada", key=":card", timeout=0),
+        "remove": lambda: statehouse.remove_agent("t"),
+        "copy": lambda: saver.copy_thread("t", "copy"),
+    }
+    copy_items = procedure.copy_items
+
+    async def copy_and_change(*arguments):
+        await copy_items(*arguments)
+        changes[change]()
+
+    monkeypatch.setattr(procedure, "copy_items", copy_and_change)
+    code, output = Target(tmp_path / "new.db", True).export()
+    assert (code, "during the export" in output) == (1, True), output
+
+
 def test_an_answer_in_the_database_is_not_overwritten(saver, target):
     shop(saver).invoke({"messages": ["Refund?"]}, config("t"))
     assert target.export()[0] == 0
@@ -515,7 +557,7 @@ def test_an_export_resumes_and_notices_a_running_application(saver, target, monk
     assert (code, "repeat the export to resume" in output) == (1, True)
     code, output = target.export()
     assert (code, output.splitlines()[0]) == (1, "2 threads exported, 1 already present")
-    assert "were written during the export" in output
+    assert "were written or erased during the export" in output
     assert target.export() == (0, "1 threads exported, 2 already present\n")
 
 

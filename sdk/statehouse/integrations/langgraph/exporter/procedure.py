@@ -17,6 +17,7 @@ from statehouse.integrations.langgraph.exporter.threads import copy_thread
 from statehouse.integrations.langgraph.exporter.values import cipher_of
 from statehouse.integrations.langgraph.layout import THREAD_KEYS
 from statehouse.integrations.langgraph.store_layout import AGENTS, is_memory
+from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
 
 
 async def export(
@@ -57,8 +58,8 @@ async def export(
         )
     if await _was_written_after(client, started_at):
         migration.skipped.append(
-            "threads or items were written during the export, so the copy is not up to date;"
-            " stop the application, and export again"
+            "threads or items were written or erased during the export, so the copy is not up to"
+            " date; stop the application, and export again"
         )
 
 
@@ -72,6 +73,9 @@ async def _was_written_after(client: AsyncStatehouse, commit_ts: int) -> bool:
 
 
 def _is_langgraph_write(operation: Any) -> bool:
+    # These change the keys of an agent without naming any, as `forget` and `copy_thread` do.
+    if isinstance(operation.system_change, ErasureChange | ForkChange | RemovalChange):
+        return True
     is_item_write = is_memory(operation.agent_id, operation.key) and operation.action != "expire"
     return is_item_write or bool(operation.key.startswith(THREAD_KEYS))
 

@@ -163,12 +163,18 @@ class _SqliteTarget(TargetSaver):
         if self._serde is None:
             raise ValueError(f"{reason}; pass your serializer as --serde, which converts it")
         try:
-            channels = {
-                name: self._serde.loads_typed(value) for name, value in checkpoint.values.items()
-            }
+            channels, lost_classes = {}, set()
+            for name, value in checkpoint.values.items():
+                channels[name] = self._serde.loads_typed(value)
+                lost_classes |= values.lost_classes(value, channels[name], self._serde)
             whole = self._serde.dumps_typed(checkpoint.fields | {"channel_values": channels})
         except Exception as error:  # The serializer and the classes are the application's.
             raise ValueError(f"--serde cannot convert it: {error!r}") from error
+        if lost_classes:
+            raise ValueError(
+                f"--serde cannot restore its objects of {', '.join(sorted(lost_classes))}; run the"
+                " export where your classes can be imported, with a serializer that allows them"
+            )
         fields, parts = self._content(Serialized(*whole))
         return replace(checkpoint, fields=fields, values=parts, metadata=metadata)
 

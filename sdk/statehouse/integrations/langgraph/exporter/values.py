@@ -4,6 +4,7 @@ As in the importer, nothing is turned into objects, which would need the applica
 """
 
 import json
+from collections import Counter
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +24,9 @@ _MSGPACK_SCALARS: Final = frozenset(
     [*range(0x80), *range(0xA0, 0xC4), *range(0xCA, 0xD4), *range(0xD9, 0xDC), *range(0xE0, 0x100)]
 )
 """The first bytes of numbers, strings and booleans."""
+_OBJECT_TYPES: Final = range(6)
+"""LangGraph's msgpack extension types whose data begins with a module and a class."""
+_ARRAY_TYPE: Final = 6
 
 
 def official(value: Serialized, is_javascript: bool) -> Serialized:
@@ -82,6 +86,36 @@ def _fits_jsonb(value: Any) -> bool:
         # That excludes NaN and infinity, -0.0, and 1e+20, which would come back as an integer.
         return repr(value) != "-0.0" and repr(value).lstrip("-").replace(".", "").isdecimal()
     return not isinstance(value, str) or "\0" not in value
+
+
+def lost_classes(stored: Serialized, loaded: Any, serde: SerializerProtocol) -> set[str]:
+    """Return the classes of the objects that a serializer failed to restore from a value.
+
+    LangGraph's serializer raises no error for an object whose class it cannot import or may not
+    load. It returns the object's fields or None instead, which would then be exported.
+    """
+    cipher = cipher_of(serde)
+    before = _classes_in(decrypted(stored, cipher))
+    if not before:
+        return set()
+    again = decrypted(Serialized(*serde.dumps_typed(loaded)), cipher)
+    return set(before - _classes_in(again))
+
+
+def _classes_in(value: Serialized) -> Counter[str]:
+    """Count the objects in a msgpack value by class. A class may have moved to another module."""
+    counts = Counter[str]()
+
+    def count(code: int, data: memoryview) -> None:
+        content = msgspec.msgpack.decode(data, ext_hook=count)
+        if code in _OBJECT_TYPES:
+            counts[content[1]] += 1
+        elif code == _ARRAY_TYPE:
+            counts["ndarray"] += 1
+
+    if value.kind == "msgpack":
+        msgspec.msgpack.decode(value.data, ext_hook=count)
+    return counts
 
 
 def cipher_of(serde: SerializerProtocol | None) -> CipherProtocol | None:
