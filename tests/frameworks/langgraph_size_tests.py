@@ -17,6 +17,8 @@ from langgraph.graph.message import add_messages
 from langgraph.types import Send
 from statehouse._session.session import Session
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, reader
+from statehouse.integrations.langgraph.layout import INTERRUPT, STOPPED
+from statehouse.integrations.langgraph.tagging import Tagger
 
 from statehouse import Statehouse
 
@@ -271,3 +273,24 @@ def die_between_parts(url, namespace):
 
 if __name__ == "__main__":
     die_between_parts(*sys.argv[1:])
+
+
+def test_an_interrupt_that_overtakes_a_checkpoint_does_not_rewrite_its_list(
+    url, namespace, saver, monkeypatch
+):
+    writer, log = CheckpointWriter(saver), ["x" * 10_000]
+    saver.put_writes(writer.put(log=log), [(INTERRUPT, "May I?")], "task")
+    resumed_at = Tagger._resumed_at
+
+    async def stop_meanwhile(tagger, client, *arguments):
+        commit_ts = await resumed_at(tagger, client, *arguments)
+        monkeypatch.undo()
+        await client.put("t", STOPPED, None)
+        return commit_ts
+
+    monkeypatch.setattr(Tagger, "_resumed_at", stop_meanwhile)
+    config = writer.put(log=[*log, "new"])
+    assert Tagger._resumed_at is resumed_at
+    assert values_at(saver, config) == {"log": [*log, "new"]}
+    with Statehouse(url, namespace) as client:
+        assert channel_bytes(client)[-1] < 100
