@@ -4,10 +4,11 @@ import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
 from itertools import count
+from typing import Annotated
 from uuid import uuid4
 
 import pytest
-from langchain.agents import create_agent
+from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, SummarizationMiddleware
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import (
@@ -444,3 +445,58 @@ def test_a_page_of_a_long_thread_reads_as_much_as_one_of_a_short_thread(
         long_bytes, cursor = bytes_read(statehouse, "long", cursor)
         assert long_bytes < 1.6 * short_bytes
         assert 0 < len(requests) <= short_requests
+
+
+@pytest.mark.parametrize(
+    "kind", ["approval", "approval in a subgraph", "approval with deltas", "regeneration"]
+)
+def test_a_page_does_not_read_an_earlier_message(statehouse, kind):
+    """The first question is as large as a long thread, which would take long to write."""
+    sent = []
+
+    @tool
+    def send_email(body: str) -> str:
+        """Send an email."""
+        sent.append(body)
+        return "sent"
+
+    def replies():
+        for number in count():
+            if "approval" in kind:
+                call = {"name": "send_email", "args": {"body": f"d{number}"}, "id": f"c{number}"}
+                yield AIMessage("", tool_calls=[call], id=f"call {number}")
+            yield AIMessage(f"a{number}", id=f"answer {number}")
+
+    class State(AgentState):
+        messages: Annotated[list, CHANNELS["delta" if "deltas" in kind else "list"]]
+
+    review = HumanInTheLoopMiddleware({"send_email": True})
+    middleware = [review] if "approval" in kind else []
+    graph = create_agent(
+        Model(messages=replies()), [send_email], middleware=middleware, state_schema=State
+    )
+    if kind in ("approval in a subgraph", "regeneration"):
+        graph = StateGraph(MessagesState).add_node("a", graph).add_edge(START, "a").compile()
+    graph = graph.copy({"checkpointer": StatehouseSaver(statehouse, answer_tools=["send_email"])})
+
+    large_bytes, expected = 900_000, []
+    for number in range(9):
+        question = f"q{number}" if number else "x" * large_bytes
+        state = graph.invoke({"messages": [HumanMessage(question, id=f"q{number}")]}, THREAD)
+        expected.append(question)
+        if "approval" in kind:
+            decision = {"type": "reject" if number == 7 else "approve"}
+            state = graph.invoke(Command(resume={"decisions": [decision]}), THREAD)
+            expected += [f'{{"body": "d{number}"}}'] * (f"d{number}" in sent)
+        elif number >= 7:
+            state = graph.invoke(None, before_last_answer(graph))
+        expected.append(state["messages"][-1].text)
+
+    for with_abandoned in (False, True):
+        with read_limit.limited_reads(large_bytes, ""):
+            page = conversations.chat_history(
+                statehouse, "t", limit=6, with_abandoned=with_abandoned
+            )
+        texts = [message.text for message in page.messages if not message.is_abandoned]
+        assert len(texts) == (4 if with_abandoned and kind == "regeneration" else 6)
+        assert texts == expected[-len(texts) :]

@@ -48,9 +48,9 @@ class Source:
     async def _read(self, queries: Sequence[Get | Scan], **options: Any) -> list[Any]:
         return await resolved(self.client.read(*queries, **options))
 
-    async def get(self, queries: Sequence[Get]) -> list[StateResult | Placeholder]:
-        """Read keys. A key that was erased or trimmed yields a placeholder."""
-        results = await self._read_each(queries)
+    async def get(self, queries: Sequence[Get], **options: Any) -> list[StateResult | Placeholder]:
+        """Read keys with the options of `read`. An erased or trimmed key yields a placeholder."""
+        results = await self._read_each(queries, **options)
         # An erasure also deletes the key, and only the version before the deletion is flagged as
         # erased. So for each key that looks deleted, read that version too.
         previous_versions: dict[int, Get] = {}

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, unreadable
 from statehouse.conversations.model import Message, Placeholder
-from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX, chunk_count
+from statehouse.integrations.langgraph.chunks import CHUNK_BYTES_MAX, SHORT_CHUNKS_MAX, chunk_count
 from statehouse.integrations.langgraph.decoder.functional import PREVIOUS, split_messages
 from statehouse.integrations.langgraph.decoder.graph import Checkpoint, GraphReader, Task
 from statehouse.integrations.langgraph.decoder.serialization import (
@@ -25,6 +25,7 @@ from statehouse.integrations.langgraph.decoder.serialization import (
     written_items,
 )
 from statehouse.integrations.langgraph.layout import MSGPACK_KINDS, WHOLE_CHECKPOINT, unpack_records
+from statehouse.models.state import Preview
 
 _REMOVE_ALL: Final = "__remove_all__"
 _ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
@@ -69,6 +70,8 @@ class MessageChannel:
         self._decoded_messages: dict[bytes, Message] = {}
         self._known_ids: set[str] = set()
         """The ids of the messages seen so far. A later write with such an id is an edit."""
+        self._tail: list[Message] = []
+        """The end of the list, as far as the changes so far show it."""
 
     async def changes(self, edges: Sequence[Edge]) -> list[Change]:
         """Return the change between each checkpoint and its parent."""
@@ -76,7 +79,7 @@ class MessageChannel:
         for parent, child in edges:
             if self._has_changed(parent, child) and not await self._skips_snapshots(parent, child):
                 changed_checkpoints += [item for item in (parent, child) if item]
-        await self._reader.chunks(
+        await self._reader.chunk_previews(
             [
                 (key, checkpoint.commit_ts)
                 for checkpoint in changed_checkpoints
@@ -96,6 +99,8 @@ class MessageChannel:
                 is_lost = is_lost or any(map(_is_trimmed, change.new))
             changes.append(change)
             self._known_ids.update(message.id for message in change.new)
+            kept_count = 0 if change.is_reset else max(len(self._tail) - len(change.old), 0)
+            self._tail[kept_count:] = change.new
         return changes
 
     async def pending_change(self, checkpoint: Checkpoint, task: Task) -> Change:
@@ -154,7 +159,7 @@ class MessageChannel:
         """Return a placeholder if retention removed the end of a checkpoint's list."""
         if self.name not in checkpoint.descriptors:
             return None
-        for chunk in await self._chunks(checkpoint, max(self._chunk_count(checkpoint) - 1, 0)):
+        for chunk in await self._previews(checkpoint, max(self._chunk_count(checkpoint) - 1, 0)):
             if isinstance(chunk, Placeholder) and chunk.reason == "trimmed":
                 return chunk
         return None
@@ -189,25 +194,33 @@ class MessageChannel:
 
         Changing a chunk rewrites all later ones, so the chunks before a shared one are shared too.
         Chunk boundaries fall between two items, except after a chunk of the maximum size.
+        A shared chunk is not read in full: the first checkpoint of a branch stores the whole list
+        again, in as few chunks as possible.
         """
         end, width = min(self._chunk_count(parent), self._chunk_count(child)), 2
         while True:
             start = max(end - width, 0)
-            old, new = await self._chunks(parent, start), await self._chunks(child, start)
+            old, new = await self._previews(parent, start), await self._previews(child, start)
             shared_chunk_ends = [
                 index + 1
                 for index, (before, after) in enumerate(zip(old, new, strict=False))
                 if not isinstance(before, Placeholder)
                 and not isinstance(after, Placeholder)
                 and (before.key, before.commit_ts) == (after.key, after.commit_ts)
-                and len(before.value) != CHUNK_BYTES_MAX
+                and _size_bytes(before.value) != CHUNK_BYTES_MAX
             ]
             if shared_chunk_ends or not start:
-                shared_count = max(shared_chunk_ends, default=0)
+                first_changed = start + max(shared_chunk_ends, default=0)
                 return Change(
-                    self._items(old[shared_count:], parent), self._items(new[shared_count:], child)
+                    self._items(await self._chunks(parent, first_changed), parent),
+                    self._items(await self._chunks(child, first_changed), child),
                 )
-            width *= 8
+            # Most often, the writer has merged its last short chunks.
+            width = SHORT_CHUNKS_MAX + 2 if width < SHORT_CHUNKS_MAX else width * 8
+
+    async def _previews(self, checkpoint: Checkpoint, start: int) -> list[Any]:
+        keys = self._reader.chunk_keys(checkpoint, self.name, start)
+        return await self._reader.chunk_previews([(key, checkpoint.commit_ts) for key in keys])
 
     async def _chunks(self, checkpoint: Checkpoint, start: int) -> list[Any]:
         keys = self._reader.chunk_keys(checkpoint, self.name, start)
@@ -270,7 +283,7 @@ class MessageChannel:
     # -- Delta channels
 
     async def _delta_change(self, parent: Checkpoint) -> Change | None:
-        """Return the change if the writes only append, which needs no earlier messages."""
+        """Return the change if it can be taken from the writes, without the whole list."""
         (tasks,) = await self._reader.tasks([parent])
         writes = [value for task in tasks for value in task.values(self.name)]
         items = [item for value in writes for item in written_items(value)]
@@ -281,7 +294,26 @@ class MessageChannel:
         messages = [self._decode(item) for item in items if not is_removal(item)]
         ids = [message.id for message in messages if message.id]
         is_new = self._known_ids.isdisjoint(ids) and len(set(ids)) == len(ids)
-        return Change([], messages) if is_new else None
+        if is_new:
+            return Change([], messages)
+        if self._additions_only and not any(map(is_removal, items)):
+            return self._edit_of_tail(messages)
+        return None
+
+    def _edit_of_tail(self, written: list[Message]) -> Change | None:
+        """Return the change if the writes only edit recent messages and add results of tools.
+
+        An approval does that: it writes the message with the calls again, and a result for each
+        rejected one. Any other unknown message may be an edit of one from before the first edge.
+        """
+        positions = {message.id: index for index, message in enumerate(self._tail) if message.id}
+        edited = [positions[message.id] for message in written if message.id in positions]
+        others = [message for message in written if message.id not in positions]
+        if not edited or any(message.role != "tool" for message in others):
+            return None
+        old = self._tail[min(edited) :]
+        by_id = {message.id or object(): message for message in (*old, *written)}
+        return Change(old, list(by_id.values()))
 
     async def _skips_snapshots(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
         """Return whether to take a change from the writes, even if either end is a snapshot."""
@@ -365,6 +397,10 @@ class MessageChannel:
                     by_id.clear()
                 else:
                     by_id.pop(message.id, None)
+
+
+def _size_bytes(chunk: bytes | Preview) -> int:
+    return chunk.size_bytes if isinstance(chunk, Preview) else len(chunk)
 
 
 def _is_trimmed(message: Message) -> bool:

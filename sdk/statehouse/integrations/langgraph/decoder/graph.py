@@ -45,6 +45,9 @@ _ANCESTOR_BATCH_SIZE: Final = 200
 _OUTLINE_BYTES: Final = 1024
 """Enough for the header and the index of a task that writes about 20 channels."""
 
+_CHUNK_PREVIEW_BYTES: Final = 8192
+"""Enough for the chunk of a typical step, which then needs no second request."""
+
 _RESUME_KEY_SUFFIX: Final = "/-4"
 
 _RESERVED_CHANNELS: Final = frozenset(
@@ -188,6 +191,7 @@ class GraphReader:
         self._checkpoints: dict[str, Checkpoint] = {}
         self._tasks: dict[str, list[Task]] = {}
         self._chunks: dict[tuple[str, int], StateResult | Placeholder] = {}
+        self._chunk_previews: dict[tuple[str, int], StateResult] = {}
 
     def of_graph(self, path: str) -> "GraphReader":
         """Return a reader of another graph. Its checkpoints may be committed after this one's."""
@@ -339,9 +343,29 @@ class GraphReader:
         missing = [item for item in dict.fromkeys(keys) if item not in self._chunks]
         rows = await self.source.get([self.source.key(*item) for item in missing])
         for item, row in zip(missing, rows, strict=True):
-            is_valid = isinstance(row, Placeholder) or isinstance(row.value, bytes)
-            self._chunks[item] = row if is_valid else Placeholder.of("malformed")
+            self._chunks[item] = _checked_chunk(row)
         return [self._chunks[item] for item in keys]
+
+    async def chunk_previews(
+        self, keys: Sequence[tuple[str, int]]
+    ) -> list[StateResult | Placeholder]:
+        """Like `chunks`, but the value of a large chunk may be a `Preview`."""
+        missing = [
+            item
+            for item in dict.fromkeys(keys)
+            if item not in self._chunks and item not in self._chunk_previews
+        ]
+        queries = [self.source.key(*item) for item in missing]
+        rows = await self.source.get(queries, preview_bytes=_CHUNK_PREVIEW_BYTES)
+        for item, row in zip(missing, rows, strict=True):
+            if isinstance(row, StateResult) and isinstance(row.value, Preview):
+                self._chunk_previews[item] = row
+            else:
+                self._chunks[item] = _checked_chunk(row)
+        return [
+            self._chunks[item] if item in self._chunks else self._chunk_previews[item]
+            for item in keys
+        ]
 
     async def values(self, references: Sequence[tuple[Checkpoint, str]]) -> list[Any]:
         """Return the decoded values of channels, or None for those that have no value."""
@@ -376,7 +400,8 @@ class GraphReader:
     async def outline_sole_tasks(self, checkpoints: Sequence[Checkpoint]) -> None:
         """Read who wrote which channels after each checkpoint, if that was one large result.
 
-        `tasks` then returns an empty list in place of each value of such a task.
+        `tasks` then returns an empty list in place of each value of that result. Interrupts, errors
+        and answers have records of their own, which are always read in full.
         """
         missing = [item.id for item in checkpoints if item.id not in self._tasks]
         queries = [self.source.prefix(self.keys.writes(name)) for name in missing]
@@ -384,9 +409,12 @@ class GraphReader:
         for name, rows in zip(missing, results, strict=True):
             if isinstance(rows, Placeholder):
                 continue
-            # The other records of a task, such as its interrupts, are always read in full.
-            if len(rows) == 1 and (task := _outline_of(rows[0])):
-                self._tasks[name] = [task]
+            task_results = [row for row in rows if _is_result(row)]
+            if len(task_results) != 1 or not (outline := _outline_of(task_results[0])):
+                continue
+            others = [self.source.key(row.key) for row in rows if not _is_result(row)]
+            records = await self.source.records(others) if others else []
+            await self._cache_tasks(name, [outline, *records])
 
     async def load_tasks(self, references: Sequence[tuple[str, int]]) -> None:
         """Read the tasks of checkpoints, given by id and commit. Later commits take precedence."""
@@ -397,13 +425,18 @@ class GraphReader:
                 {} if isinstance(rows, Placeholder) else {row.key: row for row in rows}
             )
         for name, by_key in rows_by_name.items():
-            prefix, tasks = self.keys.writes(name), []
-            for task_id, task_rows in groupby(
-                (by_key[key] for key in sorted(by_key)),
-                lambda row: row.key.removeprefix(prefix).partition("/")[0],  # noqa: B023
-            ):
-                tasks += await self._attempts(unquote(task_id), list(task_rows))
-            self._tasks[name] = sorted(tasks, key=lambda task: (task.path, task.id, task.commit_ts))
+            await self._cache_tasks(name, list(by_key.values()))
+
+    async def _cache_tasks(self, checkpoint_id: str, rows: Rows) -> None:
+        prefix, tasks = self.keys.writes(checkpoint_id), []
+        for task_id, task_rows in groupby(
+            sorted(rows, key=lambda row: row.key),
+            lambda row: row.key.removeprefix(prefix).partition("/")[0],
+        ):
+            tasks += await self._attempts(unquote(task_id), list(task_rows))
+        self._tasks[checkpoint_id] = sorted(
+            tasks, key=lambda task: (task.path, task.id, task.commit_ts)
+        )
 
     async def _attempts(self, task_id: str, rows: list[Any]) -> list[Task]:
         """Split a task's records by commit. Each attempt overwrites the control writes."""
@@ -414,6 +447,11 @@ class GraphReader:
         records.sort(key=lambda row: row.commit_ts)
         by_commit = groupby(records, lambda row: row.commit_ts)
         return _with_answers([_task_of(task_id, list(group)) for _, group in by_commit])
+
+
+def _checked_chunk(row: StateResult | Placeholder) -> StateResult | Placeholder:
+    is_valid = isinstance(row, Placeholder) or isinstance(row.value, bytes)
+    return row if is_valid else Placeholder.of("malformed")
 
 
 def _with_answers(attempts: list[Task]) -> list[Task]:
@@ -467,21 +505,19 @@ def _task_of(task_id: str, records: list[Any]) -> Task:
     return Task(task_id, path, records[0].commit_ts, ended_at, values, as_text(imported_node))
 
 
-def _outline_of(row: StateResult) -> Task | None:
-    """Return a task without its values, or None unless the row is the start of its whole result."""
-    *_, task_id, number = row.key.split("/")
-    if not (number.startswith("+") and isinstance(row.value, Preview)):
-        return None
-    if not isinstance(row.value.start, bytes):
+def _is_result(row: StateResult) -> bool:
+    """Return whether a record has all the ordinary writes of a task."""
+    return row.key.rpartition("/")[2].startswith("+")
+
+
+def _outline_of(result: StateResult) -> StateResult | None:
+    """Return a result without its values, or None unless only its start was read."""
+    if not (isinstance(result.value, Preview) and isinstance(result.value.start, bytes)):
         return None
     try:
-        header, channels = outline_of_writes(row.value.start)
-        path, imported_node = str(header["path"]), header.get(IMPORTED_NODE)
+        return replace(result, value=outline_of_writes(result.value.start))
     except MALFORMED_ERRORS:
         return None
-    ended_at = row.committed_at if imported_node is None else None
-    writes: list[tuple[str, Any]] = [(str(channel), []) for channel in channels]
-    return Task(unquote(task_id), path, row.commit_ts, ended_at, writes, as_text(imported_node))
 
 
 def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpoint:
