@@ -22,7 +22,13 @@ from typing import Any, Final, Literal
 from statehouse._forget.model import ProgressCallback
 from statehouse._forget.threads import ThreadSelector
 from statehouse.conversations import Conversation, Thread, find_threads, read
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import (
+    Client,
+    each,
+    for_both_clients,
+    raising_abort_cause,
+    resolved,
+)
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.conversations.overview import UNREADABLE
@@ -31,7 +37,6 @@ from statehouse.errors import (
     ConflictError,
     PermissionDeniedError,
     StaleOwnerError,
-    TransactionAbortedError,
 )
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
@@ -447,14 +452,11 @@ class _Executor:
         return None
 
     async def _commit(self, agent_id: str) -> None:
-        try:
+        with raising_abort_cause():
             if self._plan.erase:
                 await self._erase(agent_id)
             else:
                 await self._delete(agent_id)
-        except TransactionAbortedError as error:
-            # The cause says which condition failed.
-            raise error.cause or error from None
 
     async def _erase(self, agent_id: str) -> None:
         erasure = self._client.erase(

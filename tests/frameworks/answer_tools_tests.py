@@ -23,7 +23,7 @@ from statehouse.conversations.tool_outcomes import call_outcomes
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import InvalidRequestError, Statehouse, conversations, provenance
+from statehouse import Grant, InvalidRequestError, Statehouse, conversations, provenance
 from tests.frameworks.applications import email_assistant as assistant
 from tests.frameworks.applications._langgraph import ask
 from tests.frameworks.applications.email_assistant import ACCEPT, IGNORE, RULES, Email, serve
@@ -456,3 +456,14 @@ def test_the_command_line_and_the_console_use_the_setting(statehouse, statehouse
     output, notes = cli(*repair, code=1)
     assert notes.startswith("1 waiting draft")
     assert "thread=bob  bob  send_email:" in output
+
+
+def test_a_saver_that_may_not_store_the_names_warns_once(secure_cluster, caplog):
+    grants = Grant.on("tools/ada", "read", "write"), Grant.on(f"tools/{SETTINGS_AGENT}", "read")
+    secure_cluster.create_user("reads-settings", *grants)
+    builder = StateGraph(MessagesState).add_node("idle", lambda _: None).add_edge(START, "idle")
+    with secure_cluster.client("reads-settings") as client:
+        saver = StatehouseSaver(client.with_options(namespace="tools"), answer_tools=TOOLS)
+        for _ in range(2):
+            builder.compile(checkpointer=saver).invoke({"messages": ["Hi"]}, config("ada"))
+    assert caplog.text.count("answer_tools could not be stored") == 1

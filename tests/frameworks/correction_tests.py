@@ -20,7 +20,7 @@ from statehouse.integrations.langgraph import (
     correct_threads,
 )
 
-from statehouse import InvalidRequestError, conversations
+from statehouse import Grant, InvalidRequestError, conversations
 from tests.frameworks.outside_reads_tests import Model, graph_of
 
 FIX = {"365 days": "30 days"}
@@ -218,3 +218,20 @@ def test_bad_arguments_are_rejected(saver):
     for arguments in [(other, ["t"], FIX), (graph, "t", FIX), (graph, ["t"], {"a": "a b"})]:
         with pytest.raises(InvalidRequestError):
             correct_threads(*arguments)
+
+
+def test_a_thread_that_the_user_may_only_read_is_skipped(secure_cluster):
+    def graph_for(client):
+        builder = StateGraph(MessagesState).add_node("idle", lambda _: None).add_edge(START, "idle")
+        return builder.compile(StatehouseSaver(client.with_options(namespace="corrections")))
+
+    with secure_cluster.client() as admin:
+        for thread_id in ("locked", "open"):
+            graph_for(admin).invoke(
+                {"messages": ["wrong"]}, {"configurable": {"thread_id": thread_id}}
+            )
+    grants = Grant.on("corrections/locked", "read"), Grant.on("corrections/open", "read", "write")
+    secure_cluster.create_user("corrector", *grants)
+    with secure_cluster.client("corrector") as client:
+        results = correct_threads(graph_for(client), ["locked", "open"], {"wrong": "right"})
+    assert [result.status for result in results] == ["skipped", "corrected"]

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from statehouse._values.names import RESERVED
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
 from statehouse.errors import InvalidRequestError
 
 SETTINGS_AGENT: Final = f"{RESERVED}settings"
@@ -43,6 +43,7 @@ async def add_answer_tools(client: Client, names: frozenset[str]) -> None:
 
     Raises:
         ConflictError: Someone else changed the names meanwhile. Nothing was written.
+        PermissionDeniedError: The caller may not read or write the agent `.statehouse/settings`.
     """
     record = await resolved(client.get_state(SETTINGS_AGENT, _KEY, stale=False))
     stored = _names_in(record.value)
@@ -51,7 +52,8 @@ async def add_answer_tools(client: Client, names: frozenset[str]) -> None:
     tx = client.begin_transaction(reason="name the answer tools")
     tx.require(SETTINGS_AGENT, _KEY, version=record.version)
     tx.write(SETTINGS_AGENT, _KEY, sorted(names.union(stored or ())))
-    await resolved(tx.commit())
+    with raising_abort_cause():
+        await resolved(tx.commit())
 
 
 async def read_answer_tools(client: Client) -> frozenset[str] | None:

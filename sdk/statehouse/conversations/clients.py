@@ -17,7 +17,7 @@ await nothing else, such as `asyncio.sleep` or `asyncio.gather`.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, contextmanager
 from functools import wraps
 from inspect import isawaitable
 from typing import (
@@ -31,6 +31,8 @@ from typing import (
     cast,
     overload,
 )
+
+from statehouse.errors import TransactionAbortedError
 
 if TYPE_CHECKING:
     from statehouse import AsyncStatehouse, Statehouse
@@ -110,3 +112,15 @@ async def each(items: AsyncIterator[Result] | Iterator[Result]) -> AsyncGenerato
         with closing(cast("Any", items)):
             for item in items:
                 yield item
+
+
+@contextmanager
+def raising_abort_cause() -> Iterator[None]:
+    """Raise the cause of a TransactionAbortedError in its place, as `put` and `fork` do.
+
+    A transaction's `commit` wraps the reason, so `except PermissionDeniedError` would miss it.
+    """
+    try:
+        yield
+    except TransactionAbortedError as error:
+        raise error.cause or error from None

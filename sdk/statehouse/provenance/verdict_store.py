@@ -11,8 +11,7 @@ text here, and the verdicts still apply to the same sentences elsewhere.
 from typing import Any, Final
 
 from statehouse.conversations.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.errors import PermissionDeniedError, TransactionAbortedError
+from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
 from statehouse.integrations._base.batching import batches
 from statehouse.provenance.matching import Splitter, Verdicts
 
@@ -100,9 +99,5 @@ async def _write_records(
                 tx.delete(SETTINGS_AGENT, prefix + name)
             else:
                 tx.write(SETTINGS_AGENT, prefix + name, records[name])
-        try:
+        with raising_abort_cause():
             await resolved(tx.commit())
-        except TransactionAbortedError as error:
-            if isinstance(error.cause, PermissionDeniedError):
-                raise error.cause from None
-            raise

@@ -25,7 +25,7 @@ from statehouse import (
     TrimmedError,
     conversations,
 )
-from statehouse.conversations.clients import resolved
+from statehouse.conversations.clients import raising_abort_cause, resolved
 from statehouse.conversations.wording import Wording, replace_text
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.bridge import run_inline
@@ -242,7 +242,8 @@ class _Corrector:
         config["configurable"]["checkpoint_id"] = state.config["configurable"]["checkpoint_id"]
         update = writer.aupdate_state if self._is_async else writer.update_state
         try:
-            await resolved(update(config, updates, as_node=_NODE))
+            with raising_abort_cause():
+                await resolved(update(config, updates, as_node=_NODE))
         except ThreadChangedError:
             raise _SkippedError("it changed meanwhile") from None
         except StaleOwnerError:
