@@ -253,11 +253,51 @@ def test_forget_erases_from_the_first_turn_with_forks_and_keeps_a_shared_thread(
     first_answer = conversations.read(client, "late").runs[0].steps[-1]
     client.fork("late", "early-fork", at=first_answer.resume.commit_ts)
     client.fork("late", "late-fork")
-    assert (users(client)["early-fork"], users(client)["late-fork"]) == ([], ["7"])
+    assert (users(client)["early-fork"], users(client)["late-fork"]) == (["7"], ["7"])
     code, _ = ctl("forget", "user_id=7", "--yes", "--reason", "request")
     assert (code, users(client)) == (1, {"shared": ["7", "8"], "other": ["70"]})
     pages = client.find_text(["Elm Road"], history=True)
     assert [match for page in pages for match in page.matches] == []
+
+
+def test_a_fork_from_before_the_user_was_known_has_the_first_user(client):
+    graph = graph_of(StatehouseSaver(client, user_field="customer"))
+    threads = ["state", "config", "deleted", "removed", "anonymous"]
+    for thread_id in threads:
+        talk(graph, thread_id, {}, plan="gold")
+    before_users = client.head().commit_ts
+    graph.checkpointer.delete_thread("deleted")
+    client.remove_agent("removed")
+    talk(graph, "state", {}, {"customer": 7}, {"customer": 8})
+    talk(graph, "config", {}, user_id="ada")
+    for thread_id in ("deleted", "removed"):
+        talk(graph, thread_id, {"customer": 9})
+    for thread_id in threads:
+        client.fork(thread_id, f"fork of {thread_id}", at=before_users)
+    talk(graph, "fork of state", {})
+
+    forks = {name: ids for name, ids in users(client).items() if name.startswith("fork") and ids}
+    assert forks == {"fork of state": ["7"], "fork of config": ["ada"]}
+    found = conversations.find_threads(client, metadata={"user_id": "ada", "plan": "gold"})
+    assert {thread.agent_id for thread in found} == {"config", "fork of config"}
+    assert assign("--yes")[1]["assigned"] == []
+    assert ctl("verify")[0] == 0
+
+
+def test_a_fork_that_was_made_before_the_user_was_known_can_be_assigned(client):
+    graph = graph_of(StatehouseSaver(client))
+    talk(graph, "parent", {})
+    for parent, fork in (("parent", "fork"), ("fork", "second fork"), ("parent", "of another")):
+        client.fork(parent, fork)
+    talk(graph, "parent", {"customer": 7})
+    talk(graph, "of another", {"customer": 8})
+    assert assign("--yes")[0] == 0
+    assert users(client) == {
+        "parent": ["7"],
+        "fork": ["7"],
+        "second fork": ["7"],
+        "of another": ["8"],
+    }
 
 
 def test_an_id_that_is_only_in_a_pending_write_counts(client, record):

@@ -41,6 +41,7 @@ from statehouse._async.transaction import AsyncTransaction
 from statehouse._calls import (
     cluster,
     erasure,
+    fork_users,
     forks,
     history,
     impact,
@@ -2109,7 +2110,8 @@ class AsyncStatehouse:
     ) -> ForkPoint:
         """Create an agent that starts with another agent's state and history.
 
-        No data is copied, and the parent does not change.
+        No data is copied, and the parent does not change. A thread's fork from before its user was
+        known gets that user too.
 
         Args:
             agent_id: The parent.
@@ -2138,7 +2140,12 @@ class AsyncStatehouse:
             ```
         """
         tx = self._scope.transaction(metadata)
-        return await self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
+        point = await self._session.run(forks.fork, tx, agent_id, new_agent_id, at)
+        if at is not None:
+            await self._session.run(
+                fork_users.add_later_user, self._scope.transaction(metadata), point
+            )
+        return point
 
     async def lineage(
         self, agent_id: str, *, at: At | None = None, **options: Unpack[ReadOptions]

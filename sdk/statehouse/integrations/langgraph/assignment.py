@@ -4,14 +4,15 @@
 is changed, and no user is ever removed. See `user_field` for the rule.
 """
 
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Final
 
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
 from statehouse.conversations.model import ASSIGNMENT_REASON
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import Labels, attribute_value
-from statehouse.errors import ConflictError, TransactionAbortedError
+from statehouse.errors import ConflictError, NotFoundError
 from statehouse.integrations.langgraph.decoder.users import read_state_users
 from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_DELETED
 from statehouse.integrations.langgraph.user_field import UserField, state_user_name
@@ -33,6 +34,7 @@ class Assignment:
         read_at: The commit at which it was examined.
         current_users: The ids that it is listed with.
         new_users: The further ids that the field has had, in the order of their first appearance.
+            For a fork without any user, the first id in the thread that it was forked from.
         is_complete: Whether the field could be read in all of its checkpoints.
     """
 
@@ -58,6 +60,8 @@ async def examine(client: Client, agent_id: str, field: UserField) -> Assignment
     for state_user in state_users:
         if state_user.user_id is not None and attribute_value(state_user.user_id) not in known_ids:
             new_ids.append(state_user.user_id)
+    if not (known_ids or new_ids):
+        new_ids = await _first_user_of_ancestors(source, field, checkpoints)
     return Assignment(
         agent_id=agent_id,
         read_at=source.commit_ts,
@@ -65,6 +69,28 @@ async def examine(client: Client, agent_id: str, field: UserField) -> Assignment
         new_users=tuple(dict.fromkeys(new_ids)),
         is_complete=all(state_user.is_readable for state_user in state_users),
     )
+
+
+async def _first_user_of_ancestors(
+    fork: Source, field: UserField, checkpoints: list[tuple[str, int]]
+) -> list[str]:
+    """Return the user, if any, who became known in a thread after it was forked."""
+    keys = {key for key, _ in checkpoints}
+    lineage = await resolved(fork.client.lineage(fork.agent_id))
+    for point in lineage.ancestry:
+        ancestor = replace(fork, agent_id=point.parent_id)
+        with suppress(NotFoundError):
+            its_checkpoints = await _checkpoints_of(ancestor)
+            if keys.isdisjoint(key for key, _ in its_checkpoints):
+                continue  # One of the two was deleted, and its id is another thread's now.
+            for state_user in await read_state_users(
+                ancestor, field, its_checkpoints, with_pending_writes=True
+            ):
+                if state_user.user_id is not None:
+                    return [state_user.user_id]
+                if not state_user.is_readable:
+                    return []  # The next id may not be the first.
+    return []
 
 
 async def _checkpoints_of(source: Source) -> list[tuple[str, int]]:
@@ -124,7 +150,5 @@ async def _add_users(
         tx.update_attributes(
             agent_id, add=field.attributes_for(*user_ids), sort_key=_OLDEST_SORT_KEY
         )
-        try:
+        with raising_abort_cause():
             unchanged_since = await resolved(tx.commit())
-        except TransactionAbortedError as error:
-            raise error.cause or error from None  # The cause says which condition failed.
