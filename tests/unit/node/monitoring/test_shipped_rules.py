@@ -10,6 +10,7 @@ from statehouse_server.node.monitoring import metrics
 
 METRICS = (*metrics.METRICS, *DEFINITIONS)
 MONITORING_DIR = Path(__file__).resolve().parents[4] / "deploy" / "monitoring"
+RULE_FILES = "alerts.yml", "expiry_alerts.yml"
 METRIC_NAME = re.compile(r"\b(?:statehouse|process)_[a-z_]+")
 SELECTOR = re.compile(r"\b((?:statehouse|process)_[a-z_]+)\{([^}]*)\}")
 
@@ -26,6 +27,11 @@ def series():
     return series
 
 
+def alert_rules():
+    texts = [(MONITORING_DIR / name).read_text("utf-8") for name in RULE_FILES]
+    return [rule for text in texts for rule in text.split("- alert: ")[1:]]
+
+
 def queries(file):
     """The file's text, or only the queries if it is a dashboard."""
     text = file.read_text("utf-8")
@@ -35,7 +41,7 @@ def queries(file):
     return "\n".join([target["expr"] for panel in panels for target in panel["targets"]])
 
 
-@pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml", "dashboard.json"])
+@pytest.mark.parametrize("name", [*RULE_FILES, "alerts_test.yml", "dashboard.json"])
 def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
     text, exported = queries(MONITORING_DIR / name), series()
     mentioned = set(METRIC_NAME.findall(text))
@@ -47,7 +53,7 @@ def test_rules_and_dashboard_name_only_series_and_labels_that_exist(name):
 
 
 def test_every_alert_has_a_severity_and_a_summary():
-    rules = (MONITORING_DIR / "alerts.yml").read_text("utf-8").split("- alert: ")[1:]
+    rules = alert_rules()
     assert len(rules) > 10
     for rule in rules:
         assert re.search(r"labels: \{severity: (critical|warning)\}\n", rule), rule
@@ -56,7 +62,7 @@ def test_every_alert_has_a_severity_and_a_summary():
 
 def test_every_alert_links_to_its_section_of_the_runbook():
     runbook = (MONITORING_DIR.parents[1] / "docs" / "runbook.md").read_text("utf-8")
-    rules = (MONITORING_DIR / "alerts.yml").read_text("utf-8").split("- alert: ")[1:]
+    rules = alert_rules()
     names = [rule.split()[0] for rule in rules]
     assert sorted(re.findall(r"^## (\w+)$", runbook, re.MULTILINE)) == sorted(names)
     for name, rule in zip(names, rules, strict=True):
