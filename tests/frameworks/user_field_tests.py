@@ -26,6 +26,7 @@ from statehouse.conversations.tagging import attribute_value
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, assignment
 from statehouse.integrations.langgraph.user_field import UserField
+from statehouse.integrations.langgraph.user_table import UserTable
 
 from statehouse import (
     AsyncStatehouse,
@@ -406,6 +407,56 @@ def test_the_importer_counts_threads_without_a_user_and_a_repeat_assigns_them(cl
     assert result.exit_code == 0
     assert "warning: 1 of 4 threads have no user" in result.stderr
     assert users(client) == {"known": ["7"], "continued": ["8"], "visitor": [], "config": ["ada"]}
+
+
+def test_a_file_names_the_users_of_imported_threads_that_stored_none(client, tmp_path):
+    source, table = str(tmp_path / "source.db"), tmp_path / "users.csv"
+    with SqliteSaver.from_conn_string(source) as official:
+        for thread_id in ("ada-1", "ada-2", "ben-1", "family", "visitor"):
+            talk(graph_of(official), thread_id, {})
+    assert "--assign-users FILE.csv" in CliRunner().invoke(import_command, [source]).stderr
+    rows = ["ada,ada-1,", "ada,ada-2,", "ben,ben-1,", "ben,family,", "cy,family,", ",visitor,"]
+    table.write_text("\n".join(["user_id,thread_id,title", *rows]), encoding="utf-8-sig")
+
+    code, report = assign("--yes", field=str(table))
+    assert (code, report["without_user"]) == (0, ["visitor"])
+    others = {"ben-1": ["ben"], "family": ["ben", "cy"], "visitor": []}
+    assert users(client) == {"ada-1": ["ada"], "ada-2": ["ada"]} | others
+    assert ctl("forget", "user_id=ada", "--yes", "--reason=test", "--accept=no-user=1")[0] == 0
+    assert users(client) == others
+
+    # The file is now out of date: one of Ada's threads is gone, and the other id is Dan's.
+    talk(graph_of(StatehouseSaver(client)), "ada-2", {}, user_id="dan")
+    code, report = assign("--yes", field=str(table))
+    assert (code, report["not_found"], list(report["failed"])) == (1, ["ada-1"], ["ada-2"])
+    assert users(client) == {"ada-2": ["dan"]} | others
+
+
+def test_a_file_gives_no_user_to_a_thread_that_is_gone_after_the_preview(client):
+    saver = StatehouseSaver(client)
+    table = UserTable({"erased": ("ada",), "deleted": ("ada",)})
+    previews = []
+    for thread_id in table.users_by_agent:
+        talk(graph_of(saver), thread_id, {})
+        previews.append(assignment.examine(client, thread_id, table))
+    client.erase("erased", everything=True, reason="test")
+    saver.delete_thread("deleted")
+    for preview in previews:
+        assert preview.new_users == ("ada",)
+        assert assignment.assign(client, preview, table, actor="test").new_users == ()
+        assert "user_id" not in client.get_attributes(preview.agent_id)
+
+
+def test_a_malformed_file_assigns_nothing(client, tmp_path):
+    talk(graph_of(StatehouseSaver(client)), "t", {})
+    table = tmp_path / "users.csv"
+    assert assign("--yes", field=str(table))[0] == 2  # It does not exist.
+    table.write_text("thread,user\nt,ada")
+    assert assign("--yes", field=str(table))[0] == 2
+    for last_line in (b"t", b"t,ada,ben", b",ada", b't,"ada', b"t,\xff"):
+        table.write_bytes(b"thread_id,user_id\nt,ada\n" + last_line)
+        assert assign("--yes", field=str(table))[0] == 2
+    assert users(client) == {"t": []}
 
 
 def test_the_preview_writes_nothing_and_says_what_it_could_not_read(client, capsys):

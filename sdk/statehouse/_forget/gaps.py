@@ -22,7 +22,7 @@ from statehouse.models.events import ErasureChange
 
 _ASSIGN_ADVICE: Final = (
     "If a field of their state names the user, assign them with"
-    " `statehousectl threads --assign-users FIELD`."
+    " `statehousectl threads --assign-users FIELD`. It also takes your own list, as a CSV file."
 )
 
 

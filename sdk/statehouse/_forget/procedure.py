@@ -159,7 +159,10 @@ async def _verify(
 def _reject_ineffective_decisions(plan: Report) -> None:
     """Raise InvalidRequestError for a decision without effect, since the operator relies on it."""
     if unknown_names := _unknown_names_to_erase(plan):
-        raise InvalidRequestError(f"{unknown_names[0]} is not proposed, so nothing was erased")
+        raise InvalidRequestError(
+            f"{unknown_names[0]} is not proposed, so nothing was erased. If it is this customer's"
+            " thread and has no user, assign it with `statehousectl threads --assign-users`"
+        )
     for item in plan.having("selected"):
         if lost_names := _kept_names_erased_with(item, plan):
             raise InvalidRequestError(

@@ -1,8 +1,9 @@
-"""`threads --assign-users`: takes the users of stored threads from a field of their state."""
+"""`threads --assign-users`: takes the users of stored threads from their state or from a file."""
 
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -21,8 +22,9 @@ from statehouse.errors import (
     StatehouseError,
     TrimmedError,
 )
-from statehouse.integrations.langgraph.assignment import Assignment, assign, examine
+from statehouse.integrations.langgraph.assignment import Assignment, UserSource, assign, examine
 from statehouse.integrations.langgraph.user_field import UserField, state_user_name
+from statehouse.integrations.langgraph.user_table import UserTable
 
 _PAGE_SIZE: Final = 500
 _THREADS_SHOWN: Final = 20
@@ -35,9 +37,10 @@ class _Report:
     Attributes:
         assigned: Those that gain a user.
         unchanged: Those that have a user, and gain none.
-        without_user: Those that have no user, and no id in the field.
+        without_user: Those that have no user, and no id in the field or the table.
         unreadable: Those that have no user, and in which the field cannot always be read.
-        failed: Those that could not be written, with the reason.
+        failed: Those that could not be written or that contradict the table, with the reason.
+        not_found: Those that the table lists, but that are not among the LangGraph threads.
         partly_read: How many of the first two kinds may have further users that cannot be read.
     """
 
@@ -46,15 +49,17 @@ class _Report:
     without_user: list[str] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
     failed: dict[str, str] = field(default_factory=dict)
+    not_found: list[str] = field(default_factory=list)
     partly_read: int = 0
 
 
 def assign_users(
-    settings: Settings, path: str, filters: dict[str, Any], *, dry_run: bool, yes: bool
+    settings: Settings, field_or_file: str, filters: dict[str, Any], *, dry_run: bool, yes: bool
 ) -> None:
     """Preview and assign the users of the LangGraph threads that match the filters."""
     try:
-        user_field = UserField(path)
+        is_file = field_or_file.lower().endswith(".csv")
+        user_source = UserTable.read(Path(field_or_file)) if is_file else UserField(field_or_file)
     except InvalidRequestError as error:
         raise click.UsageError(str(error)) from None
     if filters["framework"] not in (None, "langgraph"):
@@ -64,34 +69,38 @@ def assign_users(
 
     client = settings.client.with_options(stale=False)
     with output.live_line() as show_progress:
-        report = _preview(client, user_field, filters, show_progress)
+        report = _preview(client, user_source, filters, show_progress)
     if report.assigned and not dry_run:
         if not yes:
-            output.note(_text(report, user_field, is_preview=True))
+            output.note(_text(report, user_source, is_preview=True))
             question = "A thread keeps its users, and `forget` erases it with them. Assign?"
             click.confirm(question, abort=True, err=True)
         try:
             with output.live_line() as show_progress:
-                _apply(client, user_field, report, show_progress)
+                _apply(client, user_source, report, show_progress)
         except (KeyboardInterrupt, StatehouseError):
             output.note("some threads may have been assigned; run the same command again to finish")
             raise
-    settings.show(_document(report, dry_run=dry_run), _text(report, user_field, is_preview=dry_run))
-    if report.unreadable or report.failed:
+    settings.show(
+        _document(report, dry_run=dry_run), _text(report, user_source, is_preview=dry_run)
+    )
+    if report.unreadable or report.failed or report.not_found:
         raise click.exceptions.Exit(output.EXIT_FAILED)
 
 
 def _preview(
     client: Statehouse,
-    user_field: UserField,
+    user_source: UserSource,
     filters: dict[str, Any],
     show_progress: Callable[[str], None],
 ) -> _Report:
     report = _Report()
+    unseen = set(user_source.users_by_agent) if isinstance(user_source, UserTable) else set()
     for number, thread in enumerate(_threads(client, filters), start=1):
         show_progress(f"Reading thread {number:,}")
+        unseen.discard(thread.agent_id)
         try:
-            assignment = examine(client, thread.agent_id, user_field)
+            assignment = examine(client, thread.agent_id, user_source)
         except NotFoundError:
             continue  # It was deleted after it was listed.
         except (PermissionDeniedError, TrimmedError):
@@ -99,6 +108,8 @@ def _preview(
             continue
         if assignment.new_users:
             report.assigned.append(assignment)
+        elif assignment.is_contradicted:
+            report.failed[thread.agent_id] = _contradiction(assignment)
         elif assignment.current_users:
             report.unchanged.append(thread.agent_id)
         elif assignment.is_complete:
@@ -108,7 +119,12 @@ def _preview(
         has_a_user = bool(assignment.new_users or assignment.current_users)
         if has_a_user and not assignment.is_complete:
             report.partly_read += 1
+    report.not_found = sorted(unseen)
     return report
+
+
+def _contradiction(assignment: Assignment) -> str:
+    return f"it belongs to {', '.join(assignment.current_users)}, but the file lists another user"
 
 
 def _threads(client: Statehouse, filters: dict[str, Any]) -> Iterator[Thread]:
@@ -128,7 +144,10 @@ def _threads(client: Statehouse, filters: dict[str, Any]) -> Iterator[Thread]:
 
 
 def _apply(
-    client: Statehouse, user_field: UserField, report: _Report, show_progress: Callable[[str], None]
+    client: Statehouse,
+    user_source: UserSource,
+    report: _Report,
+    show_progress: Callable[[str], None],
 ) -> None:
     """Write the planned assignments, and change the report to what was written."""
     planned, report.assigned = report.assigned, []
@@ -136,7 +155,7 @@ def _apply(
         show_progress(f"Assigning {number:,} of {len(planned):,}")
         agent_id = assignment.agent_id
         try:
-            applied = assign(client, assignment, user_field, actor=ACTOR)
+            applied = assign(client, assignment, user_source, actor=ACTOR)
         except NotFoundError:
             continue  # It was deleted after the preview.
         except (ConflictError, StaleOwnerError):
@@ -146,6 +165,8 @@ def _apply(
         else:
             if applied.new_users:
                 report.assigned.append(applied)
+            elif applied.is_contradicted:
+                report.failed[agent_id] = _contradiction(applied)
             elif applied.current_users:  # Its own saver assigned it meanwhile.
                 report.unchanged.append(agent_id)
 
@@ -166,11 +187,12 @@ def _document(report: _Report, *, dry_run: bool) -> dict[str, Any]:
         "without_user": report.without_user,
         "unreadable": report.unreadable,
         "failed": report.failed,
+        "not_found": report.not_found,
         "partly_read": report.partly_read,
     }
 
 
-def _text(report: _Report, user_field: UserField, *, is_preview: bool) -> str:
+def _text(report: _Report, user_source: UserSource, *, is_preview: bool) -> str:
     verb = "would assign" if is_preview else "assigned"
     lines = [f"{verb} a user to {_count(len(report.assigned))}"]
     lines += _listed([_describe(assignment) for assignment in report.assigned])
@@ -178,7 +200,10 @@ def _text(report: _Report, user_field: UserField, *, is_preview: bool) -> str:
         lines.append(f"already assigned: {_count(len(report.unchanged))}")
     if report.without_user:
         count = _count(len(report.without_user))
-        lines.append(f"still without a user, as {user_field.path} never had an id: {count}")
+        if isinstance(user_source, UserTable):
+            lines.append(f"still without a user, as the file lists none: {count}")
+        else:
+            lines.append(f"still without a user, as {user_source.path} never had an id: {count}")
         lines += _listed(report.without_user)
     if report.unreadable:
         count = _count(len(report.unreadable))
@@ -190,6 +215,10 @@ def _text(report: _Report, user_field: UserField, *, is_preview: bool) -> str:
     if report.failed:
         lines.append(f"not assigned: {_count(len(report.failed))}")
         lines += _listed([f"{agent_id}: {why}" for agent_id, why in report.failed.items()])
+    if report.not_found:
+        count = _count(len(report.not_found))
+        lines.append(f"in the file, but unknown, deleted or filtered out: {count}")
+        lines += _listed(report.not_found)
     return "\n".join(lines)
 
 
