@@ -2,7 +2,6 @@
 
 import os
 import signal
-import tomllib
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urlencode
@@ -111,8 +110,9 @@ def rehearsal(directory, replacements):
 
 
 def log_in(console, credentials_file):
-    """Return the cookie of a person who pastes their token."""
-    form = urlencode({"token": tomllib.loads(credentials_file.read_text())["token"]}).encode()
+    """Return the cookie of a person who pastes the `token` line, as the page says."""
+    (line,) = [line for line in credentials_file.read_text().splitlines() if line[:6] == "token "]
+    form = urlencode({"token": line}).encode()
     return console.request("/login", form, origin=console.url).headers["set-cookie"].split(";")[0]
 
 

@@ -82,6 +82,12 @@ def test_only_a_valid_token_in_the_consoles_own_form_logs_in(secure, replicas):
     assert "Max-Age=0" in post(console, "/logout", cookie).headers["set-cookie"]
 
 
+def test_the_whole_token_line_of_a_credentials_file_logs_in(secure, replicas):
+    console, token = replicas[0], secure.create_user("paula", roles=["reader"])
+    cookie = log_in(console, f'token = "{token}"')
+    assert console.request("/agents", cookie=cookie).status == 200
+
+
 def test_each_user_has_their_own_permissions_and_name_on_every_replica(secure, replicas):
     boss = log_in(replicas[0], secure.create_user("boss", roles=["reader"]))
     clerk = secure.create_user("clerk", Grant.on("default/shared", "read", "write"))

@@ -283,7 +283,7 @@ def excerpt(text: str, trace: Trace | None = None) -> str:
 
 
 def _copy_line(copy: Copy) -> str:
-    parts = [f"{copy.name} v{copy.version}", "current" if copy.is_current else "replaced"]
+    parts = [f"{copy.name} v{copy.version}", "current" if copy.is_current else "changed since"]
     if copy.hops:
         parts.insert(0, f"hop {copy.hops}")
         if copy.is_uncertain:

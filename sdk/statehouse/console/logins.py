@@ -151,7 +151,7 @@ class LoginMiddleware:
     async def _log_in(self, request: Request) -> Response:
         request.state.route = "/login"
         form = await _read_form(request)
-        token, next_url = form.get("token", "").strip().strip('"'), form.get("next", "/")
+        token, next_url = _pasted_token(form.get("token", "")), form.get("next", "/")
         try:
             async with self._login(token) as login:
                 request.state.user = login.console.user
@@ -170,6 +170,13 @@ class LoginMiddleware:
         response = RedirectResponse("/", 303)
         response.delete_cookie(self._cookie_name, httponly=True, secure=self._is_https)
         return response
+
+
+def _pasted_token(text: str) -> str:
+    """Return a token that was pasted alone, or as its line of a credentials file: `token = "…"`."""
+    name, has_name, value = text.partition("=")
+    token = value if has_name and name.strip() == "token" else text
+    return token.strip().strip('"')
 
 
 async def _read_form(request: Request) -> dict[str, str]:

@@ -114,7 +114,7 @@ def test_questions_lead_to_the_origin_and_the_repair_uses_their_answers(reworded
     repair = ("memory", "repair", *start, "--statement", "Bring the receipt.")
     assert f"sentence {note}, it may hold another fact" in ctl(*repair, "--dry-run").out
     out = ctl(*repair, "--edit", f"{note}=Owns a kettle.", "--yes", "--reason", "test", code=1).out
-    assert re.search(r"nobody has checked \d+ sentences on the recorded paths", out)
+    assert re.search(r"unchecked sentences on the recorded paths: \d+", out)
     assert reworded.get("faq/refunds") == "Bring the receipt. Labels are free."
     assert reworded.get("notes/ada") == "Owns a kettle."
 
