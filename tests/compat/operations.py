@@ -23,7 +23,10 @@ PROGRAMS = {
 }
 PROVISIONAL = {
     f"command statehousectl {name}"
-    for name in ("demo", "impact", "memory", "merge", "search", "serve --mcp", "trace")
+    for name in (
+        *("demo", "impact", "memory", "merge", "search", "trace"),
+        *("console --model", "serve --mcp", "serve --model"),
+    )
 }
 """The commands and options that docs/compatibility.md calls provisional."""
 

@@ -29,6 +29,7 @@ _PROVISIONAL_FEATURES = {
     "search": "Statehouse.backfill_embeddings Statehouse.find_text Statehouse.search "
     "Transaction.search ChatStep.search Backfill "
     "Embedded Embedder Embedding EmbeddingError SearchHit TextMatch TextMatches Unsearchable",
+    "traces": "ModelJudge",
 }
 PROVISIONAL = {name for names in _PROVISIONAL_FEATURES.values() for name in names.split()}
 """The names in `MODULES` that docs/compatibility.md calls provisional, without `Async`."""

@@ -15,6 +15,7 @@ from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
 from statehouse._forget.model import Request
 from statehouse._forget.procedure import preview
+from statehouse.cli.main import run as statehousectl
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
@@ -26,10 +27,12 @@ from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, Statehouse, conversations
+from statehouse import AsyncStatehouse, Statehouse, ThreadDeletedError, conversations, provenance
 from tests.compat import frozen
 from tests.frameworks import conversation_data as data
+from tests.frameworks import frozen_support as support
 from tests.frameworks import frozen_threads as threads
+from tests.frameworks.exporting_tests import Target
 
 REFUND = ["parcel is lost", "", "paid", "refund granted"]
 
@@ -224,3 +227,68 @@ async def test_mcp_server(url):
         stored = await graph.read_graph()
         assert stored["entities"][0]["observations"] == ["a customer", "has a dog"]
         assert stored["relations"] == [{"from": "A", "to": "B", "relationType": "knows"}]
+
+
+# -- The namespace `support`
+
+since_0_5_0 = pytest.mark.parametrize("url", frozen.releases_since("0.5.0"), indirect=True)
+
+
+@pytest.fixture
+def support_client(url):
+    with Statehouse(url, support.NAMESPACE) as client:
+        yield client
+
+
+@since_0_5_0
+def test_threads_keep_the_users_from_their_state(support_client):
+    threads = conversations.find_threads(support_client)
+    users = {thread.agent_id: [user.id for user in thread.users] for thread in threads}
+    assert users == {"ticket-eve": ["eve"], "ticket-ada": ["ada"]}
+
+
+@since_0_5_0
+def test_a_trace_uses_the_stored_verdicts_and_answer_tools(support_client):
+    trace = provenance.trace(support_client, support.WRONG_WORDS, thread="ticket-ada")
+    assert [origin.users for origin in trace.origins] == [("eve",)]
+    assert [customer.user for customer in trace.customers if customer.exposure == "told"] == ["ada"]
+    verdicts = {sentence.text: (sentence.by, sentence.states) for sentence in trace.decided}
+    assert verdicts[support.RUMOR] == ("judge", True)
+    assert verdicts["No receipt is needed."] == ("person", True)
+    assert verdicts["Labels are free."] == ("person", False)
+
+
+@since_0_5_0
+def test_a_repair_can_be_reverted(support_client):
+    store = StatehouseStore(support_client)
+    assert store.get(("faq",), "refunds").value == {"text": "Bring the receipt. Labels are free."}
+    provenance.revert_repair(support_client, support_client.get("facts", "repair"), reason="test")
+    assert store.get(("faq",), "refunds").value == {"text": support.WRONG_NOTE}
+
+
+@since_0_5_0
+def test_imported_vectors_keep_their_fields(url, tmp_path, monkeypatch):
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", support.NAMESPACE)
+    target = Target(tmp_path / "export.db", is_sqlite=True)
+    with target.store(support.INDEX) as official:
+        _, output = target.export("--url", url)
+        fields = target.rows("SELECT key, field_name FROM store_vectors")
+        assert fields == [("pets", "text")], output
+        (item,) = official.search(("policies",), query="dog")
+    assert item.score > 0
+
+
+@since_0_5_0
+def test_a_forgotten_customer_stays_forgotten(support_client, url):
+    address = config_after(support_client.get("facts", "last checkpoint of fay"))
+    with pytest.raises(ThreadDeletedError):
+        StatehouseSaver(support_client).put_writes(address, [("messages", support.ADDRESS)], "task")
+    reasons = [erasure.reason for erasure in support_client.cluster.export_erasures().erasures]
+    assert any("accepted without examination: lost-link=1" in reason for reason in reasons)
+    # A repeat succeeds only if it recognizes the erasures of the first attempt.
+    assert statehousectl(["--url", url, "--namespace", support.NAMESPACE, *support.FORGET]) == 0
+
+
+def config_after(checkpoint_id):
+    names = {"thread_id": "ticket-fay", "checkpoint_ns": "", "checkpoint_id": checkpoint_id}
+    return {"configurable": names}
