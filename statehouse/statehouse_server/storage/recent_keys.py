@@ -20,8 +20,9 @@ from statehouse_server.storage.mvcc.lineage import Lineage
 from statehouse_server.storage.mvcc.records import Records, VersionRef
 
 _TOMBSTONE: Final = Kind.TOMBSTONE.value
-_RESULTS_PER_STEP: Final = 8
-"""The event search takes longer steps while it finds results, because it is then about to win."""
+_MATCHES_PER_STEP: Final = 8
+"""The event search takes longer steps while it finds writes under the prefix, since it will
+probably win. Rewrites count too: a profile that changes in every turn hides the other results."""
 _HEAD_START_STEPS: Final = 8
 """The key search runs alone for this long: most namespaces of a store are small."""
 
@@ -65,20 +66,23 @@ class RecentKeys:
     def _search_events(self, limit: int) -> _Search:
         newest: list[tuple[str, VersionRef]] = []
         names, seen = (self.namespace, self.agent_id), set[str]()
+        match_count = 0
         for keys in self._written_keys():
-            if keys <= seen:
+            if not keys:
                 yield None
-            for key in sorted(keys - seen):
-                # This is the key's latest write, so its value, if any, has this commit time.
-                seen.add(key)
-                ref = self.records.locate(*names, key, self.at)
-                if ref is None or ref[1][2] == _TOMBSTONE:
-                    yield None
-                    continue
-                newest.append((key, (ref[0], ref[1], None)))
-                if len(newest) == limit:
-                    return newest
-                if len(newest) % _RESULTS_PER_STEP == 0:
+            for key in sorted(keys):
+                if key not in seen:
+                    # This is the key's latest write, so its value, if any, has this commit time.
+                    seen.add(key)
+                    ref = self.records.locate(*names, key, self.at)
+                    if ref is None or ref[1][2] == _TOMBSTONE:
+                        yield None
+                        continue
+                    newest.append((key, (ref[0], ref[1], None)))
+                    if len(newest) == limit:
+                        return newest
+                match_count += 1
+                if match_count % _MATCHES_PER_STEP == 0:
                     yield None
         return newest
 
