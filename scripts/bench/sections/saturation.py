@@ -24,7 +24,7 @@ from scripts.bench.timing import percentile
 from scripts.bench.workers import Load
 
 SAMPLE_S: Final = 4.0
-CONVERSATIONS: Final = 32
+CONVERSATIONS: Final = 96
 RECORDED_TURNS: Final = 64
 TURNS_PER_SAMPLE_MAX: Final = 24
 """For each conversation."""
