@@ -75,17 +75,19 @@ def _capacity(report: Report) -> str:
 
 
 def _limit(report: Report, title: str) -> str:
-    """Return a sentence that says which process had no CPU time to spare."""
+    """Return a sentence that says which process had the least CPU time to spare."""
     leader = _value(report, f"{title}: leader or primary")
     if leader >= _BUSY_PERCENT:
         return f"The leader was the limit, at {leader:.0f}% of a core."
     machine = _value(report, f"{title}: machine, of all its cores")
+    client = _value(report, f"{title}: busiest client process")
     if machine >= _BUSY_PERCENT:
         limit = "The machine, which all nodes and clients shared, was the limit"
-    elif _value(report, f"{title}: busiest client process") >= _BUSY_PERCENT:
+    elif client >= _BUSY_PERCENT:
         limit = "A client process was the limit"
     else:
-        limit = f"No process used a whole core, and the machine was {machine:.0f}% busy"
+        busiest = "the leader" if leader >= client else "a client"
+        limit = f"The busiest process was {busiest}, on a machine that was {machine:.0f}% busy"
     return f"{limit}; the leader used {leader:.0f}% of a core."
 
 

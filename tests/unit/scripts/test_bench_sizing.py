@@ -52,7 +52,7 @@ def test_figures_are_derived_from_the_results():
         ({"leader": 97}, "The leader was the limit"),
         ({}, "The machine, which all nodes and clients shared, was the limit"),
         ({"machine": 40, "client": 99}, "A client process was the limit"),
-        ({"machine": 40}, "No process used a whole core, and the machine was 40% busy"),
+        ({"machine": 40}, "The busiest process was the leader, on a machine that was 40% busy"),
     ],
 )
 def test_the_limit_is_named(cpu_use, limit):
