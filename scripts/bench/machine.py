@@ -3,6 +3,7 @@
 import os
 import platform
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -54,12 +55,21 @@ def cpu_clock(pids: Iterable[int]) -> Callable[[], float]:
 
     def read() -> float:
         for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                times = process.cpu_times()
-                used_s[process] = times.user + times.system
+            # A process that has ended keeps its last reading.
+            with suppress(psutil.NoSuchProcess, OSError):
+                used_s[process] = _process_cpu_s(process)
         return sum(used_s.values())
 
     return read
+
+
+def _process_cpu_s(process: psutil.Process) -> float:
+    if sys.platform == "linux":
+        # psutil's times advance in steps of 10 ms. This is the id that clock_getcpuclockid(3)
+        # returns for the process's exact clock, which Python does not expose.
+        return time.clock_gettime(~process.pid << 3 | 2)
+    times = process.cpu_times()
+    return times.user + times.system
 
 
 def cpu_s(pids: Iterable[int]) -> float:

@@ -3,6 +3,8 @@
 import asyncio
 import os
 import socket
+import subprocess
+import sys
 import time
 
 import pytest
@@ -78,8 +80,19 @@ def test_failover_guarantee_bounds_the_median_and_the_worst_case(failovers_s):
 
 def test_cpu_clock_includes_the_time_of_the_process():
     used_s = time.process_time()
-    # The kernel reports user and system time in ticks of 10 ms.
-    assert cpu_clock([os.getpid()])() > used_s - 0.03
+    # Other systems than Linux may report user and system time in ticks of 10 ms.
+    tolerance_s = 0.0 if sys.platform == "linux" else 0.03
+    assert cpu_clock([os.getpid()])() > used_s - tolerance_s
+
+
+def test_cpu_clock_keeps_the_time_of_a_process_that_has_ended():
+    command = [sys.executable, "-c", "print(sum(range(10**6)), flush=True); input()"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        clock = cpu_clock([child.pid])
+        used_s = clock()
+        child.communicate(b"\n")
+    assert clock() == used_s > 0
 
 
 def test_etcd_messages_match_its_wire_format():
