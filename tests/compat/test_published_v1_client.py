@@ -32,7 +32,9 @@ def install(directory: Path) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (directory / "ready").exists():
+        # `python` is a link to the interpreter of the checkout that ran first, which may be gone.
+        if not ((directory / "ready").exists() and python.exists()):
+            (directory / "ready").unlink(missing_ok=True)
             for command in (
                 [sys.executable, "-m", "venv", "--clear", str(directory / "venv")],
                 [str(python), "-m", "pip", "install", "--quiet", CLIENT],
