@@ -10,6 +10,7 @@ import shutil
 import signal
 import sys
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -110,9 +111,9 @@ class Deployment:
         self.names_used += 1
         return f"n{self.names_used}"
 
-    def free_machine(self) -> int:
-        """Return the first unused machine, even if it was used before."""
-        in_use = {node.machine for node in [*self.members.values(), *self.removed_nodes]}
+    def free_machine(self, others: Iterable[Node] = ()) -> int:
+        """Return the first machine without a member, a removed node or one of `others`."""
+        in_use = {node.machine for node in [*self.members.values(), *self.removed_nodes, *others]}
         return next(machine for machine in range(MACHINES) if machine not in in_use)
 
     def node(self, name: str, *arguments: str, machine: int | None = None) -> Node:

@@ -115,21 +115,20 @@ def clone_the_cluster(deployment: Deployment, rng: Random) -> None:
     """Clone the whole cluster and start the clones alongside the original."""
     for node in deployment.members.values():
         node.stop()
-    clones = []
+    clones: list[Node] = []
     for node in deployment.members.values():
-        clones.append(
-            deployment.node(
-                node.name, *node.arguments, machine=deployment.free_machine() + len(clones)
-            )
-        )
+        machine = deployment.free_machine(others=clones)
+        clones.append(deployment.node(node.name, *node.arguments, machine=machine))
         copy_disk(node.data, clones[-1].data)
     for node in deployment.members.values():
         node.start()
     deployment.settle()
-    for clone in clones:
-        _must_not_serve(deployment, clone)
-    for clone in clones:
-        clone.stop(signal.SIGKILL)
+    try:
+        for clone in clones:
+            _must_not_serve(deployment, clone)
+    finally:
+        for clone in clones:
+            clone.stop(signal.SIGKILL)
 
 
 def clone_a_member(deployment: Deployment, rng: Random) -> None:
