@@ -7,7 +7,6 @@ steps are those of docs/operations/upgrades.md. The truth is what the bots were 
 import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +25,7 @@ from statehouse import Statehouse, StatehouseError, ThreadDeletedError, __versio
 from tests.frameworks import upgrade_bot
 from tests.helpers import members
 from tests.helpers.embedded import is_open
+from tests.helpers.serving import serving
 from tests.helpers.waiting import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
@@ -256,14 +256,8 @@ def restored(directory, *arguments):
     restore = *DAEMON[2:4], "restore", *arguments, "--name", "n1", "--data", node.data, *addresses
     result = NEW.run(*restore)
     assert result.returncode == 0, result.stderr
-    node.start([])
-    try:
-        eventually(lambda: node.report().serving)
-        with Statehouse(node.client_address) as client:
-            yield client
-    finally:
-        node.signal(signal.SIGKILL)
-        assert node.wait_for_exit(60)
+    with serving(node) as client:
+        yield client
 
 
 def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
