@@ -15,6 +15,19 @@ TTL_S = 300
 """Longer than any test, so that only a release ends a lease."""
 
 
+def is_about_another_loop(problem):
+    """Return whether gRPC failed to deliver an event that belongs to another loop.
+
+    All loops of a process share gRPC's poller. If an earlier test closed its loop just after it
+    cancelled a call, the poller reports "Event loop is closed" on this one. If the loop of another
+    thread takes an event first, it reports BlockingIOError.
+    """
+    error = problem.get("exception")
+    is_from_poller = "PollerCompletionQueue._handle_events" in problem["message"]
+    is_for_closed_loop = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
+    return is_from_poller and (is_for_closed_loop or isinstance(error, BlockingIOError))
+
+
 def on_event_loop(test):
     """Run an async test, which fails if a task's error is never retrieved."""
 
@@ -28,7 +41,7 @@ def on_event_loop(test):
                 await test(*arguments, **fixtures)
 
         asyncio.run(main())
-        assert problems == []
+        assert [problem for problem in problems if not is_about_another_loop(problem)] == []
 
     return run
 
@@ -63,6 +76,18 @@ def after_call(client, method, action):
 async def assert_released(cluster, agent_id):
     async with AsyncStatehouse(cluster.endpoints) as other, other.claim(agent_id, timeout=20):
         assert len(await other.leases.list(agent_id)) == 1
+
+
+def test_an_error_that_nobody_retrieves_fails_these_tests():
+    async def fail():
+        raise RuntimeError("Event loop is closed")
+
+    @on_event_loop
+    async def abandon_a_task():
+        await asyncio.wait([asyncio.create_task(fail())])
+
+    with pytest.raises(AssertionError, match="never retrieved"):
+        abandon_a_task()
 
 
 @on_event_loop
