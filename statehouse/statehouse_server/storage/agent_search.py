@@ -123,7 +123,7 @@ class AgentSearch:
             raise MissingRowError(f"the attributes of agent {agent_id!r} are not in the database")
         if codec.is_erased(row):
             return None
-        pairs = system_records.attributes_of(codec.record_value(row)).pairs
+        pairs = system_records.stored_attributes(codec.record_value(row)).pairs
         if self._query.having and not dict(pairs).keys() >= set(self._query.having):
             return None
         return FoundAgent(agent_id, pairs, entry.sort_key, entry.commit_ts, entry.committed_at_us)

@@ -103,7 +103,7 @@ class AttributeHistorySearch:
             if record is None:
                 yield None
                 continue
-            pairs = system_records.attributes_of(codec.record_value(record)).pairs
+            pairs = system_records.stored_attributes(codec.record_value(record)).pairs
             last = last or pairs
             for name, value in pairs:
                 if value and name in self._query.without:

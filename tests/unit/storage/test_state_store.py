@@ -11,18 +11,31 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 from statehouse_cluster.interfaces import Entry, Position, SnapshotRejectedError
-from statehouse_server.core import codec
+from statehouse_server.core import access, codec, system_records
+from statehouse_server.core.attributes import AgentQuery, AttributesUpdate, HistoryQuery
 from statehouse_server.core.errors import InvariantViolation, Reason
-from statehouse_server.core.keys import META_FORMAT, META_STATE, Table, agent_key, latest_key, u64
-from statehouse_server.core.model import Committed
+from statehouse_server.core.keys import (
+    META_FORMAT,
+    META_STATE,
+    Table,
+    agent_key,
+    latest_key,
+    record_key,
+    u64,
+)
+from statehouse_server.core.model import Committed, Kind
+from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Ownership
+from statehouse_server.rpc.wire.events import event_field
+from statehouse_server.storage.mvcc.erasures import erasure_at
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
 
 from tests.helpers.chain import check_chain
 from tests.helpers.failure_context import failure_context
 from tests.helpers.waiting import eventually
-from tests.oracle.writing import START_US, Writer, version_is, write
+from tests.oracle.writing import START_US, Writer, system_operation, version_is, write
 
 
 class Log:
@@ -154,6 +167,83 @@ def test_malformed_row_is_remembered_after_a_restart(tmp_path, table, key, read)
     with closing(open_store(tmp_path)) as store:
         (problem,) = store.corruption.values()
     assert "a read found a row malformed" in problem
+
+
+ATTRIBUTES = AttributesUpdate(set=(("user_id", "ada"),))
+ADMIN = access.User("ada", ("admin",), (access.Token("first", "0" * 64),))
+
+
+def commit_and_damage(store, record):
+    """Commits a system record and alters the end of its JSON. RocksDB's checksums still match."""
+    log = Log(store)
+    log.commit(write("k"))
+    operation = system_operation(record)
+    committed = log.commit(operation)
+    latest = latest_key(operation.namespace, operation.agent_id, operation.key)
+    key = record_key(latest, committed.commit_ts, *committed.versions)
+    row = store._database.get(Table.RECORDS, key)
+    store._database.write([(Table.RECORDS, key, row[:-1] + b"?")], [])
+    return log
+
+
+def replay(view):
+    return [event_field(event) for event in view.events("default", "a", 1, 2) if event]
+
+
+@pytest.mark.parametrize(
+    ("record", "read"),
+    [
+        (Label("start", 1), lambda view: view.label("default", "a", "start")),
+        (Label("start", 1), replay),
+        (Cursor("feed", 1), lambda view: view.cursor("default", "feed")),
+        (Lease("lock", "me", 10**7), lambda view: list(view.leases("default"))),
+        (Ownership("mine", ("k",)), lambda view: list(view.ownerships("default", "a"))),
+        (ATTRIBUTES, lambda view: view.attributes("default", "a")),
+        (ATTRIBUTES, lambda view: list(view.find_agents(AgentQuery("default")))),
+        (ATTRIBUTES, lambda view: list(view.attribute_history(HistoryQuery("default")))),
+        (Erasure("k"), lambda view: erasure_at(view._rows, agent_key("default", "a"), 2)),
+        (ADMIN, lambda view: list(view.access_records())),
+    ],
+    ids=[
+        *("label", "replay", "cursor", "lease", "ownership"),
+        *("attributes", "search", "past attributes", "erasure", "user"),
+    ],
+)
+def test_malformed_system_record_is_remembered_after_a_restart(tmp_path, record, read):
+    with closing(open_store(tmp_path)) as store:
+        commit_and_damage(store, record)
+        with store.view() as view, pytest.raises(codec.CodecError) as raised:
+            read(view)
+        traceback.clear_frames(raised.tb)
+        store.record_if_corrupt(raised.value)
+    with closing(open_store(tmp_path)) as store:
+        (problem,) = store.corruption.values()
+    assert "a read found a row malformed" in problem
+
+
+@pytest.mark.parametrize("record", [ATTRIBUTES, ADMIN], ids=["attributes", "user"])
+def test_malformed_system_record_that_stops_a_commit_is_remembered(store, record):
+    log = commit_and_damage(store, record)
+    with pytest.raises(codec.CodecError) as raised:
+        log.commit(system_operation(record))
+    traceback.clear_frames(raised.tb)
+    store.record_if_corrupt(raised.value)
+    assert store.corruption
+
+
+@pytest.mark.parametrize("record", [Label("start", 1), Fork("b", 1), ATTRIBUTES, ADMIN])
+def test_malformed_system_record_in_a_command_is_only_rejected(store, record):
+    operation = structs.replace(system_operation(record), value=b"[?")
+    assert Log(store).commit(operation).reason == Reason.INVALID_ARGUMENT
+    assert not store.corruption
+
+
+@pytest.mark.parametrize("value", [b"", codec.ERASED, codec.TRIMMED_VALUE])
+def test_system_record_whose_value_is_gone_is_not_corruption(store, value):
+    with pytest.raises(ValueError, match="malformed") as raised:
+        system_records.stored_record("a", system_records.LABEL + "start", Kind.JSON, value)
+    store.record_if_corrupt(raised.value)
+    assert not store.corruption
 
 
 class TestKilled:

@@ -58,7 +58,7 @@ class AttributeIndexer:
         ancestors = [ancestor.agent for ancestor in ancestry if commit_ts <= ancestor.through]
         if any(self._is_erasing(holder, commit_ts) for holder in (agent, *ancestors)):
             return None
-        attributes = system_records.attributes_of(codec.record_value(row))
+        attributes = system_records.stored_attributes(codec.record_value(row))
         # The salts are random, replicated, and never shown to a client unless a value uses them.
         self._secret = self._secret or next(commits.salts)
         terms = Terms.around(self._secret, agent)

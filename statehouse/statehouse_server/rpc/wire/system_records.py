@@ -162,7 +162,9 @@ def fill_system_change(message: state_pb2.EventOperation, operation: EventOperat
     """Fill in the agent and the system record that an operation stored."""
     if operation.namespace == NAMESPACE:
         message.namespace = ""
-    record = system_records.record_of(operation)
+    record = system_records.stored_record(
+        operation.agent_id, operation.key, operation.kind, operation.value
+    )
     message.agent_id, _ = names_to_wire(operation.agent_id, operation.key)
     message.system_change.CopyFrom(_record_to_wire(record))
 

@@ -57,7 +57,7 @@ class GenerationCheck:
             stored = generation.first_commit_ts, Fork(generation.parent_id, generation.point)
         forked_at, value = self._last_record(agent, system_records.FORK, through)
         if forked_at > removed_at:
-            committed = forked_at, system_records.fork_of(value)
+            committed = forked_at, system_records.decode_stored(system_records.fork_of, value)
         if stored != committed:
             raise WrongGenerationError("its parent or fork point is not what was committed")
 

@@ -117,7 +117,7 @@ def erasure_at(rows: Rows, agent: bytes, commit_ts: int) -> system_records.Erasu
     entry = rows.first(Table.RECORDS, row_key)
     if entry is None or entry[0][:-8] != row_key[:-8]:
         raise MissingRowError(f"the erasure of commit_ts {commit_ts} has no record")
-    return system_records.erasure_of(codec.record_value(entry[1]))
+    return system_records.decode_stored(system_records.erasure_of, codec.record_value(entry[1]))
 
 
 def erasure_commits(rows: Rows, after: int, last: int) -> Iterator[tuple[int, bytes]]:
@@ -173,7 +173,8 @@ def with_erasures(
         if event is None or not event.rows or event.rows[0].key != system_records.ERASED:
             yield masked_event(event, segments) if event is not None and has_masks else event
             continue
-        erasure = _narrow_to_prefix(system_records.erasure_of(event.values[0]), prefix)
+        stored = system_records.decode_stored(system_records.erasure_of, event.values[0])
+        erasure = _narrow_to_prefix(stored, prefix)
         index = later.get(event.commit_ts)
         ancestors = () if index is None else segments[index:]
         if erasure is not None and not ancestors:
