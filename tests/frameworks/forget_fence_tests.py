@@ -14,7 +14,9 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
+from statehouse.integrations._base.fence import MemoryFence
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph.store_layout import STORE_ACTOR, item_address
 
 from statehouse import Grant, Statehouse, ThreadDeletedError
 from tests.frameworks.conversation_data import CHANNELS
@@ -340,6 +342,29 @@ def test_other_changes_of_memories_do_not_stop_a_run(client, event):
     graph.invoke({"messages": []}, thread("t"), durability="exit")
     assert graph.get_state(thread("t")).values["messages"][-1].text == "done"
     assert other_store.get(own, "merged").value == {"text": "u1"}
+
+
+def test_a_delete_between_a_conflict_and_its_check_does_not_stop_a_run(client, monkeypatch):
+    own, check = ("memories", "u1"), MemoryFence.check
+    for key in ("first", "second"):
+        StatehouseStore(client).put(own, key, {"text": key})
+
+    async def delete_then_check(fence, store_client, error, **options):
+        # A parallel task's `store.delete` does this.
+        monkeypatch.setattr(MemoryFence, "check", check)
+        agent_id, key = item_address(own, "second")
+        await store_client.erase(agent_id, key=key, actor=STORE_ACTOR, timeout=0)
+        await check(fence, store_client, error, **options)
+
+    def merge(store):
+        texts = sorted(item.value["text"] for item in store.search(own))
+        store.delete(own, "first")
+        store.put(own, "merged", {"texts": texts})
+
+    monkeypatch.setattr(MemoryFence, "check", delete_then_check)
+    graph = graph_of(client, merge, erase_on_delete=True)
+    graph.invoke({"messages": []}, thread("t"), durability="exit")
+    assert [item.value for item in graph.store.search(own)] == [{"texts": ["first", "second"]}]
 
 
 def test_background_work_survives_a_prune_but_not_an_erasure(client):

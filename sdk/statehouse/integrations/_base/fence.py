@@ -205,16 +205,14 @@ class MemoryFence:
                     if (memory.namespace, memory.agent_id) == agent and since < erased_at
                 }
             reader = client.with_options(namespace=conflict.namespace, stale=False)
-            if older and await self._is_any_erased(reader, list(older.values()), erased_at):
+            if older and await self._is_any_erased(reader, list(older.values())):
                 raise _memory_erased(conflict.agent_id) from None
             with self._lock:
                 for address in older.keys() & self._memories.keys():
                     memory, since = self._memories[address]
                     self._memories[address] = memory, max(since, erased_at)
 
-    async def _is_any_erased(
-        self, client: AsyncStatehouse, memories: Sequence[Memory], through: int
-    ) -> bool:
+    async def _is_any_erased(self, client: AsyncStatehouse, memories: Sequence[Memory]) -> bool:
         """Return whether another actor has erased one of some memories of one agent."""
         reads = [Get(memory.agent_id, memory.key, at=memory.used_at) for memory in memories]
         try:
@@ -223,7 +221,8 @@ class MemoryFence:
             if not unexplained or self._own_actor is None:
                 return bool(unexplained)
             start = min(memory.used_at for memory in memories) + 1
-            events = client.replay(memories[0].agent_id, start, through, preview_bytes=0)
+            # This has no end, because the rows also show the erasures since the rejected commit.
+            events = client.replay(memories[0].agent_id, start, preview_bytes=0)
             erasures = [
                 (event.metadata.actor, operation.system_change)
                 async for event in events
