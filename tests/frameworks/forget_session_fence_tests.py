@@ -54,7 +54,9 @@ class Eraser:
         return pay
 
     async def was_last(self):
-        return (await self.client.head()).commit_ts == self.erased_at
+        """In its namespace. The node is shared, and what other tests wrote may expire any time."""
+        assert self.erased_at
+        return not [event async for event in self.client.replay(start_ts=self.erased_at + 1)]
 
 
 def user(text):

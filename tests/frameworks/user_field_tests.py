@@ -386,7 +386,8 @@ def test_a_bad_field_is_rejected_and_a_value_that_is_no_id_is_logged_once(client
     graph = graph_of(StatehouseSaver(client, user_field="customer"))
     with caplog.at_level(logging.WARNING, "statehouse"):
         talk(graph, "t", {"customer": {"id": "secret"}}, {})
-    (message,) = caplog.messages
+    # asyncio reports an earlier test's abandoned task whenever that is collected.
+    (message,) = [record.getMessage() for record in caplog.records if record.name != "asyncio"]
     assert "type dict" in message
     assert "secret" not in message
 
@@ -484,7 +485,7 @@ def test_the_preview_writes_nothing_and_says_what_it_could_not_read(client, caps
         ["visitor"],
         ["encrypted"],
     ]
-    assert client.head().commit_ts == head
+    assert list(client.replay(start_ts=head + 1)) == []
 
     cutoff = datetime.now(UTC)
     assert assign("--yes") == (1, preview | {"dry_run": False})

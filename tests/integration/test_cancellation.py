@@ -10,22 +10,10 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.limits import PART_BYTES_MAX
 
 from statehouse import AsyncStatehouse, NotFoundError, StatehouseError
+from tests.helpers.grpc_poller import is_about_another_loop
 
 TTL_S = 300
 """Longer than any test, so that only a release ends a lease."""
-
-
-def is_about_another_loop(problem):
-    """Return whether gRPC failed to deliver an event that belongs to another loop.
-
-    All loops of a process share gRPC's poller. If an earlier test closed its loop just after it
-    cancelled a call, the poller reports "Event loop is closed" on this one. If the loop of another
-    thread takes an event first, it reports BlockingIOError.
-    """
-    error = problem.get("exception")
-    is_from_poller = "PollerCompletionQueue._handle_events" in problem["message"]
-    is_for_closed_loop = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
-    return is_from_poller and (is_for_closed_loop or isinstance(error, BlockingIOError))
 
 
 def on_event_loop(test):
@@ -41,7 +29,8 @@ def on_event_loop(test):
                 await test(*arguments, **fixtures)
 
         asyncio.run(main())
-        assert [problem for problem in problems if not is_about_another_loop(problem)] == []
+        for problem in problems:
+            assert is_about_another_loop(problem["message"], problem.get("exception")), problem
 
     return run
 
