@@ -65,7 +65,10 @@ def memories(bot):
 
 
 def drag_over(page, text):
-    box = page.locator(".role-assistant p").last.evaluate(BOUNDS_OF_TEXT_JS, text)
+    answer = page.locator(".role-assistant p").last
+    answer.wait_for()
+    page.wait_for_load_state()  # The script would miss a selection that was made before it ran.
+    box = answer.evaluate(BOUNDS_OF_TEXT_JS, text)
     middle = box["top"] + box["height"] / 2
     page.mouse.move(box["left"], middle)
     page.mouse.down()
@@ -106,6 +109,7 @@ def first_question(page):
 
 def press(page, key):
     """Press a key, and wait until the verdict and the readers that it leads to are shown."""
+    expect(page.locator(".has-keys")).to_be_attached()  # The script has run.
     counts = page.locator(".counts").text_content()
     page.keyboard.press(key)
     expect(page.locator(".counts")).not_to_have_text(counts)
