@@ -360,12 +360,22 @@ def _statements_given_to_tool(
     """
     arguments = []
     for earlier_turn in turn.with_earlier_turns():
-        for item in earlier_turn.messages:
+        for item in _messages_before(earlier_turn, result, result.commit_ts):
             for call in item.message.tool_calls:
-                if call.id == result.message.tool_call_id and item.commit_ts <= result.commit_ts:
+                if call.id == result.message.tool_call_id:
                     arguments.append(call.arguments)
     # A label only says what to look up.
     return [text for text in cache.matcher.splitter.strings_in(arguments) if not is_label(text)]
+
+
+def _messages_before(
+    turn: ThreadTurn, mention: TurnMessage | None, commit_ts: int
+) -> list[TurnMessage]:
+    """Return the messages of a turn before `mention`, or up to a commit if that is not in it."""
+    if mention is not None and mention in turn.messages:
+        return turn.messages[: turn.messages.index(mention)]
+    # An input may be committed after the writes that it caused.
+    return [item for item in turn.messages if item.is_input or item.commit_ts <= commit_ts]
 
 
 async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:
@@ -387,12 +397,7 @@ async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:
             continue
         for turn in last_turn.with_earlier_turns():
             reads.extend(turn.reads)
-            for item in turn.messages:
-                if item is mention:
-                    break
-                # An input may be committed after the writes that it caused.
-                if item.is_input or item.commit_ts <= point.commit_ts:
-                    messages.append(item)
+            messages.extend(_messages_before(turn, mention, point.commit_ts))
 
     earlier_reads = [read for read in reads if read.commit_ts < point.commit_ts]
     versions = await cache.history.read_values(earlier_reads)

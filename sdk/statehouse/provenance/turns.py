@@ -307,6 +307,8 @@ def _in_message_order(turn: ThreadTurn) -> list[Step]:
     steps = sorted(turn.steps, key=end_of)
     if turn.is_imported:
         steps.sort(key=imported_end_of)
+    else:
+        steps = _with_results_in_order(steps)
     inputs = []
     others = []
     for step in steps:
@@ -315,6 +317,23 @@ def _in_message_order(turn: ThreadTurn) -> list[Step]:
         else:
             others.append(step)
     return inputs + others
+
+
+def _with_results_in_order(steps: list[Step]) -> list[Step]:
+    """Return steps that are in commit order, but with LangGraph's results in the order they ended.
+
+    LangGraph stores each result in the background while the next step runs, so a model's answer
+    can be committed before the tool's result that it repeats. The other steps keep their places.
+    """
+    results = []
+    for place, step in enumerate(steps):
+        is_from_langgraph = step.resume is not None and bool(step.resume.checkpoint_id)
+        if is_from_langgraph and step.status == "completed" and step.ended_at is not None:
+            results.append((step.ended_at, place))
+    ordered = list(steps)
+    for (_, place), (_, source) in zip(results, sorted(results), strict=True):
+        ordered[place] = steps[source]
+    return ordered
 
 
 # -- The messages of a turn

@@ -4,6 +4,7 @@ import asyncio
 import csv
 import io
 import json
+import threading
 
 import pytest
 from langchain_core.messages import AIMessage, ToolMessage
@@ -124,6 +125,37 @@ def test_a_tool_result_is_the_origin_and_not_the_question(app, durability):
     assert (origin.kind, origin.users, origin.question) == ("tool", ("user-u7",), "Check")
     assert (origin.message.name, names(origin.other_writes)) == ("fetch", ["kb/hint"])
     assert (exposures(result), result.gaps) == ({"ada": "told", "u7": "read"}, ())
+
+
+@pytest.mark.parametrize(
+    ("late", "argument", "result_text", "kind"),
+    [
+        ("n1", "limits", WRONG, "tool"),
+        ("n0", "The limit is a grand, as we said before.", WRONG, "unknown"),
+        ("n1", "limits", "The limit is a grand.", "unknown"),
+    ],
+    ids=["a result with the text", "a call with its source", "a result with its source"],
+)
+def test_a_step_that_is_committed_after_the_next_ones_keeps_its_place(
+    app, monkeypatch, late, argument, result_text, kind
+):
+    is_answer_stored, put_writes = threading.Event(), app.saver.put_writes
+
+    def put_writes_out_of_order(config, writes, task_id, task_path=""):
+        if task_path.endswith(late):
+            assert is_answer_stored.wait(60)
+        put_writes(config, writes, task_id, task_path)
+        if task_path.endswith("n2"):
+            is_answer_stored.set()
+
+    monkeypatch.setattr(app.saver, "put_writes", put_writes_out_of_order)
+    call = AIMessage("", tool_calls=[{"id": "1", "name": "fetch", "args": {"about": argument}}])
+    messages = [call, ToolMessage(result_text, tool_call_id="1"), AIMessage(WRONG)]
+    app.run("ada", *({"messages": [message]} for message in messages), durability="async")
+    result = trace(app.client, WRONG, thread="ada")
+    assert origins(result) == [(kind, "ada")]
+    if kind == "unknown":
+        assert any("a grand" in row.text for row in result.questions if row.may_be_source)
 
 
 def test_a_text_that_a_model_produced_ends_at_that_turn_with_its_reads(app):
