@@ -115,6 +115,15 @@ def test_a_commit_adopts_only_its_users_complete_upload_of_that_key(log):
     assert log.submit(upload_id, log.transaction(large())).commit_ts == 1
 
 
+def test_a_malformed_row_stops_the_node_instead_of_rejecting_a_part(log):
+    upload_id = log.begin()
+    uploads = log.store.store.rows.tables[Table.UPLOADS]
+    (key,) = [key for key in uploads if key.startswith(large_values.open_key("", upload_id))]
+    uploads[key] = uploads[key][:-1]
+    with pytest.raises(codec.CodecError, match="upload row"):
+        log.submit(UploadPart(upload_id, 0, 1, b"tail"))
+
+
 def test_a_conflict_and_a_skipped_create_discard_the_upload(log):
     log.commit(write("k"))
     conflicting = log.transaction(large(), preconditions=[version_is("k", 0)])

@@ -90,6 +90,13 @@ class TestValues:
         *_, event = log.store.view().events()
         assert (event.txn_id, event.operations[0].kind) == ("expired", Kind.TOMBSTONE)
 
+    def test_a_malformed_row_stops_the_node_instead_of_rejecting_the_expiration(self, log):
+        log.commit(write_with_ttl("k"))
+        (due,) = log.expirations()
+        log.store.rows.write([(Table.TTLS, due.key, b"?")], [])
+        with pytest.raises(codec.CodecError, match="TTL row"):
+            log.expire(due, after_us=TTL_US)
+
     def test_duplicate_expiration_is_ignored(self, log):
         log.commit(write_with_ttl("k"))
         (due,) = log.expirations()
