@@ -6,6 +6,7 @@ import html
 import json
 import os
 import re
+import threading
 from contextlib import aclosing, suppress
 from datetime import UTC, date, datetime
 from urllib.parse import urlencode
@@ -29,11 +30,14 @@ from pydantic_ai.models.test import TestModel as PydanticModel
 from starlette.requests import Request
 from statehouse.cli.main import run
 from statehouse.console import totals
+from statehouse.console.app import PAGES
 from statehouse.console.nodes import Nodes
-from statehouse.console.pages import text_search, threads
+from statehouse.console.pages import text_search
+from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import Console, RequestContext
 from statehouse.conversations import Source, find_threads, overview
 from statehouse.conversations.clients import for_both_clients
+from statehouse.conversations.model import Message
 from statehouse.conversations.text_search import (
     Candidate,
     TextQuery,
@@ -44,6 +48,7 @@ from statehouse.conversations.text_search import (
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph.store_layout import item_address
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import Server
@@ -297,7 +302,7 @@ def test_search_finds_tool_calls_results_errors_and_questions_once(browser, gene
     assert "Found in 3 of 4 threads." in results
 
 
-async def respond(url, query, is_last):
+async def respond(url, query, is_last, path="/threads"):
     """Serve a search in this process, and disconnect once `is_last` accepts a part of it."""
     parts, has_left = [], asyncio.Event()
 
@@ -310,27 +315,65 @@ async def respond(url, query, is_last):
         if is_last(parts[-1]):
             has_left.set()
 
-    scope = {"type": "http", "path": "/threads", "query_string": query.encode(), "headers": []}
+    scope = {"type": "http", "path": path, "query_string": query.encode(), "headers": []}
     async with AsyncStatehouse(url) as client:
         now = lambda: datetime.now(UTC)  # noqa: E731
         console = Console(client=client, nodes=Nodes(client, now), feeds={}, now=now)
-        response = await threads.show(RequestContext(console, Request(scope)))
+        response = await PAGES[path](RequestContext(console, Request(scope)))
         await response(scope, receive, send)
     return "".join(parts)
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "/threads?",
+        "/threads?q=parcel",
+        "/inbox?",
+        "/agent?id=t",
+        "/agent?id=t&q=parcel",
+        "/compare?id=t",
+        "/impact?{memory}",
+        "/key?{memory}",
+    ],
+)
+async def test_no_page_decodes_a_message_on_the_event_loop(node, client, monkeypatch, address):
+    store = StatehouseStore(client)
+    agent_id, key = item_address(("notes",), "parcel")
+
+    def remember(state):
+        store.put(("notes",), "parcel", {"text": "It is lost."})
+        store.get(("notes",), "parcel")
+        return answer(state)
+
+    graph = graph_of(client, remember, lambda _: interrupt("Refund?"))
+    await asyncio.to_thread(say, graph, "t", "Where is my parcel?")
+    decoding_threads, create = set(), Message.__init__
+
+    def record_thread(message, *arguments, **fields):
+        decoding_threads.add(threading.current_thread())
+        create(message, *arguments, **fields)
+
+    monkeypatch.setattr(Message, "__init__", record_thread)
+    path, _, query = address.format(memory=urlencode({"id": agent_id, "key": key})).partition("?")
+    await respond(node.url, f"{query}&ns={client.namespace}", lambda _: False, path)
+    assert decoding_threads
+    assert threading.current_thread() not in decoding_threads
 
 
 async def test_a_search_sends_its_first_hit_early_and_stops_when_the_page_is_left(
     node, generated, monkeypatch
 ):
-    searched, search_thread = [], text_search.search_thread
+    searched, decode = [], NamespaceView.decode
 
-    async def search_only_the_first(client, thread, *arguments):
-        searched.append(asyncio.current_task())
-        if len(searched) > 1:
-            await asyncio.Event().wait()
-        return await search_thread(client, thread, *arguments)
+    async def search_only_the_first(view, function, *arguments):
+        if function is search_thread:
+            searched.append(asyncio.current_task())
+            if len(searched) > 1:
+                await asyncio.Event().wait()
+        return await decode(view, function, *arguments)
 
-    monkeypatch.setattr(text_search, "search_thread", search_only_the_first)
+    monkeypatch.setattr(NamespaceView, "decode", search_only_the_first)
     assert len(ids_in(await respond(node.url, "q=order", lambda part: "<mark>" in part))) == 1
     await asyncio.wait(searched)
     assert all(task.cancelled() for task in searched[1:])

@@ -5,6 +5,7 @@ import inspect
 import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, aclosing, closing, nullcontext, suppress
 from importlib import import_module
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -350,6 +351,59 @@ class InlineSession:
         with closing(self._session.iterate(call, *arguments)) as items:
             for item in items:
                 yield item
+
+
+class WorkerSession:
+    """Lets a `Statehouse` in a worker thread use an `AsyncSession`. Create it on the event loop.
+
+    The calls still run on that loop, so they use the same connections and nodes as its other calls.
+    It supports only reads and streams.
+    """
+
+    is_blocking = True
+
+    def __init__(self, session: AsyncSession) -> None:
+        self._session = session
+        self._loop = asyncio.get_running_loop()
+        self._closed: Future[None] = Future()
+
+    def run(
+        self,
+        call: Callable[[Session, *Arguments], Coroutine[Any, Any, Result]],
+        *arguments: *Arguments,
+    ) -> Result:
+        """Run `call(session, *arguments)` on the loop, and wait for its result."""
+
+        async def work() -> Result:
+            return await self._session.run(call, *arguments)
+
+        if self._closed.done():
+            raise asyncio.CancelledError
+        result = asyncio.run_coroutine_threadsafe(work(), self._loop)
+        # The loop may stop once this session is closed, so do not wait for the result alone.
+        awaited: list[Future[Any]] = [result, self._closed]
+        wait(awaited, return_when=FIRST_COMPLETED)
+        if self._closed.done():
+            result.cancel()
+            raise asyncio.CancelledError
+        return result.result()
+
+    def iterate(
+        self, call: Callable[[Session, *Arguments], Batches], *arguments: *Arguments
+    ) -> Generator[Any, None, None]:
+        """Yield the items of the batches that `call(session, *arguments)` yields on the loop."""
+        # If the caller stops early, the loop's finalizer closes `batches`.
+        batches = call(self._session, *arguments)
+
+        async def next_batch(_: Session) -> Iterable[Any] | None:
+            return await anext(batches, None)
+
+        while (items := self.run(next_batch)) is not None:
+            yield from items
+
+    def close(self) -> None:
+        """Make the call in flight and all later ones raise CancelledError."""
+        self._closed.set_result(None)
 
 
 async def _flatten(batches: Batches) -> AsyncGenerator[Any, None]:

@@ -4,9 +4,10 @@ All reads are stale reads, so any node can serve them, even without a quorum.
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from statehouse import (
     ABSENT,
@@ -25,6 +26,7 @@ from statehouse import (
     RecentAgents,
     RecentRuns,
     ReplayEvent,
+    Statehouse,
     StateResult,
     TrimmedError,
     conversations,
@@ -32,6 +34,10 @@ from statehouse import (
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
+from statehouse.integrations._base.bridge import run_in_worker
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
 
 PREVIEW_BYTES: Final = 4096
 LOG_CONTEXT_EVENTS: Final = 60
@@ -239,10 +245,23 @@ class NamespaceView:
 
     # -- Conversations --------------------------------------------------------------------------
 
+    async def decode(
+        self,
+        function: Callable[Concatenate[Statehouse, Parameters], Result],
+        /,
+        *args: Parameters.args,
+        **kwargs: Parameters.kwargs,
+    ) -> Result:
+        """Call a function that takes a client and decodes conversations, in a thread.
+
+        A customer's message can take a second to decode, which must not stop other requests.
+        """
+        return await run_in_worker(self.client, lambda client: function(client, *args, **kwargs))
+
     async def list_conversations(self, agent_id: str) -> list[str]:
         """Return the paths of an agent's conversations, if the user may read them."""
         with suppress(PermissionDeniedError, PointOutOfRangeError):
-            return await conversations.list_paths(self.client, agent_id, self.head)
+            return await self.decode(conversations.list_paths, agent_id, self.head)
         return []
 
     async def conversation(
@@ -256,8 +275,8 @@ class NamespaceView:
         with_abandoned: bool = False,
     ) -> Conversation:
         """Return one page of a conversation."""
-        return await conversations.read(
-            self.client,
+        return await self.decode(
+            conversations.read,
             agent_id,
             at or self.head,
             path=path or None,
@@ -270,7 +289,7 @@ class NamespaceView:
         self, agent_id: str, events: list[ReplayEvent]
     ) -> dict[int, DecodedCommit]:
         """Return the steps that these events recorded."""
-        return await conversations.decode_commits(self.client, agent_id, events)
+        return await self.decode(conversations.decode_commits, agent_id, events)
 
     # -- Relations ------------------------------------------------------------------------------
 
@@ -308,14 +327,14 @@ class NamespaceView:
 
     async def written_by(self, agent_id: str, key: str, version: int) -> AgentCommit | None:
         """Return the step or the commit that wrote a version."""
-        return await conversations.written_by(self.client, agent_id, key, version)
+        return await self.decode(conversations.written_by, agent_id, key, version)
 
     async def impact(
         self, agent_id: str, key: str, version: int | None, after: int, limit: int
     ) -> Impact[AgentCommit]:
         """Return a page of the commits that read a version, or a repeat of its value."""
         options: dict[str, Any] = {"after": after, "limit": limit, "with_repeats": True}
-        return await conversations.impact(self.client, agent_id, key, version, **options)
+        return await self.decode(conversations.impact, agent_id, key, version, **options)
 
     # -- Time -----------------------------------------------------------------------------------
 

@@ -76,15 +76,6 @@ def _is_asyncio(client: Client) -> bool:
     return hasattr(client, "__aenter__")
 
 
-async def computed(client: Client, work: Callable[[], Result]) -> Result:
-    """Return the result of a long computation. For an asyncio client, it runs in a thread."""
-    if not _is_asyncio(client):
-        return work()
-    import asyncio  # Slow to import, and a blocking program does not need it.
-
-    return await asyncio.to_thread(work)
-
-
 def _run_without_event_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Return the result of a coroutine that never suspends. Raises RuntimeError if it does."""
     with closing(coroutine):

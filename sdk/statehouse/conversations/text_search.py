@@ -16,12 +16,11 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Final, NamedTuple, get_args
 
 from statehouse._text_matching import as_read, is_always_stored, pieces_for_node, term_pattern
 from statehouse.conversations.captions import Caption
-from statehouse.conversations.clients import Client, computed, each, for_both_clients, resolved
+from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.decoders import decoder_of
 from statehouse.conversations.model import (
     Conversation,
@@ -312,8 +311,7 @@ async def search_conversation(
     page = await _read_page(client, agent_id, path, at=None, before=None)
     while True:
         steps = list(_newest_first(page.all_steps))
-        # A page can hold many megabytes of a customer's text, which take seconds to search.
-        await computed(client, partial(collector.search_steps, steps))
+        collector.search_steps(steps)
         if matches.has_more:
             return matches
         for step in steps:
@@ -323,7 +321,7 @@ async def search_conversation(
         page = await _read_page(client, agent_id, path, at=page.commit_ts, before=page.earlier)
     if decoder := decoder_of(page.framework):
         initial_state = await decoder.initial_state(Source(client, agent_id, page.commit_ts))
-        await computed(client, partial(collector.search_initial_state, initial_state))
+        collector.search_initial_state(initial_state)
     is_main_conversation = not page.path
     if is_main_conversation and not matches.hits:
         # No step leads to a subagent that has not returned yet, so its messages were not searched.

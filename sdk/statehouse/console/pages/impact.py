@@ -28,7 +28,7 @@ async def show(context: RequestContext) -> Response:
     labels = await asyncio.gather(
         *(overview.labels_of(view.of(ns).client, name, view.head) for ns, name in threads)
     )
-    described = await provenance.describe_readers(view.client, impact.readers)
+    described = await view.decode(provenance.describe_readers, impact.readers)
     whole = impact
     if after or impact.next:
         whole = await view.impact(agent_id, key, impact.version, 0, totals.limit_of(context) + 1)
