@@ -331,7 +331,7 @@ async def respond(url, query, is_last, path="/threads"):
         "/threads?q=parcel",
         "/inbox?",
         "/agent?id=t",
-        "/agent?id=t&q=parcel",
+        "/search?id=t&q=parcel",
         "/compare?id=t",
         "/impact?{memory}",
         "/key?{memory}",
@@ -359,6 +359,26 @@ async def test_no_page_decodes_a_message_on_the_event_loop(node, client, monkeyp
     await respond(node.url, f"{query}&ns={client.namespace}", lambda _: False, path)
     assert decoding_threads
     assert threading.current_thread() not in decoding_threads
+
+
+@pytest.mark.parametrize(
+    ("path", "query"), [("/threads", "q=parcel"), ("/search", "id=t&q=parcel")]
+)
+async def test_a_search_does_not_match_texts_on_the_event_loop(
+    node, client, monkeypatch, path, query
+):
+    await asyncio.to_thread(say, graph_of(client, answer), "t", "Where is my parcel?")
+    matching_threads, excerpt = set(), TextQuery.excerpt
+
+    def record_thread(text_query, text):
+        matching_threads.add(threading.current_thread())
+        return excerpt(text_query, text)
+
+    monkeypatch.setattr(TextQuery, "excerpt", record_thread)
+    page = await respond(node.url, f"{query}&ns={client.namespace}", lambda _: False, path)
+    assert "<mark>parcel</mark>" in page
+    assert matching_threads
+    assert threading.current_thread() not in matching_threads
 
 
 async def test_a_search_sends_its_first_hit_early_and_stops_when_the_page_is_left(
