@@ -142,4 +142,5 @@ def test_the_guide_runs_a_past_turn_again_without_writing(statehouse, build):
     texts = [message.content for message in names["result"]["messages"]]
     assert texts == [message.content for message in original["messages"]]
     assert texts[-1] == "After 7 messages and 3 turns: ['Oslo']"
-    assert statehouse.head() == head
+    # The node's head can move meanwhile: a lease or TTL of an earlier test may expire.
+    assert list(statehouse.replay(start_ts=head.commit_ts + 1)) == []
