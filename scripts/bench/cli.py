@@ -24,7 +24,7 @@ from scripts.bench.run import DEFAULT_ROUNDS, PEERS, ROOT, Run, log
 
 SECTIONS: Final = {
     "turn": "the turn of a support agent with memories, with and without network latency",
-    "leader": "the leader's CPU time for that turn, compared with 0.4.0",
+    "leader": "the leader's CPU time for that turn, compared with 0.5.0",
     "saturation": "the turns per second that a cluster serves, and their latency at several rates",
     "memories": "a turn among a million memories: warm, after a restart and after a failover",
     "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
