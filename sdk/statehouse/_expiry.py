@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
+from statehouse._forget import failures
 from statehouse._forget.model import ProgressCallback
 from statehouse._forget.threads import ThreadSelector
 from statehouse.conversations import Conversation, Thread, find_threads, read
@@ -37,6 +38,7 @@ from statehouse.errors import (
     ConflictError,
     PermissionDeniedError,
     StaleOwnerError,
+    StatehouseError,
 )
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
@@ -81,11 +83,13 @@ class ExpiryOutcome:
     Attributes:
         threads: The threads that it deleted or erased.
         spared: The threads that the plan spared, and those that had to be spared after all.
+        failed: The threads whose commit raised an error, each with its message.
         waiting: The members that have not confirmed that they purged the erased values.
     """
 
     threads: list[Thread] = field(default_factory=list)
     spared: list[tuple[Thread, SpareReason]] = field(default_factory=list)
+    failed: list[tuple[Thread, str]] = field(default_factory=list)
     waiting: tuple[str, ...] = ()
 
 
@@ -408,25 +412,18 @@ async def expire(
         reason: Stored with each commit, and never erased.
 
     Raises:
-        StatehouseError: A call failed. A new plan has the threads that are left.
+        StatehouseError: A call failed that concerns more than one thread. The message names
+            the threads that expired until then. A new plan has the threads that are left.
     """
     executor = _Executor(client.with_options(stale=False), plan, actor=actor, reason=reason)
     outcome = ExpiryOutcome(spared=list(plan.spared))
-    expired_ids: set[str] = set()
-    action = "Erasing" if plan.erase else "Deleting"
-    for number, thread in enumerate(plan.threads, start=1):
-        progress(f"{action} {number:,} of {len(plan.threads):,}")
-        # A fork that became active after the preview was spared, so its parent stays too.
-        if not plan.forks[thread.agent_id].issubset(expired_ids):
-            outcome.spared.append((thread, "fork"))
-            continue
-        spare_reason = await executor.try_expire(thread.agent_id)
-        if spare_reason is None:
-            outcome.threads.append(thread)
-            expired_ids.add(thread.agent_id)
-        else:
-            outcome.spared.append((thread, spare_reason))
-    outcome.waiting = await executor.wait_for_disks(wait_s, progress)
+    try:
+        await executor.expire_threads(outcome, progress)
+        outcome.waiting = await executor.wait_for_disks(wait_s, progress)
+    except StatehouseError as error:
+        names = [thread.agent_id for thread in outcome.threads]
+        failures.add_progress(error, "erased" if plan.erase else "deleted", names)
+        raise
     return outcome
 
 
@@ -439,7 +436,29 @@ class _Executor:
         self._metadata: dict[str, Any] = {"actor": actor, "reason": reason}
         self._last_erasure: ErasureStatus | None = None
 
-    async def try_expire(self, agent_id: str) -> SpareReason | None:
+    async def expire_threads(self, outcome: ExpiryOutcome, progress: ProgressCallback) -> None:
+        """Try to expire each thread of the plan, and add it to the outcome."""
+        plan = self._plan
+        expired_ids: set[str] = set()
+        action = "Erasing" if plan.erase else "Deleting"
+        for number, thread in enumerate(plan.threads, start=1):
+            progress(f"{action} {number:,} of {len(plan.threads):,}")
+            # A fork that became active after the preview was spared, so its parent stays too.
+            if not plan.forks[thread.agent_id].issubset(expired_ids):
+                outcome.spared.append((thread, "fork"))
+                continue
+            try:
+                spare_reason = await self._try_expire(thread.agent_id)
+            except StatehouseError as error:
+                outcome.failed.append((thread, await failures.failure_of_item(self._client, error)))
+                continue
+            if spare_reason is None:
+                outcome.threads.append(thread)
+                expired_ids.add(thread.agent_id)
+            else:
+                outcome.spared.append((thread, spare_reason))
+
+    async def _try_expire(self, agent_id: str) -> SpareReason | None:
         """Delete or erase a thread. Return None, or the reason why the node refused."""
         try:
             await self._commit(agent_id)

@@ -2572,7 +2572,7 @@ class AsyncStatehouse:
             forks: First erase the same keys in all descendants, in one commit each. A fork is
                 skipped if the caller may not erase it, or an unrelated agent also had its id.
             remove: With `everything`, also remove the agent in the same commit, if it still exists.
-                With `forks`, remove those too.
+                With `forks`, remove those too. This overrides and ends another client's claim.
             if_unchanged_since: Raise ConflictError, and erase nothing, if a commit after this
                 commit_ts wrote to the agent or forked it. Not allowed with `forks`.
             dry_run: Only report what would be erased and what would remain.

@@ -43,7 +43,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
-from statehouse._forget import check, gaps
+from statehouse._forget import check, failures, gaps
 from statehouse._forget.attempts import Erasure, erasure_extra
 from statehouse._forget.model import UNREADABLE, Address, Item, ProgressCallback, Report, Request
 from statehouse._forget.plan import Planner
@@ -52,7 +52,9 @@ from statehouse.errors import (
     InvalidRequestError,
     ManagedKeyError,
     NotFoundError,
+    OutcomeUnknownError,
     PermissionDeniedError,
+    StatehouseError,
 )
 from statehouse.models.retention import ErasureStatus
 
@@ -112,7 +114,8 @@ async def forget(
 
     Raises:
         InvalidRequestError: As for `preview`, or the reason has a text to check.
-        StatehouseError: Another call failed. Repeating the request continues it.
+        StatehouseError: A call failed that concerns more than one item. The message names what
+            was erased until then. Repeating the request continues it.
     """
     request.check_reason(reason, actor)
     client = client.with_options(stale=False)
@@ -126,16 +129,21 @@ async def forget(
     to_erase = plan.having("selected")
     if confirmed is not None:
         to_erase = [item for item in to_erase if item.name in confirmed]
-    attempt = await _erase_items(client, to_erase, metadata, progress)
+    attempt = _Attempt()
+    try:
+        await _erase_items(client, to_erase, attempt, metadata, progress)
 
-    # An earlier attempt may have been interrupted before the disks were cleared.
-    erased_items = plan.having("erased") + [erasure.item for erasure in attempt.erasures]
-    waiting = await _wait_for_disks(client, erased_items, metadata, progress, wait_s=wait_s)
+        # An earlier attempt may have been interrupted before the disks were cleared.
+        erased_items = plan.having("erased") + attempt.in_doubt + attempt.erased_items
+        waiting = await _wait_for_disks(client, erased_items, metadata, progress, wait_s=wait_s)
 
-    report = await _verify(
-        client, request, now, attempt, lambda step: progress(f"Verifying. {step}")
-    )
-    return await _record_acceptance(client, replace(report, waiting=waiting), metadata)
+        report = await _verify(
+            client, request, now, attempt, lambda step: progress(f"Verifying. {step}")
+        )
+        return await _record_acceptance(client, replace(report, waiting=waiting), metadata)
+    except StatehouseError as error:
+        failures.add_progress(error, "erased", [item.name for item in attempt.erased_items])
+        raise
 
 
 async def _verify(
@@ -148,7 +156,8 @@ async def _verify(
     )
     items = []
     for item in report.items:
-        if item.address in attempt.failures:
+        # An erasure may have committed although its response was lost.
+        if item.address in attempt.failures and item.state != "erased":
             items.append(replace(item, state="failed", why=attempt.failures[item.address]))
         else:
             items.append(item)
@@ -222,17 +231,26 @@ class _Attempt:
     Attributes:
         erasures: One for each erased item, and one for each of its forks.
         failures: Why each of the other items could not be erased.
+        in_doubt: The failed items whose erasure may have committed.
     """
 
     erasures: list[Erasure] = field(default_factory=list)
     failures: dict[Address, str] = field(default_factory=dict)
+    in_doubt: list[Item] = field(default_factory=list)
+
+    @property
+    def erased_items(self) -> list[Item]:
+        return [erasure.item for erasure in self.erasures]
 
 
 async def _erase_items(
-    client: Client, items: list[Item], metadata: dict[str, Any], progress: ProgressCallback
-) -> _Attempt:
-    """Erase items with their forks, without waiting for the disks."""
-    attempt = _Attempt()
+    client: Client,
+    items: list[Item],
+    attempt: _Attempt,
+    metadata: dict[str, Any],
+    progress: ProgressCallback,
+) -> None:
+    """Erase items with their forks, without waiting for the disks, and note each result."""
     # The item that was found last goes first. After an interruption, whatever led to a remaining
     # item is then still there, so that a repeat finds it again.
     for number, item in enumerate(reversed(items), start=1):
@@ -240,13 +258,14 @@ async def _erase_items(
         arguments = item.erase_arguments() | metadata
         try:
             status = await resolved(client.erase(**arguments, extra=erasure_extra(item), timeout=0))
-        except (PermissionDeniedError, ManagedKeyError) as error:
-            attempt.failures[item.address] = str(error)
+        except StatehouseError as error:
+            attempt.failures[item.address] = await failures.failure_of_item(client, error)
+            if isinstance(error, OutcomeUnknownError):
+                attempt.in_doubt.append(item)
             continue
         for agent_status in (*status.forks, status):
             erased = Item(item.kind, item.address.in_agent(agent_status.agent))
             attempt.erasures.append(Erasure(erased, agent_status.commit_ts))
-    return attempt
 
 
 async def _wait_for_disks(

@@ -180,6 +180,25 @@ class TestClaims:
         assert isinstance(log.commit(write("inbox/1")), Committed)
         assert isinstance(log.commit(write("k"), preconditions=[holds(acquired_at, "")]), Committed)
 
+    @pytest.mark.parametrize(("level", "is_overridden"), [(3, False), (4, True)])
+    def test_erasing_and_removing_an_agent_ends_its_claim(self, log, level, is_overridden):
+        def commit(*operations):
+            entry = entry_body(log.writer.submit(*operations))
+            return log.store.apply(structs.replace(entry, level=level))[0][0]
+
+        acquired_at = commit(write("k"), acquire("")).commit_ts
+        result = commit(
+            *map(system_operation, (system_records.Erasure(), system_records.Removal()))
+        )
+        assert isinstance(result, Committed) == is_overridden
+        while log.store.head.erasures:
+            log.store.apply(entry_body(erases=True))
+        assert log.store.head.claims == (0 if is_overridden else 1)
+        late = log.commit(write("k"), preconditions=[holds(acquired_at, "")])
+        assert isinstance(late, Committed) != is_overridden
+        log.expire(*log.expirations())
+        assert log.store.head.claims == 0
+
     def test_value_of_a_claimed_agent_expires(self, log):
         log.commit(write_with_ttl("k"), acquire(""))
         (due, _) = log.expirations()

@@ -17,9 +17,6 @@ from statehouse_server.core.erasures import done_key
 from statehouse_server.core.keys import Table, decode_record_suffix, last_name
 from statehouse_server.core.view import Delete, StoredRows
 
-FREEING_LEVEL: Final = 2
-"""The feature level from which keys are freed."""
-
 _INDEXES: Final = (Table.LATEST, Table.LIVE, Table.TRIMMED)
 _EFFECTS: Final = "effects/"
 """The key prefix of the SDK's effect records."""

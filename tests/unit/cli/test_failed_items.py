@@ -1,0 +1,75 @@
+"""`forget` and `expire` go on after a failed item, and say what they have done."""
+
+from datetime import timedelta
+
+import pytest
+from statehouse._calls import erasure
+from statehouse.cli import expire
+from statehouse.conversations import tag_thread
+from statehouse.errors import NoLeaderError, OutcomeUnknownError, OverloadedError
+
+from statehouse import Statehouse
+
+FORGET = "forget", "user_id=u1", "--yes", "--reason", "request"
+EXPIRE = "expire", "--idle", "1h", "--erase", "--yes"
+
+
+@pytest.fixture(autouse=True)
+def idle_threads(client, monkeypatch):
+    for name in ("t1", "t2", "t3"):
+        with client.begin_transaction() as tx:
+            tx.write(name, "message", "text")
+            tag_thread(tx, name, "custom", metadata={"user_id": "u1"})
+    cutoff = client.head().committed_at + timedelta(microseconds=1)
+    monkeypatch.setattr(expire, "_cutoff", lambda _: cutoff)
+
+
+@pytest.fixture
+def fail_second_thread(monkeypatch):
+    """Make the erasure of t2 raise what `make_error` returns, instead of or after its commit."""
+    commit = erasure._commit
+
+    def install(make_error, *, is_committed=False):
+        async def failing_commit(session, request, removes):
+            if request.agent_id != "t2":
+                return await commit(session, request, removes)
+            if is_committed:
+                await commit(session, request, removes)
+            raise make_error()
+
+        monkeypatch.setattr(erasure, "_commit", failing_commit)
+
+    return install
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [(FORGET, "not erased:\n  thread t2: busy"), (EXPIRE, "failed for t2: busy")],
+)
+def test_the_other_items_are_erased(ctl, client, fail_second_thread, command, expected):
+    fail_second_thread(lambda: OverloadedError("busy; nothing was written"))
+    result = ctl(*command)
+    assert (result.code, client.list_agents()) == (1, ["t2"])
+    assert result.out.startswith("erased")
+    assert expected in result.out
+    assert "nothing was" not in result.out + result.err
+
+
+@pytest.mark.parametrize("command", [FORGET, EXPIRE])
+def test_losing_the_cluster_names_what_was_erased(ctl, client, fail, fail_second_thread, command):
+    def lose_cluster():
+        fail(Statehouse, "head", NoLeaderError("no leader"))
+        return NoLeaderError("no leader; nothing was written")
+
+    fail_second_thread(lose_cluster)
+    result = ctl(*command)
+    (erased,) = {"t1", "t2", "t3"} - set(client.list_agents())
+    assert result.code
+    assert f"erased {erased}; then a call failed: no leader" in result.err
+    assert "nothing was" not in result.out + result.err
+
+
+def test_forget_reads_back_an_erasure_whose_response_was_lost(ctl, client, fail_second_thread):
+    fail_second_thread(lambda: OutcomeUnknownError("no response"), is_committed=True)
+    assert "  thread t2" in ctl(*FORGET).lines
+    assert client.list_agents() == []
