@@ -93,7 +93,7 @@ services:
       test: [CMD, python, -c, *probe, "http://127.0.0.1:8601/v1/health"]
   backup:
     <<: *job
-    command: [sh, -c, "while :; do statehouse-backup . 14 && sleep 1d || sleep 1m; done"]
+    command: [sh, -c, "while :; do statehouse-backup . 14 && sleep 15m || sleep 1m; done"]
   erasures:
     <<: *job
     command: statehousectl erasures --follow erasures

@@ -25,7 +25,8 @@ spec:
       containers:
         - name: restore
           image: statehouse:0.5.0
-          # Set the backup's name. The secret's keys must be allowed to read and list.
+          # Set the newest backup's name; it finds the earlier ones that it needs.
+          # The secret's keys must be allowed to read and list.
           command:
             [statehoused, restore, "$(BACKUP_PREFIX)/NAME.backup", --erased, "$(BACKUP_PREFIX)/erasures"]
           envFrom: [{secretRef: {name: statehouse-bucket}}]

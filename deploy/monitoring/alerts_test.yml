@@ -159,18 +159,18 @@ tests:
           - exp_labels: {severity: warning, job: a, instance: n1}
             exp_annotations: {summary: "The certificate of n1 expires within two weeks: run statehousectl cert renew.", runbook: "docs/runbook.md#statehousecertificateexpiring"}
   - name: a is backed up once and its node restarts, and b is backed up again
-    interval: 1h
+    interval: 5m
     input_series:
-      - {series: 'statehouse_last_backup_timestamp_seconds{job="a",instance="n1"}', values: '0 3600 0x30'}
-      - {series: 'statehouse_last_backup_timestamp_seconds{job="b",instance="n1"}', values: '0 3600x30'}
-      - {series: 'statehouse_last_backup_timestamp_seconds{job="b",instance="n2"}', values: '0x24 90000x6'}
+      - {series: 'statehouse_last_backup_timestamp_seconds{job="a",instance="n1"}', values: '0 300 0x30'}
+      - {series: 'statehouse_last_backup_timestamp_seconds{job="b",instance="n1"}', values: '0 300x30'}
+      - {series: 'statehouse_last_backup_timestamp_seconds{job="b",instance="n2"}', values: '0x11 3600x18'}
     alert_rule_test:
-      - {eval_time: 1650m, alertname: StatehouseBackupOverdue, exp_alerts: []}
-      - eval_time: 29h
+      - {eval_time: 75m, alertname: StatehouseBackupOverdue, exp_alerts: []}
+      - eval_time: 90m
         alertname: StatehouseBackupOverdue
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
-            exp_annotations: {summary: "a has had no backup for 26 hours.", runbook: "docs/runbook.md#statehousebackupoverdue"}
+            exp_annotations: {summary: "a has had no backup for an hour.", runbook: "docs/runbook.md#statehousebackupoverdue"}
   - name: the erasure log of a stops, and that of b goes on through another node
     interval: 1m
     input_series:

@@ -83,7 +83,7 @@ def test_guide(machines):
             written_at = admin.put(thread, "message", "private")
         with connect(machines, "stranger") as stranger, pytest.raises(PermissionDeniedError):
             stranger.cluster.export_erasures()
-        subprocess.run([SCRIPT, "/var/backups/statehouse", "14"], check=True, **options)
+        subprocess.run([SCRIPT, machines.directory, "14"], check=True, **options)
 
         follow = ["statehousectl", "erasures", "--follow", f"{PREFIX}/erasures"]
         with subprocess.Popen(follow, **options) as follower:

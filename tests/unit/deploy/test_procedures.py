@@ -38,12 +38,13 @@ def disaster_recovery() -> list[str]:
     text = text_after("# Disaster recovery\n").partition("\n## ")[0]
     restore = re.search(r"^\$ sudo -E -u statehouse (.*)", text, re.MULTILINE)[1]
     restore = restore.replace("s3://backups/prod", "/var/lib/statehouse")
+    restore = restore.replace("tuesday.backup", "$newest")
     restarts = re.findall(r"`(systemctl restart [^`]*)`", text)
     return [
         'for node in $nodes; do on $node "systemctl stop statehoused"; done',
         'for node in $nodes; do on $node "cd /var/lib/statehouse; mv data lost"; done',
         # The stand-in for SSH has no sudo.
-        f'on n1 "{restore.replace("tuesday", "newest")}; chown -R statehouse /var/lib/statehouse"',
+        f'on n1 "{restore}; chown -R statehouse /var/lib/statehouse"',
         'for node in $nodes; do on $node "systemctl start statehoused"; done',
         "for node in n2 n3; do statehousectl cluster add $node:51051; done",
         "statehousectl verify",
@@ -73,7 +74,10 @@ def test_kubernetes(run):
         "ctl put scout goal '\"water\"'",
         "ctl put scout phone 5550199",
         "mkdir bucket; echo BACKUP_PREFIX=$PWD/bucket > bucket.env",
-        guide("**Back up** every night"),
+        guide("**Back up** every"),
+        "ctl put scout camp '\"river\"'",
+        "kubectl create job second-backup --from=cronjob/statehouse-backup",
+        "kubectl wait --for=condition=complete job/second-backup",
         "ctl erase scout --key phone --reason request",
         WEB_CERTIFICATE,
         guide("**Add the gateway and the console**"),
@@ -100,9 +104,11 @@ def test_kubernetes(run):
         "kubectl apply -f deploy/kubernetes.yaml; wait_for_pods",
         "test $(kubectl get pods | grep -c 0/1) = 3",
         "kubectl logs statehouse-0 | grep 'initialize or restore'",
-        "sed -i s/NAME.backup/$(basename bucket/*.backup)/ deploy/kubernetes-restore.yaml",
+        "newest=$(basename $(ls -t bucket/*.backup | sed -n 1p))",
+        "sed -i s/NAME.backup/$newest/ deploy/kubernetes-restore.yaml",
         guide("**Restore** when all volumes"),
         has_data,
+        "ctl get scout camp | grep river",
         "ctl replay scout | grep 'key=phone.*(erased)'",
     )
 

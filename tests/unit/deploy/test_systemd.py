@@ -54,37 +54,70 @@ def test_the_services_are_hardened(analyze, unit):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.fixture
-def backup(tmp_path, monkeypatch):
-    """Runs the nightly backup with a `statehousectl` that fails at one of its two steps."""
-    old = tmp_path / "2020-01-01.backup"
-    old.touch()
-    os.utime(old, (time.time() - 20 * DAY_S,) * 2)
-    bin_directory = tmp_path / "bin"
-    bin_directory.mkdir()
-    monkeypatch.setenv("PATH", f"{bin_directory}:{os.environ['PATH']}")
+FAKE_STATEHOUSECTL = """#!/bin/sh
+# Fails at the steps in $FAILING. A backup contains the name of its base.
+case $2 in verify) step=verify ;; --since) step=incremental ;; *) step=$1 ;; esac
+case $FAILING in *$step*) exit 1 ;; esac
+case $step in backup) touch "$2" ;; incremental) printf %s "${3##*/}" > "$4" ;; esac
+"""
+FAKE_DATE = f"""#!/bin/sh
+[ "$2" = -d ] || set -- -u -d "$NOW" "$2"
+exec {shutil.which("date")} "$@"
+"""
+OLD = "2020-01-01.backup"
 
-    def backup(failing: str = "") -> tuple[int, int, bool]:
-        executable = bin_directory / "statehousectl"
-        executable.write_text(
-            '#!/bin/sh\nstep=create\n[ "$2" = verify ] && step=verify\n'
-            f'[ $step != "{failing}" ] || exit 1\n[ $step = verify ] || touch "$2"\n'
-        )
-        executable.chmod(0o755)
-        result = subprocess.run([UNITS / "statehouse-backup", tmp_path, "14"], timeout=60)
-        return result.returncode, len(list(tmp_path.glob("*.backup"))), old.exists()
+
+@pytest.fixture
+def backup(tmp_path):
+    """Runs the script at a given time, and returns the base of each backup that then exists."""
+    if not IS_LINUX:
+        pytest.skip("the script needs GNU date")
+    (tmp_path / OLD).touch()
+    os.utime(tmp_path / OLD, (time.time() - 20 * DAY_S,) * 2)
+    for name, script in (("statehousectl", FAKE_STATEHOUSECTL), ("date", FAKE_DATE)):
+        (tmp_path / name).write_text(script)
+        (tmp_path / name).chmod(0o755)
+
+    def backup(now: str, *, failing: str = "", status: int = 0) -> dict[str, str]:
+        environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "NOW": now, "FAILING": failing}
+        command = [UNITS / "statehouse-backup", tmp_path, "14"]
+        assert subprocess.run(command, env=environment, timeout=60).returncode == status
+        return {file.name: file.read_text() for file in tmp_path.glob("*.backup")}
 
     return backup
 
 
 def test_verified_backup_deletes_old_backups(backup):
-    assert backup() == (0, 1, False)
+    assert backup("2031-05-01") == {"2031-05-01.backup": ""}
 
 
 def test_failed_backup_keeps_old_backups(backup):
-    assert backup(failing="create") == (1, 1, True)
-    assert backup(failing="verify") == (1, 2, True)
+    assert set(backup("2031-05-01", failing="backup", status=1)) == {OLD}
+    assert set(backup("2031-05-01", failing="verify", status=1)) == {OLD, "2031-05-01.backup"}
 
 
-def test_second_run_on_the_same_day_creates_another_backup(backup):
-    assert [backup(), backup()] == [(0, 1, False), (0, 2, False)]
+def test_a_backup_that_failed_its_check_is_no_base(backup):
+    backup("2031-05-01", failing="verify", status=1)
+    assert backup("2031-05-01 00:15")["2031-05-01T001500.backup"] == ""
+
+
+def test_each_day_has_its_own_chain_which_is_deleted_after_the_next_day(backup):
+    for now in ("00:00", "00:15", "23:45"):
+        backup(f"2031-05-01 {now}")
+    assert backup("2031-05-02") == {
+        "2031-05-01.backup": "",
+        "incremental-2031-05-01T001500.backup": "2031-05-01.backup",
+        "incremental-2031-05-01T234500.backup": "incremental-2031-05-01T001500.backup",
+        "2031-05-02.backup": "",
+    }
+    assert set(backup("2031-05-03")) == {f"2031-05-0{day}.backup" for day in (1, 2, 3)}
+
+
+def test_a_failed_incremental_backup_starts_a_new_chain(backup):
+    backup("2031-05-01")
+    backup("2031-05-01 00:15", failing="incremental")
+    assert backup("2031-05-01 00:30") == {
+        "2031-05-01.backup": "",
+        "2031-05-01T001500.backup": "",
+        "incremental-2031-05-01T003000.backup": "2031-05-01T001500.backup",
+    }
