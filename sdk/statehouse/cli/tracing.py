@@ -236,7 +236,11 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     parts += [f"user={user}" for user in origin.users]
     if origin.actor:
         parts.append(f"actor={origin.actor}")
-    if origin.unchecked:
+    if origin.is_guess:
+        yield "origin: unknown; a model's guesses lead here. Decide them with --ask"
+    elif origin.kind == "model" and origin.reads:
+        yield "origin: a model, or the application's code, made it up after reading true memories"
+    elif origin.unchecked:
         sources = counted(origin.unchecked, "unchecked sentence")
         yield f"origin: unknown; it first appears here, perhaps reworded from one of {sources}"
     else:

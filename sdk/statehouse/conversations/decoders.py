@@ -15,7 +15,7 @@ from statehouse._values.names import NAMES
 from statehouse.conversations.model import Conversation, Interrupt, Message, Step, Thread
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import LABELS, Labels, ThreadStatus
-from statehouse.models.events import Metadata
+from statehouse.models.events import Metadata, ReplayEvent
 
 _ENTRY_POINT_GROUP: Final = "statehouse.decoders"
 
@@ -129,6 +129,13 @@ class Decoder(ABC):
             steps: The steps that this commit of the thread recorded.
         """
         return steps
+
+    def records_reads(self, commits: Sequence[ReplayEvent]) -> bool:
+        """Return whether a thread's commits record which memories it read.
+
+        If they do not, a trace reports a gap, and searches for the words instead.
+        """
+        return False
 
     def steps_wrote_other_keys(self, commit: Metadata) -> bool:
         """Return whether the application's keys in a commit were written by the commit's steps."""

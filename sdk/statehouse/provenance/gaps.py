@@ -1,8 +1,10 @@
 """Collects the reasons why a trace or a check may be incomplete."""
 
 from collections.abc import Iterable
+from datetime import datetime
 from typing import Final
 
+from statehouse._values.formatting import format_ts
 from statehouse.conversations.model import Placeholder
 from statehouse.provenance.model import Gap, GapReason
 
@@ -12,14 +14,14 @@ _MESSAGES: Final[dict[GapReason, str]] = {
     "permissions": "You may not read all threads and memories, so some may be missing.",
     "encryption": "Some values are encrypted or cannot be decoded, and were not searched.",
     "unrecorded": (
-        "Some reads were not recorded, or some memories have the text although no recorded read"
-        " leads to them. The readers of those memories may not be listed."
+        "Some reads were not recorded, so copies and readers may be missing. What only a search"
+        " for the words has found may have them for another reason."
     ),
     "imported": (
         "Imported threads have no recorded reads. These were found by a search for the text, and"
         " may have it for another reason."
     ),
-    "pending": "The readers of these confirmed memories have not been followed yet.",
+    "pending": "The readers of some memories have not been followed yet.",
 }
 
 
@@ -28,6 +30,7 @@ class Gaps:
 
     def __init__(self) -> None:
         self._names: dict[GapReason, set[str]] = {}
+        self._trimmed_before: datetime | None = None
 
     def __contains__(self, reason: GapReason) -> bool:
         return reason in self._names
@@ -37,6 +40,10 @@ class Gaps:
         names = self._names.setdefault(reason, set())
         if name:
             names.add(name)
+
+    def note_trimmed_before(self, time: datetime) -> None:
+        """Note the date that the gap `retention` gives, if there is such a gap."""
+        self._trimmed_before = max(time, self._trimmed_before or time)
 
     def update(self, gaps: Iterable[Gap]) -> None:
         """Note the gaps of another result."""
@@ -55,8 +62,14 @@ class Gaps:
     def result(self) -> tuple[Gap, ...]:
         """Return one `Gap` per reason."""
         gaps = []
-        for reason, message in _MESSAGES.items():
+        for reason in _MESSAGES:
             if reason in self._names:
                 names = tuple(sorted(self._names[reason]))
-                gaps.append(Gap(reason=reason, message=message, names=names))
+                gaps.append(Gap(reason=reason, message=self._message(reason), names=names))
         return tuple(gaps)
+
+    def _message(self, reason: GapReason) -> str:
+        message = _MESSAGES[reason]
+        if reason == "retention" and self._trimmed_before is not None:
+            message += f" History was trimmed before {format_ts(self._trimmed_before)}."
+        return message

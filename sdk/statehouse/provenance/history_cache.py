@@ -8,7 +8,8 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
-from typing import Final, NamedTuple
+from datetime import datetime
+from typing import Any, Final, NamedTuple
 
 from statehouse.conversations.answer_tools import read_answer_tools
 from statehouse.conversations.attribution import Key
@@ -44,6 +45,13 @@ class StoreCommit(NamedTuple):
     versions: list[Read]
 
 
+class TrimmedHistory(NamedTuple):
+    """The commit_ts from which nothing is trimmed, and the time of the first commit from there."""
+
+    complete_from: int
+    complete_since: datetime | None
+
+
 class HistoryCache:
     """Reads history up to one commit on demand, and each part of it at most once.
 
@@ -63,7 +71,8 @@ class HistoryCache:
         self.threads = ThreadCache(client, end_ts=end_ts, gaps=self.gaps, progress=self.progress)
         self.followed: set[Read] = set()
         self._answer_tools: dict[str, frozenset[str] | None] = {}
-        self._threads_with_words: dict[str, list[Agent]] = {}
+        self._agents_with_words: dict[str, dict[Agent, list[Read]]] = {}
+        self._trimmed: dict[tuple[str, str], TrimmedHistory | None] = {}
         self._versions_with_words: dict[str, set[tuple[int, Key]]] = {}
         self._store_commits: dict[str, dict[str, list[StoreCommit]]] = {}
         self._written: dict[tuple[str, int], list[Read]] = {}
@@ -100,14 +109,14 @@ class HistoryCache:
 
     # -- Searching for the words
 
-    async def threads_with_words(self, namespace: str) -> list[Agent]:
-        """Return the agents outside the store that may ever have had the words.
+    async def agents_with_words(self, namespace: str) -> dict[Agent, list[Read]]:
+        """Return the agents outside the store that may ever have had the words, and where.
 
         The node reads the namespace's whole history for this, so a trace avoids it if it can.
         """
-        if namespace in self._threads_with_words:
-            return self._threads_with_words[namespace]
-        agent_ids = set()
+        if namespace in self._agents_with_words:
+            return self._agents_with_words[namespace]
+        found: dict[Agent, list[Read]] = defaultdict(list)
         searched = 0
         search = self.client(namespace).find_text(
             self._wording.texts,
@@ -118,17 +127,18 @@ class HistoryCache:
         async with aclosing(each(search)) as pages:
             async for page in pages:
                 searched += page.searched
-                self.progress("searching imported threads", searched, 0)
+                self.progress("searching threads", searched, 0)
                 for match in page.matches:
                     is_in_store = match.agent_id.startswith(layout.AGENTS)
                     if match.place == "value" and not match.is_inherited and not is_in_store:
-                        agent_ids.add(match.agent_id)
+                        agent = Agent(namespace, match.agent_id)
+                        found[agent].append(Read(*agent, match.key, match.version, match.commit_ts))
                 for skipped in page.unsearchable:
                     is_in_store = skipped.agent_id.startswith(layout.AGENTS)
                     if skipped.reason == "opaque" and not is_in_store:
                         self.gaps.add("encryption", skipped.agent_id)
-        agents = [Agent(namespace, agent_id) for agent_id in sorted(agent_ids)]
-        self._threads_with_words[namespace] = agents
+        agents = {agent: found[agent] for agent in sorted(found)}
+        self._agents_with_words[namespace] = agents
         return agents
 
     async def versions_with_words(self, namespace: str) -> set[tuple[int, Key]]:
@@ -136,7 +146,9 @@ class HistoryCache:
         if namespace in self._versions_with_words:
             return self._versions_with_words[namespace]
         client = self.client(namespace)
-        await self._note_limits(client)
+        access = await resolved(client.auth.check_access("read"))
+        if not access.allowed:
+            self.gaps.add("permissions")
         candidates = set()
         searched = 0
         search = client.find_text(
@@ -161,21 +173,30 @@ class HistoryCache:
         self._versions_with_words[namespace] = candidates
         return candidates
 
-    async def _note_limits(self, client: Client) -> None:
-        """Note the permissions and retention rules that may hide versions from the search."""
-        access = await resolved(client.auth.check_access("read"))
-        if not access.allowed:
-            self.gaps.add("permissions")
+    # -- Retention
+
+    async def trimmed(self, namespace: str, agent_id: str = "") -> TrimmedHistory | None:
+        """Return how far a namespace or an agent is trimmed; None if it is not, or is hidden."""
+        if (namespace, agent_id) not in self._trimmed:
+            self._trimmed[namespace, agent_id] = await self._read_trimmed(namespace, agent_id)
+        return self._trimmed[namespace, agent_id]
+
+    async def _read_trimmed(self, namespace: str, agent_id: str) -> TrimmedHistory | None:
+        client = self.client(namespace)
         try:
-            rules = await resolved(client.retention.list())
-        except PermissionDeniedError:
-            return
-        for rule in rules:
-            covers_part_of_store = rule.agents.startswith(layout.AGENTS)
-            covers_whole_store = layout.AGENTS.startswith(rule.agents)
-            removes_versions = bool(rule.versions or rule.max_age)
-            if removes_versions and (covers_part_of_store or covers_whole_store):
-                self.gaps.add("retention")
+            # The node refuses a replay from the first commit if any later event was trimmed.
+            await _time_of_first(client.replay(agent_id, 1, limit=1, preview_bytes=0))
+        except (NotFoundError, PermissionDeniedError):
+            return None
+        except TrimmedError as error:
+            earliest = error.earliest
+        else:
+            return None
+        try:
+            time = await _time_of_first(client.replay(agent_id, earliest, limit=1, preview_bytes=0))
+        except TrimmedError:  # Retention is at work right now.
+            time = None
+        return TrimmedHistory(complete_from=earliest, complete_since=time)
 
     # -- Versions
 
@@ -267,6 +288,13 @@ class HistoryCache:
         """Return the commits that read a version, or None if no scan has covered it."""
         return self._readers.get(version)
 
+    async def scan_for_all_readers(self, versions: Sequence[Read]) -> None:
+        """Find the readers of versions, given oldest first, in as few scans as possible."""
+        while unscanned := [version for version in versions if version not in self._readers]:
+            first, *others = unscanned
+            later = [version for version in others if version.namespace == first.namespace]
+            await self.scan_for_readers(first, later[:VERSIONS_PER_SCAN])
+
     async def scan_for_readers(self, first: Read, later: Sequence[Read]) -> None:
         """Find the readers of some versions, in one scan of all commits after the first."""
         scan = self.client(first.namespace).impact(
@@ -278,7 +306,9 @@ class HistoryCache:
             progress=lambda done, total: self.progress("scanning commits", done, total),
         )
         result = await resolved(scan)
-        if result.trimmed:
+        # The scan also reports commits that other namespaces have lost. `trimming.py` is more
+        # exact, but must be able to read the whole namespace.
+        if result.trimmed and "permissions" in self.gaps:
             self.gaps.add("retention")
 
         readers: dict[Read, list[ReplayEvent]] = {version: [] for version in (first, *later)}
@@ -308,3 +338,8 @@ class HistoryCache:
             commits.append(history[after].commit_ts)
             after += 1
         return commits
+
+
+async def _time_of_first(replay: Any) -> datetime | None:
+    events: list[ReplayEvent] = [event async for event in each(replay)]
+    return events[0].committed_at if events else None

@@ -117,10 +117,13 @@ class TextOrigin(Model):
         message: The message with the text. None if the text first appears in a memory.
         question: The user's message that began the turn.
         actor: For a write outside any thread, its `actor`.
-        reads: What the turn read.
+        reads: What the turn read. For `model`, the true memories that it may have misread,
+            including those that earlier turns read.
         other_writes: What the turn wrote without the text, which may be a paraphrase.
         unchecked: The number of unchecked sentences before it, any of which it may have reworded.
             They are the trace's questions that have `may_be_source`.
+        is_guess: Whether it rests on a judge's verdicts. Those count as `unchecked`, so it is
+            `unknown` until a person has decided them.
     """
 
     kind: OriginKind
@@ -135,6 +138,7 @@ class TextOrigin(Model):
     reads: tuple[MemoryVersion, ...]
     other_writes: tuple[MemoryVersion, ...]
     unchecked: int = 0
+    is_guess: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,7 +338,7 @@ class Trace(Model):
     Attributes:
         text: The words that were traced.
         claim: The sentence in which the trace's start has them.
-        origins: Where it came from, oldest first. Usually there is one.
+        origins: Where it came from, oldest first. There may be several.
         copies: The versions that recorded reads lead to, oldest first.
         unlinked: The other versions of memories that contain the text.
         threads: The threads that it reached, those that were told first.

@@ -30,10 +30,11 @@ reading notes/eve, so that write is no origin either. Eve's turn wrote notes/eve
 the first in her thread with the text. It is the origin, by case a.
 
 An origin is only as certain as the texts before it are checked. If Ada's turn had read "a grand",
-and nobody has said whether that is the same, her answer is an origin of the kind `unknown`. That
+and no person has said whether that is the same, her answer is an origin of the kind `unknown`. That
 holds for a customer's message and a tool's result too: see `unchecked_sources`.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
@@ -42,10 +43,12 @@ from statehouse.conversations.causes import has_unknown_sources
 from statehouse.conversations.model import EARLIER, Placeholder
 from statehouse.conversations.sentences import is_label, is_question
 from statehouse.models.events import Read
+from statehouse.provenance.matching import JudgedSentence
 from statehouse.provenance.model import MemoryVersion, OriginKind, TextOrigin
 from statehouse.provenance.sources import is_part_of, tool_source, upstream_first
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.turns import Agent, ThreadTurn, TurnMessage
+from statehouse.provenance.versions import address_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +79,13 @@ class OriginPoint:
         if self.version is not None:
             return self.version.stored.value
         return self.mention.content if self.mention else None
+
+    @property
+    def is_from_model(self) -> bool:
+        """Whether a turn produced the text, and did not get it from its caller or from a tool."""
+        if self.mention is None:
+            return self.turn is not None
+        return not self.mention.is_input and self.mention.message.role != "tool"
 
 
 @dataclass(slots=True)
@@ -115,7 +125,7 @@ class OriginSearch:
         self.reads: list[Read] = []
 
     async def run(self, start: ThreadTurn | MatchingVersion) -> None:
-        """Follow every path back from the start, and fill in the attributes."""
+        """Follow every path back from the start, and add to the attributes."""
         if isinstance(start, ThreadTurn):
             # No version is too late to explain the starting turn.
             evidence = await self._examine_thread(start, written_before=self._cache.end_ts + 1)
@@ -129,6 +139,13 @@ class OriginSearch:
             self.visited.add(version)
             self._cache.history.progress("following back", len(self.visited), 0)
             pending.extend(await self._examine_write(version))
+
+    async def is_origin(self, turn: ThreadTurn, mention: TurnMessage) -> bool:
+        """Return whether a message certainly brought the text in. It adds to no attribute."""
+        trial = OriginSearch(self._cache)
+        await trial._examine_thread(turn, written_before=self._cache.end_ts + 1)
+        points = trial.origins.values()
+        return any(point.mention is mention and not point.may_be_copy for point in points)
 
     async def _examine_write(self, version: MatchingVersion) -> list[MatchingVersion]:
         """Return the earlier versions from which this one can have the text.
@@ -286,9 +303,27 @@ class OriginSearch:
 
 
 async def unchecked_sources(
-    cache: TraceCache, point: OriginPoint, start: ThreadTurn | MatchingVersion
-) -> set[str]:
-    """Return the ids of the unchecked sentences that may be the real source, and not the origin."""
+    cache: TraceCache,
+    point: OriginPoint,
+    start: ThreadTurn | MatchingVersion,
+    on_the_way: Iterable[MatchingVersion] = (),
+) -> list[JudgedSentence]:
+    """Return the sentences that a person must decide before an origin is known.
+
+    These are the sentences before it, any of which may be the real source. A judge's verdict
+    settles none: one false yes adds an origin, and one false no cuts the way back. Its yes to the
+    origin comes first, because rejecting that makes the others irrelevant.
+
+    Args:
+        cache: What the walk knows.
+        point: The origin.
+        start: Where the trace starts.
+        on_the_way: The matching versions through which the search went back.
+    """
+    guesses = _guesses_leading_to(cache, point, on_the_way)
+    if guesses:
+        return guesses
+
     mention = point.mention
     if mention is not None and point.turn is not None and mention.is_input:
         values = _earlier_answers(point.turn)
@@ -298,12 +333,64 @@ async def unchecked_sources(
         if mention is not None and point.turn is not None and mention.message.role == "tool":
             values += _statements_given_to_tool(cache, point.turn, mention)
 
-    sentence_ids = set()
+    undecided = []
     for value in values:
         for sentence in cache.matcher.sentences_in(value):
-            if sentence.states is None:
-                sentence_ids.add(sentence.span.id)
-    return sentence_ids
+            if sentence.by in ("nobody", "judge"):
+                undecided.append(sentence)
+    return undecided
+
+
+def _guesses_leading_to(
+    cache: TraceCache, point: OriginPoint, on_the_way: Iterable[MatchingVersion]
+) -> list[JudgedSentence]:
+    """Return the sentences whose yes from a judge makes a place an origin."""
+    own = cache.matcher.stating(point.value)
+    if any(sentence.by == "person" for sentence in own):
+        return []
+    guesses = [sentence for sentence in own if sentence.by == "judge"]
+    if guesses:
+        return guesses
+    # It only has the words, which count because of the path that led here.
+    for version in on_the_way:
+        is_guess = cache.matcher.deciders_of(version.stored.value) == {"judge"}
+        if is_guess and version.commit_ts >= point.commit_ts:
+            guesses.extend(cache.matcher.stating(version.stored.value))
+    return guesses
+
+
+async def misread_memories(
+    cache: TraceCache, point: OriginPoint, start: ThreadTurn | MatchingVersion
+) -> list[Read]:
+    """Return what a model had read when it made the fact up; nothing for any other origin.
+
+    History does not say which of these true memories it misread, if any.
+    """
+    if not point.is_from_model or await unchecked_sources(cache, point, start):
+        return []
+    versions = []
+    for version in await cache.history.read_values(await _reads_of(cache, point)):
+        if version.value is None or not 0 < version.commit_ts < point.commit_ts:
+            continue
+        address = address_of(version)
+        # The node finds readers only for an agent's latest generation.
+        history = await cache.history.key_history(address, cache.end_ts)
+        if any(stored.commit_ts == version.commit_ts for stored in history):
+            versions.append(Read(*address, version=version.version, commit_ts=version.commit_ts))
+        else:
+            cache.gaps.add("retention", version.name)
+    return versions
+
+
+async def _reads_of(cache: TraceCache, point: OriginPoint) -> list[Read]:
+    """Return what an origin's turn and commit read. A model also sees what earlier turns read."""
+    reads: list[Read] = []
+    if point.turn is not None:
+        for turn in point.turn.with_earlier_turns() if point.is_from_model else [point.turn]:
+            reads.extend(turn.reads)
+    if point.version is not None:
+        reads.extend((await cache.write_of(point.version)).reads)
+    return reads
 
 
 def _earlier_answers(turn: ThreadTurn) -> list[Any]:
@@ -404,32 +491,29 @@ async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:
     return [item.content for item in messages] + [version.value for version in versions]
 
 
-async def describe_origin(cache: TraceCache, point: OriginPoint, unchecked: int) -> TextOrigin:
+async def describe_origin(
+    cache: TraceCache, point: OriginPoint, unchecked: list[JudgedSentence]
+) -> TextOrigin:
     """Return an origin with what a person needs to judge it: who, what was read, what else.
 
     Args:
         cache: What the walk knows.
         point: The origin.
-        unchecked: The number of its `unchecked_sources`.
+        unchecked: Its `unchecked_sources`.
     """
-    reads: list[Read] = []
     writes: list[Read] = []
     thread, question, actor = "", "", ""
     users: tuple[str, ...] = ()
     if point.turn is not None:
-        reads.extend(point.turn.reads)
         writes = await cache.writes_of(point.turn)
         thread = point.turn.thread.agent_id
         question = point.turn.question
         users = await cache.threads.users_of(point.turn)
-    if point.version is not None:
-        write = await cache.write_of(point.version)
-        reads.extend(write.reads)
-        if point.turn is None:
-            actor = point.version.stored.metadata.actor
-            writes = await cache.history.versions_written_at(point.namespace, point.commit_ts)
+    elif point.version is not None:
+        actor = point.version.stored.metadata.actor
+        writes = await cache.history.versions_written_at(point.namespace, point.commit_ts)
 
-    inputs = await cache.history.read_values(reads)
+    inputs = await cache.history.read_values(await _reads_of(cache, point))
     other_writes = []
     for written in await cache.history.read_values(writes):
         if not cache.has_text(written.value):
@@ -447,7 +531,8 @@ async def describe_origin(cache: TraceCache, point: OriginPoint, unchecked: int)
         actor=actor,
         reads=tuple(inputs),
         other_writes=tuple(other_writes),
-        unchecked=unchecked,
+        unchecked=len({sentence.span.id for sentence in unchecked}),
+        is_guess=any(sentence.by == "judge" for sentence in unchecked),
     )
 
 

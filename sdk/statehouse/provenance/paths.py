@@ -4,8 +4,8 @@ On the way back, these are all that the turns and writes had read or been told. 
 they are all that the reached turns said and wrote. A memory that once stated the claim may go on
 doing so in other words, so its later versions count too, and so does the one before.
 
-Nothing else is shown to a person or sent to a judge. That keeps the work small, and it is why a
-wrong verdict on an unrelated memory cannot become the origin.
+Apart from the answers that `walk.py` adds, nothing else is sent to a judge. That keeps the work
+small, and it is why a wrong guess about an unrelated memory cannot become the origin.
 """
 
 from typing import Any, NamedTuple
@@ -17,7 +17,7 @@ from statehouse.provenance.model import Place
 from statehouse.provenance.origins import OriginSearch
 from statehouse.provenance.spread import SpreadSearch
 from statehouse.provenance.trace_cache import TraceCache
-from statehouse.provenance.turns import ThreadTurn
+from statehouse.provenance.turns import ThreadTurn, TurnMessage
 from statehouse.provenance.versions import address_of
 
 
@@ -35,10 +35,7 @@ async def texts_on_paths(
     """Return the messages and versions that a walk came across, each once."""
     texts = []
     for turn in backward.turns | forward.reached:
-        thread_id = cache.threads.history_of(turn).thread_id
-        for item in turn.messages:
-            place = Place("message", thread_id, *turn.thread, item.commit_ts, item.message.role)
-            texts.append(PlacedText(place, item.content, turn))
+        texts.extend(_placed(cache, turn, item) for item in turn.messages)
 
     values: dict[Place, Any] = {}
     for version in await cache.history.read_values([*backward.reads, *forward.written]):
@@ -56,6 +53,22 @@ async def texts_on_paths(
         writer = forward.writers.get((place.namespace, place.commit_ts))
         texts.append(PlacedText(place, value, writer))
     return texts
+
+
+def answers_of(cache: TraceCache, turn: ThreadTurn) -> list[PlacedText]:
+    """Return what the assistant said in a turn, including its calls, which may send an answer."""
+    answers = []
+    for item in turn.messages:
+        is_from_assistant = item.message.role == "assistant" and not item.is_input
+        if is_from_assistant or item.is_answer or item.may_be_shown:
+            answers.append(_placed(cache, turn, item))
+    return answers
+
+
+def _placed(cache: TraceCache, turn: ThreadTurn, item: TurnMessage) -> PlacedText:
+    thread_id = cache.threads.history_of(turn).thread_id
+    place = Place("message", thread_id, *turn.thread, item.commit_ts, item.message.role)
+    return PlacedText(place, item.content, turn)
 
 
 async def texts_found_by_search(cache: TraceCache) -> list[PlacedText]:

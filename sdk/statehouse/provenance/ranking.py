@@ -100,7 +100,7 @@ def rank_questions(
     questions = []
     for sentence in sentences:
         is_open = sentence.by in ("nobody", "words") and sentence.id not in settled_ids
-        if is_open or sentence.is_disputed:
+        if is_open or sentence.is_disputed or sentence.may_be_source:
             questions.append(sentence)
     return tuple(sorted(questions, key=score, reverse=True))
 

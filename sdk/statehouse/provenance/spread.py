@@ -8,10 +8,10 @@ The search keeps a queue of versions and a queue of turns, and each feeds the ot
   inherited it, and to the matching versions that all of these wrote.
 
 A version that the search arrives at is *linked*, and a turn is *reached*. The readers of a version
-that a person or a judge has confirmed are followed too, even if it is not linked.
+that a judge has confirmed are followed too, even if it is not linked.
 
-Imported history has no recorded reads. If the text is older than an import, `search_imports` finds
-by a search what the reads would have led to.
+Imported history has no recorded reads, and neither have the threads of some frameworks. If the text
+is there, `search_unrecorded` finds by a search what the reads would have led to.
 """
 
 from collections import deque
@@ -64,6 +64,7 @@ class SpreadSearch:
         self.writers: dict[tuple[str, int], ThreadTurn] = {}
         self._pending_versions: deque[MatchingVersion] = deque()
         self._pending_turns: deque[_PendingTurn] = deque()
+        self._searched: set[str] = set()
         self._examined_for_forks: set[tuple[Agent, int]] = set()
 
     def add_turn(self, turn: ThreadTurn, *, has_text_from: int) -> None:
@@ -87,10 +88,10 @@ class SpreadSearch:
             else:
                 await self._visit_version(self._pending_versions.popleft())
 
-    async def follow_confirmed(self) -> None:
-        """Continue from the unlinked versions that a person or a judge has confirmed.
+    async def follow_guessed(self) -> None:
+        """Continue from the unlinked versions that a judge has confirmed.
 
-        For example, v2 of faq/limit is linked, nobody has checked v3, and a person confirms v4.
+        For example, v2 of faq/limit is linked, nobody has checked v3, and a judge confirms v4.
         Its readers have read the wrong fact, however it got there.
         """
         examined_count = 0
@@ -99,45 +100,50 @@ class SpreadSearch:
             versions = self._cache.matches[examined_count:]
             examined_count += len(versions)
             for version in sorted(versions, key=lambda version: version.commit_ts):
-                if self._cache.matcher.deciders_of(version.stored.value) != {"words"}:
+                if "judge" in self._cache.matcher.deciders_of(version.stored.value):
                     self._pending_versions.append(version)
             await self.run()
 
-    async def search_imports(self) -> None:
-        """Continue from the imported threads and memories with the text, if the trace met one.
+    async def search_unrecorded(self) -> None:
+        """Search for the words, if the trace met the text in history that has no recorded reads.
 
         For example, a bot on PostgreSQL told Ada and Bob the wrong limit, and was then imported.
         Nothing leads from Ada's thread to Bob's, or to the memory that both had read. Without this
         search, a trace from her answer would name only her.
         """
-        for namespace in self._namespaces_with_imported_text():
+        for namespace in sorted(self._namespaces_to_search() - self._searched):
+            self._searched.add(namespace)
             # Only their readers are followed. They stay unlinked, as no read leads to them.
             await self._cache.search_store(namespace)
             for version in self._cache.matches:
                 is_in_namespace = version.address.namespace == namespace
                 if is_in_namespace and _is_imported(version) and version not in self.linked:
                     self._pending_versions.append(version)
-            for agent in await self._cache.history.threads_with_words(namespace):
-                for history in await self._cache.threads.generations(agent):
-                    self._queue_first_imported_mention(history.turns)
+            for agent, versions in (await self._cache.history.agents_with_words(namespace)).items():
+                generations = await self._cache.threads.generations(agent)
+                for history in generations:
+                    self._queue_first_unrecorded_mention(history.turns)
+                if not generations:  # It may be another kind of memory, such as that of ADK.
+                    await self._cache.matching_among(versions)
         await self.run()
 
-    def _namespaces_with_imported_text(self) -> list[str]:
+    def _namespaces_to_search(self) -> set[str]:
         namespaces = set()
         for version in self.linked:
             if _is_imported(version):
                 namespaces.add(version.address.namespace)
         for turn in self.reached:
-            if turn.is_imported and self._cache.mentions(turn):
+            if _has_no_recorded_reads(turn) and self._cache.mentions(turn):
                 namespaces.add(turn.thread.namespace)
-        return sorted(namespaces)
+        return namespaces
 
-    def _queue_first_imported_mention(self, turns: list[ThreadTurn]) -> None:
+    def _queue_first_unrecorded_mention(self, turns: list[ThreadTurn]) -> None:
         for turn in turns:
             mentions = self._cache.mentions(turn)
-            if turn.is_imported and mentions:
+            if _has_no_recorded_reads(turn) and mentions:
                 if turn not in self.reached:
-                    self._cache.gaps.add("imported", turn.thread.agent_id)
+                    if turn.is_imported:
+                        self._cache.gaps.add("imported", turn.thread.agent_id)
                     self.add_turn(turn, has_text_from=mentions[0].commit_ts)
                 return
 
@@ -166,39 +172,9 @@ class SpreadSearch:
                 continue
             written = versions_written_by(reader)
             await self._link_writes(written)
-            for turn in await self._turns_that_made(reader, written):
+            for turn in await _turns_that_made(self._cache, reader, written):
                 self.versions_read.setdefault(turn, set()).add(version.commit_ts)
                 self.add_turn(turn, has_text_from=reader.commit_ts)
-
-    async def _turns_that_made(self, commit: ReplayEvent, written: list[Read]) -> list[ThreadTurn]:
-        """Return the turns that made a commit, given the memories and other keys that it wrote."""
-        # A step's commit writes its thread's own keys, so the threads are among the agents in
-        # which it changed anything else than a memory or a key of the application.
-        candidates: list[Agent] = []
-        for operation in commit.operations:
-            if layout.is_memory(operation.agent_id, operation.key):
-                continue
-            version = Read(
-                namespace=operation.namespace,
-                agent_id=operation.agent_id,
-                key=operation.key,
-                version=operation.version,
-                commit_ts=commit.commit_ts,
-            )
-            agent = Agent(operation.namespace, operation.agent_id)
-            if version not in written and agent not in candidates:
-                candidates.append(agent)
-
-        turns = []
-        for agent in candidates:
-            turn = await self._cache.threads.turn_at(agent, commit.commit_ts)
-            if turn is not None:
-                turns.append(turn)
-        if written and not turns:
-            # Background work writes only to the store, and names its thread in the metadata.
-            write = await self._cache.threads.write_of(written[0], commit.metadata)
-            return list(write.turns)
-        return turns
 
     async def _queue_forks(self, turn: ThreadTurn, has_text_from: int) -> None:
         """Queue the same turn in each fork that was made after the thread got the text."""
@@ -218,6 +194,8 @@ class SpreadSearch:
         """Reach a turn and the later ones of its thread, and link what they wrote."""
         if first in self.reached:
             return
+        if not first.records_reads:
+            self._cache.gaps.add("unrecorded", first.thread.agent_id)
         all_turns = self._cache.threads.history_of(first).turns
         for turn in all_turns[all_turns.index(first) :]:
             if turn not in self.reached:
@@ -241,6 +219,51 @@ class SpreadSearch:
             was_written_by_a_reached_turn = any(turn in self.reached for turn in write.turns)
             if was_written_by_a_reached_turn:
                 self.add_versions([version])
+
+
+async def turns_that_read(cache: TraceCache, readers: Iterable[ReplayEvent]) -> list[ThreadTurn]:
+    """Return the turns that made these commits, without those that only maintain a memory."""
+    turns = []
+    for reader in filter(_can_pass_text_on, readers):
+        turns.extend(await _turns_that_made(cache, reader, versions_written_by(reader)))
+    return turns
+
+
+async def _turns_that_made(
+    cache: TraceCache, commit: ReplayEvent, written: list[Read]
+) -> list[ThreadTurn]:
+    """Return the turns that made a commit, given the memories and other keys that it wrote."""
+    # A step's commit writes its thread's own keys, so the threads are among the agents in
+    # which it changed anything else than a memory or a key of the application.
+    candidates: list[Agent] = []
+    for operation in commit.operations:
+        if layout.is_memory(operation.agent_id, operation.key):
+            continue
+        version = Read(
+            namespace=operation.namespace,
+            agent_id=operation.agent_id,
+            key=operation.key,
+            version=operation.version,
+            commit_ts=commit.commit_ts,
+        )
+        agent = Agent(operation.namespace, operation.agent_id)
+        if version not in written and agent not in candidates:
+            candidates.append(agent)
+
+    turns = []
+    for agent in candidates:
+        turn = await cache.threads.turn_at(agent, commit.commit_ts)
+        if turn is not None:
+            turns.append(turn)
+    if written and not turns:
+        # Background work writes only to the store, and names its thread in the metadata.
+        write = await cache.threads.write_of(written[0], commit.metadata)
+        return list(write.turns)
+    return turns
+
+
+def _has_no_recorded_reads(turn: ThreadTurn) -> bool:
+    return turn.is_imported or not turn.records_reads
 
 
 def _is_imported(version: MatchingVersion) -> bool:

@@ -91,6 +91,10 @@ async def _decode_generation(
     steps_by_commit = {commit_ts: commit.steps for commit_ts, commit in decoded.items()}
     turns = split_into_turns(agent, events, steps_by_commit)
     losses.update(_unreadable_messages(turns))
+    if not _records_reads({commit.framework for commit in decoded.values()}, events):
+        for turn in turns:
+            turn.records_reads = False
+            turn.has_unknown_reads = True
     identity = await _last_identity(client, agent, events)
     lineage = await resolved(client.lineage(agent.agent_id))
     # The agent's ancestry describes this generation only if the fork is among its commits.
@@ -107,6 +111,11 @@ async def _decode_generation(
         losses=losses,
         is_deleted=_ends_generation(events[-1]),
     )
+
+
+def _records_reads(frameworks: set[str], events: Sequence[ReplayEvent]) -> bool:
+    decoders = [decoder_of(framework) for framework in frameworks]
+    return all(decoder is not None and decoder.records_reads(events) for decoder in decoders)
 
 
 def _shows_erasure(event: ReplayEvent) -> bool:

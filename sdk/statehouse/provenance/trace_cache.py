@@ -178,7 +178,7 @@ class TraceCache:
         matches: list[MatchingVersion] = []
         # The version that was examined last, or None if that one lacks the text.
         latest: MatchingVersion | None = None
-        follows_loss = False
+        follows_loss = follows_trimmed = False
         for stored in await self.history.key_history(address, end_ts):
             known = self._examined.get((address, stored.commit_ts))
             if known is not None:
@@ -200,11 +200,13 @@ class TraceCache:
                 matches.append(latest)
             self._examined[address, stored.commit_ts] = latest
 
+            # Versions that were trimmed long before a memory got the text are on no path.
+            if (stored.trimmed and matches) or (follows_trimmed and latest is not None):
+                self.gaps.add("retention", name)
+            follows_trimmed = stored.trimmed
             follows_loss = stored.erased or stored.trimmed
             if stored.erased:
                 self.gaps.add("erasure", name)
-            elif stored.trimmed:
-                self.gaps.add("retention", name)
 
         if is_earlier_generation:
             # The node finds readers only for an agent's latest generation.

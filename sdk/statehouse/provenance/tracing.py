@@ -13,7 +13,8 @@ One *walk* through the graph has these phases, and reads only the threads that t
 1. The node searches the store's history for the words (`history_cache.py`, `trace_cache.py`).
 2. `OriginSearch` goes back from the answer or memory to the origins (`origins.py`).
 3. `SpreadSearch` goes forward to all readers, and on to what they wrote (`spread.py`).
-4. `paths.py` lists the texts on the way, including those at which the walk stopped.
+4. Both repeat from the other texts that a person has confirmed (`walk.py`).
+5. `paths.py` lists the texts on the way, including those at which the walk stopped.
 
 A verdict on one of those texts can open or close a path. Then the walk is simply repeated: what it
 has read is cached, so it reads only what is new. A judge is asked after each walk, until a walk
@@ -25,24 +26,23 @@ orders the questions. See docs/design/history.md#tracing-a-text for the reasons 
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 
 from statehouse.conversations.answer_tools import SETTINGS_AGENT
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.sentences import is_label
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse.provenance.confirmed import ConfirmedTexts
 from statehouse.provenance.findings import Findings
 from statehouse.provenance.history_cache import HistoryCache
 from statehouse.provenance.judging import Judge, Strings, ask_judge
 from statehouse.provenance.matching import DIGEST, Matcher, Splitter, Verdicts
 from statehouse.provenance.model import TextOrigin, Trace
-from statehouse.provenance.origins import OriginSearch, describe_origin, unchecked_sources
-from statehouse.provenance.paths import PlacedText, texts_found_by_search, texts_on_paths
+from statehouse.provenance.origins import describe_origin, unchecked_sources
+from statehouse.provenance.paths import texts_found_by_search
 from statehouse.provenance.progress import StageProgress
 from statehouse.provenance.questions import count_sentences, list_sentences
 from statehouse.provenance.ranking import rank_questions
 from statehouse.provenance.sources import Sources
-from statehouse.provenance.spread import SpreadSearch
 from statehouse.provenance.start import (
     Start,
     check_start,
@@ -52,8 +52,10 @@ from statehouse.provenance.start import (
     start_in_thread,
 )
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance.trimming import note_trimmed_history
 from statehouse.provenance.turns import Agent, ThreadTurn
 from statehouse.provenance.verdict_store import read_verdicts, write_verdicts
+from statehouse.provenance.walk import Walk
 
 
 @for_both_clients
@@ -165,17 +167,6 @@ async def store_verdicts(client: Client, trace: Trace, *, actor: str = "") -> No
     await trace._session.store(client, actor)  # noqa: SLF001
 
 
-@dataclass(frozen=True, slots=True)
-class _Walk:
-    """One pass through history, under one set of verdicts."""
-
-    cache: TraceCache
-    start: ThreadTurn | MatchingVersion
-    backward: OriginSearch
-    forward: SpreadSearch
-    texts: list[PlacedText]
-
-
 class Session:
     """What the results of one trace share: its start, its verdicts, and all that it has read.
 
@@ -190,6 +181,7 @@ class Session:
         self._namespace = namespace
         self._splitter = splitter
         self.history = history
+        self._confirmed = ConfirmedTexts()
         self._stored = Verdicts()
         self._unstored = Verdicts()
         self._may_read_stored = True
@@ -307,7 +299,7 @@ class Session:
         self.history.followed.update(version.reference for version in walk.forward.followed)
         return result
 
-    async def _walk(self, *, may_scan: bool) -> _Walk:
+    async def _walk(self, *, may_scan: bool) -> Walk:
         cache = TraceCache(self.history, self._matcher())
         await cache.search_store(self._namespace)
         start: ThreadTurn | MatchingVersion
@@ -318,13 +310,13 @@ class Session:
             if not matches:
                 raise NotFoundError("the memory was erased or removed while it was being traced")
             start = matches[0]
-        backward = OriginSearch(cache)
-        await backward.run(start)
-        forward = await _follow_forward(cache, backward, may_scan=may_scan)
-        texts = await texts_on_paths(cache, backward, forward)
-        return _Walk(cache=cache, start=start, backward=backward, forward=forward, texts=texts)
+        walk = Walk(cache, start, may_scan=may_scan)
+        await walk.run(self._confirmed.places(cache.matcher))
+        await note_trimmed_history(walk)
+        self._confirmed.remember(walk.texts)
+        return walk
 
-    def _next_texts_to_judge(self, walk: _Walk) -> list[Strings]:
+    def _next_texts_to_judge(self, walk: Walk) -> list[Strings]:
         """Return the distinct texts of a walk that no judge has seen, and no person has settled."""
         matcher = walk.cache.matcher
         unjudged: dict[Strings, None] = {}
@@ -339,7 +331,7 @@ class Session:
 
     # -- Describing
 
-    async def _describe(self, walk: _Walk) -> Trace:
+    async def _describe(self, walk: Walk) -> Trace:
         cache = walk.cache
         origins, source_ids = await _describe_origins(walk)
         sources = Sources(cache)
@@ -380,7 +372,7 @@ class Session:
             questions=questions,
             decided=tuple(item for item in sentences if item.by in ("person", "judge")),
             counts=count_sentences(sentences),
-            pending=len(walk.forward.pending),
+            pending=walk.pending,
             matcher=cache.matcher,
             _session=self,
         )
@@ -397,7 +389,7 @@ class Session:
             settled_ids |= start_ids
         return settled_ids
 
-    def _origin_ids(self, walk: _Walk) -> set[str]:
+    def _origin_ids(self, walk: Walk) -> set[str]:
         """Return the origins' sentences that state the claim, other than those of the start."""
         matcher = walk.cache.matcher
         values = [point.value for point in walk.backward.origins.values()]
@@ -407,34 +399,12 @@ class Session:
         return {item.span.id for item in sentences_with_words(matcher, self.start.value)}
 
 
-async def _describe_origins(walk: _Walk) -> tuple[tuple[TextOrigin, ...], set[str]]:
+async def _describe_origins(walk: Walk) -> tuple[tuple[TextOrigin, ...], set[str]]:
     """Return the origins, oldest first, and the ids of the sentences that they may reword."""
     origins = []
     source_ids: set[str] = set()
     for point in sorted(walk.backward.origins.values(), key=lambda point: point.commit_ts):
-        unchecked = await unchecked_sources(walk.cache, point, walk.start)
-        origins.append(await describe_origin(walk.cache, point, len(unchecked)))
-        source_ids |= unchecked
+        unchecked = await unchecked_sources(walk.cache, point, walk.start, walk.backward.visited)
+        origins.append(await describe_origin(walk.cache, point, unchecked))
+        source_ids.update(sentence.span.id for sentence in unchecked)
     return tuple(origins), source_ids
-
-
-async def _follow_forward(
-    cache: TraceCache, backward: OriginSearch, *, may_scan: bool
-) -> SpreadSearch:
-    """Find everything that the text reached.
-
-    The search starts from all that the way back came across, and not only from the origins.
-    Otherwise a gap in history could lose a thread or a version that is already known.
-    """
-    forward = SpreadSearch(cache, may_scan=may_scan)
-    for point in backward.origins.values():
-        if point.turn is not None:
-            forward.add_turn(point.turn, has_text_from=point.commit_ts)
-    for turn in backward.reading_turns:
-        forward.add_turn(turn, has_text_from=turn.commits[-1])
-    # The oldest comes first, so that the node's scan for its readers also covers the others.
-    forward.add_versions(sorted(backward.visited, key=lambda version: version.commit_ts))
-    await forward.run()
-    await forward.search_imports()
-    await forward.follow_confirmed()
-    return forward

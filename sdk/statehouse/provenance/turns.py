@@ -113,6 +113,7 @@ class ThreadTurn:
         checkpoints: Its LangGraph checkpoints.
         write_commits: The commits in which it wrote other keys. Background work is not listed.
         has_unknown_reads: Whether it may have read more than was recorded.
+        records_reads: Whether its framework records reads of memories at all.
         is_imported: Whether it was copied from another database, which recorded no reads.
         is_subagent: Whether another thread called it, so that no user wrote or saw its messages.
     """
@@ -128,6 +129,7 @@ class ThreadTurn:
     checkpoints: list[CheckpointVersion] = field(default_factory=list)
     write_commits: list[int] = field(default_factory=list)
     has_unknown_reads: bool = False
+    records_reads: bool = True
     is_imported: bool = False
     is_subagent: bool = False
 

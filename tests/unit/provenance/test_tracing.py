@@ -4,6 +4,7 @@ import asyncio
 import csv
 import io
 import json
+import re
 import threading
 
 import pytest
@@ -102,7 +103,8 @@ def test_a_trace_scans_once_and_reads_only_the_threads_that_it_reaches(poisoned,
         method = getattr(type(poisoned.client), name)
 
         def spy(self, *arguments, name=name, method=method, **options):
-            calls.append((name, *arguments))
+            if options.get("limit") != 1:
+                calls.append((name, *arguments))
             return method(self, *arguments, **options)
 
         monkeypatch.setattr(type(poisoned.client), name, spy)
@@ -338,9 +340,9 @@ def test_an_erased_copy_is_a_gap_in_both_directions(poisoned, start, origin):
     assert (result.gaps[0].reason, result.gaps[0].names) == ("erasure", ("faq/limit",))
 
 
-def test_retention_of_memories_is_a_gap(poisoned):
+def test_a_retention_rule_that_has_trimmed_nothing_is_no_gap(poisoned):
     poisoned.client.retention.set(agents="store/", versions=1)
-    assert "retention" in gaps(trace(poisoned.client, WRONG, thread="ada"))
+    assert gaps(trace(poisoned.client, WRONG, thread="ada")) == []
 
 
 def test_a_removed_store_is_traced_even_after_its_id_is_reused(poisoned):
@@ -501,9 +503,14 @@ def test_trimmed_history_is_a_gap_even_after_the_rule_is_gone(tmp_path):
             client.retention.delete()
             for thread in (next(iter(truth.told)), truth.origin.thread_id):
                 result = trace(client, demo.WRONG_TEXT, thread=thread)
-                assert "retention" in gaps(result)
+                (gap,) = [gap for gap in result.gaps if gap.reason == "retention"]
+                assert re.search(r"trimmed before \d{4}-\d\d-\d\d", gap.message)
                 assert {kind for kind, name in origins(result) if name in truth.told} <= {"unknown"}
                 assert all(exposures(result).get(name) != "read" for name in truth.told)
+
+            # This memory has lost old versions, but nothing since it got another wrong fact.
+            StatehouseStore(client).put(("faq",), "return-window", {"text": f"It costs {WRONG}."})
+            assert "retention" not in gaps(trace(client, WRONG, memory="faq/return-window"))
 
 
 @pytest.mark.parametrize("how", ["edit", "regeneration", "concurrent run"])

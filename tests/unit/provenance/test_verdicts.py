@@ -87,7 +87,7 @@ def test_a_person_is_led_to_the_origin_and_to_every_customer(reworded):
     json.dumps(result.to_dict())
 
     undone = continue_trace(reworded.client, result, {id_of(result, FAQ): None})
-    assert origins(undone) == [("unknown", "ada")]
+    assert origins(undone) == [("message", "eve"), ("unknown", "ada"), ("unknown", "ben")]
 
 
 def csv_origins(result):
@@ -154,7 +154,7 @@ def test_a_tool_may_have_reworded_what_it_was_given(reworded, argument, kind):
 def test_a_customer_is_not_the_origin_because_the_source_was_erased(reworded):
     reworded.erase("faq/refunds")
     result = answered_truthfully(reworded, start(reworded))
-    assert csv_origins(result) == {"user-ada": "unknown"}
+    assert csv_origins(result) == {"user-ada": "unknown", "user-ben": "unknown"}
 
 
 def test_a_hostile_note_cannot_take_back_a_judges_yes_to_another_text(reworded):
@@ -167,7 +167,7 @@ def test_a_hostile_note_cannot_take_back_a_judges_yes_to_another_text(reworded):
 
     reworded.run("dee", write)
     result = start(reworded, judge=gullible)
-    assert (origins(result), told(result)) == ([("message", "eve")], ["user-ada", "user-ben"])
+    assert (origins(result), told(result)) == ([("unknown", "eve")], ["user-ada", "user-ben"])
 
 
 def test_a_false_alarm_on_a_label_does_not_mark_every_note_with_it(reworded):
@@ -203,7 +203,7 @@ def test_a_judge_sees_each_text_on_the_paths_once_and_no_other(reworded, server)
             return await trace(client, WORDS, thread="ada", judge=judge)
 
     result = asyncio.run(run())
-    assert (origins(result), told(result)) == ([("message", "eve")], ["user-ada", "user-ben"])
+    assert (origins(result), told(result)) == ([("unknown", "eve")], ["user-ada", "user-ben"])
     assert len(seen) == len(set(seen))
     assert not [text for text in seen if "parcel" in text]
     assert all(copy.is_guess for copy in result.copies)
@@ -307,7 +307,7 @@ def test_a_verdict_settles_a_match_of_the_words(poisoned):
 
 def test_the_start_cannot_be_rejected(reworded):
     result = start(reworded, judge=lambda _, texts: [[]] * len(texts))
-    assert (origins(result), told(result)) == ([("model", "ada")], ["user-ada"])
+    assert (origins(result), told(result)) == ([("unknown", "ada")], ["user-ada"])
 
 
 def test_repair_search_and_correction_use_the_same_verdicts(reworded):

@@ -75,6 +75,7 @@ async def show(context: RequestContext) -> Response:
         last_decision=_last_decision(investigation),
         may_repair=may_repair,
         may_store=investigation.may_store,
+        misread=_misread_memories(trace) if trace else [],
         model_notice=new_judge().notice if new_judge else "",
         model_summary=investigation.judge.summary() if investigation.judge else "",
         questions=_questions(trace, first_id=context.text("first")) if trace else [],
@@ -250,6 +251,16 @@ def _questions(trace: Trace, *, first_id: str) -> list[Sentence]:
     """Return the best questions. A page that updates itself keeps the one that is being read."""
     in_order = sorted(trace.questions, key=lambda question: question.id != first_id)
     return in_order[:_QUESTIONS_SHOWN]
+
+
+def _misread_memories(trace: Trace) -> list[provenance.MemoryVersion]:
+    """Return what a model had read when it made the fact up, each version once."""
+    versions = {}
+    for origin in trace.origins:
+        if origin.kind == "model":
+            for version in origin.reads:
+                versions[version.namespace, version.name, version.commit_ts] = version
+    return list(versions.values())
 
 
 def _is_reworded(trace: Trace) -> bool:

@@ -77,6 +77,15 @@ class ChatDecoder(SessionDecoder):
         entries, _ = await self.scan(source, ITEMS, 1, None)
         return [""] if entries else []
 
+    def records_reads(self, commits: Sequence[ReplayEvent]) -> bool:
+        """A chat records reads only if the application reaches its memories through steps."""
+        for commit in commits:
+            if HAS_WRITES in commit.metadata.extra:
+                return True
+            if any(read.observed for read in commit.reads or ()):
+                return True
+        return False
+
     def steps_wrote_other_keys(self, commit: Metadata) -> bool:
         """A load or a rollback also writes messages and other keys in one commit."""
         return HAS_WRITES in commit.extra
