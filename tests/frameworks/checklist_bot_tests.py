@@ -1,0 +1,36 @@
+"""The features that the production checklist recommends work together, in the checklist's bot."""
+
+import pytest
+
+from tests.frameworks.checklist_bot import CLOSED, POLICY, REFUSAL, deployed, memories_of
+
+
+@pytest.fixture
+def site(secure_cluster):
+    with deployed(secure_cluster) as site:
+        yield site
+
+
+def test_the_bot_uses_each_of_its_features(site):
+    bot = site.bot
+    assert bot.say("u1", "t1", "I live in Oslo") == "Noted."
+    assert bot.say("u1", "t1", "What do you know about me?") == "You told me: I live in Oslo"
+    assert bot.say("u1", "t1", "Any discount?") == REFUSAL
+    assert bot.say("u1", "t1", "A refund, please") is None
+    assert bot.approve("u1", "t1") == "Done. 20 euros are refunded."
+    for number in (1, 2):
+        assert bot.say("u1", "t1", "And my order?") == f"Done. Parcel {number} is on its way."
+    assert len(bot.state("t1-orders")[0]) == 4
+    bot.say("u1", "t1", "Send an email")
+    assert bot.emails == {"t1": [POLICY]}
+
+
+def test_a_tool_forgets_the_customer_whose_thread_its_turn_has_claimed(site):
+    bot = site.bot
+    bot.say("u1", "t1", "I am ada@example.com")
+    bot.say("u1", "t2", "Where is the order of ada@example.com?")
+    assert bot.say("u1", "t1", "Please delete my data") == CLOSED
+    assert memories_of(bot.store, "u1") == []
+    assert [bot.state(thread) for thread in ("t1", "t2", "t2-orders")] == [([], ())] * 3
+    site.forget("u1", "--check", "ada@example.com")
+    assert bot.say("u1", "t1", "What do you know about me?") == "You told me: "
