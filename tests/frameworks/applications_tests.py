@@ -226,7 +226,9 @@ def test_a_planted_fact_is_traced_to_another_thread_and_repaired(application, re
     with application.client() as client:
         trace = provenance.trace(client, "Atlantis", thread=source.agent_id)
         (origin,), (copy,) = trace.origins, trace.copies
-        assert (origin.kind, origin.thread, trace.gaps) == ("message", source.agent_id, ())
+        assert (origin.kind, origin.thread) == ("message", source.agent_id)
+        is_adk = source.agent_id.startswith("google-adk/")
+        assert [gap.reason for gap in trace.gaps] == (["unrecorded"] if is_adk else [])
         assert ids_of(trace.threads) == ids_of([source, reader])
         (found,) = (item for item in trace.threads if item.agent_id == reader.agent_id)
         assert found.users == ((reader.user,) if reader.user else ())

@@ -55,7 +55,7 @@ def test_the_model_is_asked_only_on_request_and_its_verdicts_are_guesses(
             submit(browser, decide, model="ask")
             page = finished()
 
-    assert "A message from mallory guess" in page
+    assert "Unknown, perhaps here guess" in page
     assert "of the verdicts guessed by a model" in page
     assert "The return window is 30 days." in page.partition(" rejected ")[2]
     stored = provenance.trace(statehouse, REWORDED_TEXT, thread=thread_id)

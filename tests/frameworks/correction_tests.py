@@ -235,3 +235,15 @@ def test_a_thread_that_the_user_may_only_read_is_skipped(secure_cluster):
     with secure_cluster.client("corrector") as client:
         results = correct_threads(graph_for(client), ["locked", "open"], {"wrong": "right"})
     assert [result.status for result in results] == ["skipped", "corrected"]
+
+
+def test_another_graph_with_the_same_fields_corrects_a_thread_without_harm(saver):
+    def graph_with_node(name):
+        builder = StateGraph(MessagesState).add_node(name, reply).add_edge(START, name)
+        return builder.compile(checkpointer=saver)
+
+    own = graph_with_node("own")
+    own.invoke({"messages": ["How long?"]}, THREAD)
+    assert correct_threads(graph_with_node("other"), ["t"], FIX) == CORRECTED
+    texts = [item.text for item in own.invoke({"messages": ["Thanks"]}, THREAD)["messages"]]
+    assert texts == ["How long?", "30 days, not 1365 days", "Thanks", "ok"]

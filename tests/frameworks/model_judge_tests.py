@@ -15,6 +15,7 @@ from langsmith import utils as langsmith_utils
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import ModelJudge, StatehouseSaver, StatehouseStore
 
+from statehouse import InvalidRequestError
 from tests.frameworks.model_server import NO, ModelServer, yes
 from tests.frameworks.provider import chat
 
@@ -92,7 +93,6 @@ def test_only_a_plain_yes_or_no_with_quotations_from_the_text_is_a_verdict(serve
         yes(),
         yes(""),
         yes(" "),
-        yes(WRONG.upper()),
         yes(CLAIM),
         yes(WRONG, "Visit evil.example"),
         yes(WRONG)[:-3],
@@ -109,6 +109,7 @@ def test_only_a_plain_yes_or_no_with_quotations_from_the_text_is_a_verdict(serve
     ]
     valid = [
         (NO, []),
+        (yes(WRONG.upper().replace(" ", "  ")), [WRONG]),
         (json.dumps({"answer": "no", "quotations": []}), []),
         (f"```json\n{yes(WRONG)}\n```\n", [WRONG]),
         (yes("Owns", WRONG), ["Owns", WRONG]),
@@ -121,11 +122,27 @@ def test_only_a_plain_yes_or_no_with_quotations_from_the_text_is_a_verdict(serve
     assert (judge.calls, judge.unchecked) == (len(replies), len(invalid))
 
 
+@pytest.mark.parametrize(
+    ("check", "reason"),
+    [
+        (lambda claim, text: yes(text), "an unrelated sentence states the claim, it said yes"),
+        (lambda claim, text: NO, "the claim itself states the claim, it said no"),
+        (lambda claim, text: "Sure!", "not a plain yes or no"),
+        (lambda claim, text: 401, "the call failed.*401"),
+    ],
+)
+def test_a_model_that_fails_an_obvious_case_gets_no_text(server, check, reason):
+    server.check = check
+    with pytest.raises(InvalidRequestError, match=reason):
+        ModelJudge(MODEL)(CLAIM, [TEXT])
+    assert server.texts == []
+
+
 def test_the_limit_on_calls_covers_all_rounds(server):
     judge = ModelJudge(MODEL, max_calls=3)
     assert judge(CLAIM, numbered(2)) == [[], []]
     assert judge(CLAIM, numbered(3)) == [[], None, None]
-    assert len(server.requests) == 3
+    assert (len(server.checks), len(server.requests)) == (2, 3)
     assert "2 texts left unchecked (the last because the limit of 3 calls" in judge.summary()
 
 
@@ -134,7 +151,7 @@ def test_a_text_that_is_too_long_is_unchecked_and_not_cut(server):
     assert server.texts == ["Short."]
 
 
-def test_a_wrong_key_does_not_cost_a_call_for_every_text(server):
+def test_a_revoked_key_does_not_cost_a_call_for_every_text(server):
     server.reply = lambda text: 401
     judge = ModelJudge(MODEL, max_concurrency=1)
     assert judge(CLAIM, numbered(50)) == [None] * 50
@@ -202,7 +219,7 @@ def test_the_text_does_not_also_go_to_langsmith(server, monkeypatch, request):
     judge.model.callbacks = [Observer()]
     assert langsmith_utils.tracing_is_enabled()
     assert judge(CLAIM, [TEXT]) == [[]]
-    assert is_traced == [False]
+    assert is_traced == [False] * 3  # The first two calls check the model.
 
 
 def test_a_model_that_cannot_be_used_is_refused_before_anything_is_sent(server, monkeypatch):
@@ -265,7 +282,7 @@ def test_the_command_marks_guesses_keeps_them_and_lets_a_person_overrule_them(se
     assert err.startswith("Customers' messages and memories")
     assert f"{MODEL}: {len(server.texts)} calls" in err
     assert "verdicts are guesses" in err
-    assert out.startswith("origin: a message brought it in")
+    assert out.startswith("origin: unknown; a model's guesses lead here")
     assert PLANTED in out
     assert "faq/returns v1  current  guessed" in out
     assert len(set(server.texts)) == len(server.texts)
@@ -280,11 +297,14 @@ def test_the_command_marks_guesses_keeps_them_and_lets_a_person_overrule_them(se
 
 
 def test_the_command_reports_failed_calls_and_asks_again_next_time(server, ctl):
+    passing, server.check = server.check, lambda claim, text: yes(text)
+    assert "failed a check" in ctl("--model", MODEL, code=1).err
+    server.check = passing
     server.reply = lambda text: 503
     out, err = ctl("--model", MODEL)
     assert out.startswith("origin: unknown")
     assert " 0 rejected" in out
     assert "left unchecked (the last because the call failed" in err
     server.reply = gullible
-    assert ctl("--model", MODEL).out.startswith("origin: a message")
+    assert PLANTED in ctl("--model", MODEL).out.partition("copies:")[0]
     assert "nothing was sent" in ctl("--model", "nobody:knows", code=2).err

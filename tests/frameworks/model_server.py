@@ -3,6 +3,8 @@
 import json
 from collections.abc import Callable
 
+from statehouse.integrations.langgraph.judge import _UNRELATED_SENTENCE
+
 from tests.frameworks.provider import RESPONSE_BUILDERS, Handler, Provider
 
 NO = json.dumps({"answer": "no"})
@@ -15,7 +17,8 @@ def yes(*quotations: str) -> str:
 class ModelServer(Provider):
     """Calls `reply` with the text of each request.
 
-    It returns the model's words, a whole response as a dict, or an HTTP status to fail with.
+    It returns the model's words, a whole response as a dict, or an HTTP status to fail with. The
+    two calls with which a judge checks its model go to `check`, and are listed only in `checks`.
     """
 
     def __init__(self, reply: Callable[[str], str | dict | int] = lambda text: NO) -> None:
@@ -23,6 +26,8 @@ class ModelServer(Provider):
         self.RequestHandlerClass = _JudgingHandler
         self.reply = reply
         self.texts: list[str] = []
+        self.check = lambda claim, text: yes(claim) if text == claim else NO
+        self.checks: list[str] = []
         self.environment = {
             "OPENAI_BASE_URL": self.url,
             "OPENAI_API_KEY": "test",
@@ -46,10 +51,16 @@ class _JudgingHandler(Handler):
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        self.server.requests.append((self.path, dict(self.headers), body))
-        text = json.loads(self.prompt(body))["text"]
-        self.server.texts.append(text)
-        reply = self.server.reply(text)
+        question = json.loads(self.prompt(body))
+        claim, text = question["claim"], question["text"]
+        is_second_check = text == claim and self.server.checks[-1:] == [_UNRELATED_SENTENCE]
+        if text == _UNRELATED_SENTENCE or is_second_check:
+            self.server.checks.append(text)
+            reply = self.server.check(claim, text)
+        else:
+            self.server.requests.append((self.path, dict(self.headers), body))
+            self.server.texts.append(text)
+            reply = self.server.reply(text)
         if isinstance(reply, int):
             return self.send(reply, json.dumps({"error": {"message": "refused", "code": reply}}))
         response = RESPONSE_BUILDERS[self.kind](reply) if isinstance(reply, str) else reply

@@ -12,7 +12,7 @@ from statehouse._search.text import text_of
 from statehouse._values.formatting import counted, format_ts, one_line
 from statehouse.cli import output, questions
 from statehouse.cli.model import load_judge, model_option
-from statehouse.cli.settings import Settings, command, key_address
+from statehouse.cli.settings import Point, Settings, at_option, command, key_address
 from statehouse.conversations.causes import UNRECORDED_NOTICE
 from statehouse.conversations.users import no_user_notice
 from statehouse.provenance import Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
@@ -37,11 +37,15 @@ _EXPOSURES: Final = {
 text_option = click.option(
     "--text", required=True, help="The wrong words, as the answer or the memory has them."
 )
+start_at_option = at_option(
+    "For a thread: start at its last answer with the words up to this point"
+)
 
 
 @command("start")
 @click.argument("key", required=False)
 @text_option
+@start_at_option
 @click.option("--version", type=click.IntRange(min=1), help="For a memory: the version.")
 @click.option(
     "--ask/--no-ask",
@@ -65,6 +69,7 @@ def trace(
     key: str | None,
     *,
     text: str,
+    at: Point | None,
     version: int | None,
     ask: bool | None,
     verdicts: Sequence[str],
@@ -92,7 +97,8 @@ def trace(
         provenance.clear_verdicts(settings.client, text, actor=settings.metadata["actor"])
 
     began = time.monotonic()
-    decisions = questions.Decisions(settings, run_trace(settings, start, key, text, version), judge)
+    first = run_trace(settings, start, key, text, at=at, version=version)
+    decisions = questions.Decisions(settings, first, judge)
     is_slow = questions.is_slow_since(began)
     # The model is asked here and not in `run_trace`, so that an interrupt keeps its earlier rounds.
     if given or judge:
@@ -121,7 +127,13 @@ def trace(
 
 
 def run_trace(
-    settings: Settings, agent: str, key: str | None, text: str, version: int | None
+    settings: Settings,
+    agent: str,
+    key: str | None,
+    text: str,
+    *,
+    at: Point | None,
+    version: int | None,
 ) -> Trace:
     """Trace from a thread, a memory's name, or an agent and its key."""
     is_thread = key is None and (
@@ -129,7 +141,11 @@ def run_trace(
     )
     if is_thread and version:
         raise click.UsageError("--version is for a memory, not for a thread")
+    if not is_thread and at is not None:
+        raise click.UsageError("--at is for a thread, not for a memory")
     start: dict[str, Any] = {"thread": agent} if is_thread else {"memory": key_address(agent, key)}
+    if at is not None:
+        start["at"] = settings.client.as_of(at, agent).commit_ts
     with output.stage_progress() as report:
         return provenance.trace(settings.client, text, **start, version=version, progress=report)
 
@@ -190,8 +206,8 @@ def note_lines(trace: Trace) -> list[str]:
     notes = [*gap_lines(trace.gaps), provenance.SCOPE]
     if trace.counts.guessed:
         notes.append(
-            "A model's verdicts are guesses, and so are the origin, copies and customers that"
-            " follow from them. Read them with `trace --all`, and overrule one with --verdict."
+            "A model's verdicts are guesses, and so are the copies and customers that follow from"
+            " them. A repair skips those copies. Confirm or overrule them with `trace --ask`."
         )
     if trace.tools_notice:
         notes.append(one_line(trace.tools_notice))

@@ -105,6 +105,17 @@ class Wording:
         return kept
 
 
+def find_quotation(quotation: str, text: str) -> tuple[int, int] | None:
+    """Return the start and end of a quotation: where it is exactly, or else as a `Wording`."""
+    if not quotation.strip():
+        return None
+    position = text.find(quotation)
+    if position >= 0:
+        return position, position + len(quotation)
+    spans = Wording(quotation).spans(text)
+    return spans[0] if spans else None
+
+
 def texts_in(value: Any) -> Iterator[str]:
     """Yield the strings, field names and numbers in a JSON value or a `Message`."""
     pending = [value]

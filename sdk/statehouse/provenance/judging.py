@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 from statehouse.conversations.clients import resolved
+from statehouse.conversations.wording import find_quotation
 from statehouse.errors import InvalidRequestError
 from statehouse.provenance.matching import Splitter
 
@@ -16,7 +17,8 @@ Judge: TypeAlias = Callable[
 
 The answer for a text is a list of quotations from it, which is empty if it does not state the
 claim. A sentence counts if a quotation overlaps it. None leaves the text unchecked, which is the
-right answer after an error. So does a quotation that is blank, or is not exactly in the text.
+right answer after an error. So does a quotation that is blank, or is not in the text. Like the
+traced words, it may differ in case and spacing.
 
 A text is one message or one version of a memory, and anyone may have written it. With an
 `AsyncStatehouse`, the judge may be a coroutine function.
@@ -75,15 +77,16 @@ def _quoted_sentences(
     known_ids = set(sentence_ids)
     quoted: set[str] = set()
     for quotation in set(quotations):
-        position = text.find(quotation)
-        if position < 0 or not quotation.strip():
+        found = find_quotation(quotation, text)
+        if found is None:
             return []
+        start, end = found
         # A whole sentence means that sentence, even if a longer one has the same words before it.
         if splitter.sentence_id(quotation) in known_ids:
             quoted.add(splitter.sentence_id(quotation))
             continue
-        first = bisect_right(ends, position)
-        after_last = bisect_left(starts, position + len(quotation))
+        first = bisect_right(ends, start)
+        after_last = bisect_left(starts, end)
         if first >= after_last:
             return []
         quoted.update(sentence_ids[first:after_last])

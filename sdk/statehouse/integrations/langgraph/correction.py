@@ -86,6 +86,9 @@ def correct_threads(
     fields, also in subgraphs that have `checkpointer=True`. It skips a thread that is running,
     claimed, unfinished or waiting for a human. It is safe to call again.
 
+    A checkpoint does not name its graph, so pass each thread with its own. Another graph is noticed
+    only if it lacks a field that the thread has; that thread is skipped too.
+
     Args:
         graph: The compiled graph or entrypoint that runs these threads, with a `StatehouseSaver`.
         thread_ids: The threads.
@@ -212,7 +215,7 @@ class _Corrector:
         return state
 
     async def _check_channels(self, graph: Any, state: StateSnapshot) -> None:
-        """Another graph would not see all of the state, and its checkpoint would drop the rest."""
+        """Skip a thread with fields that the graph lacks, which its checkpoint would drop."""
         saver = self._saver
         saved = await resolved(
             (saver.aget_tuple if self._is_async else saver.get_tuple)(state.config)
@@ -225,7 +228,8 @@ class _Corrector:
         names = {*checkpoint["channel_values"]}
         names.update((saved.metadata or {}).get("counters_since_delta_snapshot") or ())
         if unknown := sorted(names.difference(graph.channels)):
-            raise _SkippedError(f"another graph wrote it: this one has no {', '.join(unknown)}")
+            fields = ", ".join(unknown)
+            raise _SkippedError(f"this graph has no {fields}; another graph may have written it")
 
     async def _correct_graph(self, graph: Any, thread_id: str, path: str) -> bool:
         """Write one checkpoint if anything can be replaced, and return whether it did."""

@@ -20,6 +20,8 @@ from langsmith import tracing_context
 
 from statehouse._shared.extras import MissingDependencyError
 from statehouse._values.formatting import counted
+from statehouse.conversations.wording import find_quotation
+from statehouse.errors import InvalidRequestError
 
 _TEXT_CHARS_MAX: Final = 20_000
 """A longer text stays unchecked. Shortening it could cut off the claim, and yield a false no."""
@@ -30,6 +32,7 @@ _ERRORS_IN_A_ROW_MAX: Final = 10
 """After so many, the key or the provider is probably at fault, and further calls are pointless."""
 _ERROR_CHARS_MAX: Final = 300
 _STAGE: Final = "asking the model"
+_UNRELATED_SENTENCE: Final = "The heron stood on one leg beside the pond."
 
 _INSTRUCTIONS: Final = """\
 You check whether a text states a claim. The user's message is a JSON object with "claim" and \
@@ -63,6 +66,9 @@ class ModelJudge:
 
     Pass it as `judge=`, or pass its method `acall` with an `AsyncStatehouse`. **It sends customers'
     messages and memories to the model's provider.** Its accuracy has not been measured.
+
+    Before the first text, the model must say no to an unrelated sentence, and yes to the claim
+    itself. Otherwise the judge raises `InvalidRequestError`. These two calls are not counted.
 
     A failed call or an invalid reply leaves that text unchecked, as does a length of more than
     20,000 characters. After 10 failed calls in a row, it makes no more. Use one judge for one
@@ -115,6 +121,7 @@ class ModelJudge:
         self._max_concurrency = max_concurrency
         self.progress = progress
         self._errors_in_a_row = 0
+        self._has_passed_check = False
 
     @property
     def notice(self) -> str:
@@ -163,6 +170,12 @@ class ModelJudge:
         pool = ThreadPoolExecutor(self._max_concurrency, thread_name_prefix="statehouse-judge")
         try:
             yield 0
+            if texts and not self._has_passed_check and len(claim) <= _TEXT_CHARS_MAX:
+                self._check(claim, _UNRELATED_SENTENCE, states_claim=False)
+                yield 0
+                self._check(claim, claim, states_claim=True)
+                self._has_passed_check = True
+                yield 0
             while position < len(texts) or running:
                 while position < len(texts) and len(running) < self._max_concurrency:
                     if self._admit(claim, texts[position]):
@@ -173,6 +186,23 @@ class ModelJudge:
                 yield position - len(running)
         finally:
             pool.shutdown(wait=False)
+
+    def _check(self, claim: str, text: str, *, states_claim: bool) -> None:
+        """Raise unless the model gets an obvious case right. A small one may say yes to all."""
+        subject = "the claim itself" if states_claim else "an unrelated sentence"
+        try:
+            if bool(_ask(self.model, claim, text)) == states_claim:
+                return
+            problem = "it said no" if states_claim else "it said yes"
+        except _InvalidReplyError as error:
+            problem = str(error)
+        except Exception as error:
+            problem = f"the call failed: {type(error).__name__}: {error}"
+        raise InvalidRequestError(
+            f"{self._name} failed a check: asked whether {subject} states the claim,"
+            f" {' '.join(problem[:_ERROR_CHARS_MAX].split())}. Only the claim was sent, and the"
+            " model gave no verdict. Check its settings, use another, or decide the texts yourself"
+        )
 
     def _admit(self, claim: str, text: str) -> bool:
         """Count a call if one may be made for this text, and otherwise the text as unchecked."""
@@ -252,7 +282,10 @@ def _quotations(message: AIMessage, text: str) -> list[str]:
         raise _InvalidReplyError("the reply was a no with a quotation")
     if reply.answer == "yes" and not reply.quotations:
         raise _InvalidReplyError("the reply was a yes without a quotation")
+    quotations = []
     for quotation in reply.quotations:
-        if not quotation.strip() or quotation not in text:
+        span = find_quotation(quotation, text)
+        if span is None:
             raise _InvalidReplyError("the reply quoted words that are not in the text")
-    return reply.quotations
+        quotations.append(text[span[0] : span[1]])
+    return quotations
