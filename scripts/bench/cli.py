@@ -46,6 +46,7 @@ SECTIONS: Final = {
     "expiry": "the disk space that remains after 10,000 threads have expired",
     "poisoning": "whether a trace and a repair are exact; downloads an embedding model",
     "rewording": "the same on a bot that rewords, with each judge; downloads that model too",
+    "real_model": "the same on a small corpus that a real model wrote; needs no model",
     "trace": "the time of tracing a wrong answer among 10,000 threads",
     "forget": "the calls that forgetting a customer costs, among deleted threads",
     "failover": "how long writes are unavailable after the leader fails",
@@ -64,6 +65,7 @@ OPTIONAL: Final = (
     "search",
     "poisoning",
     "rewording",
+    "real_model",
     "chat_history",
 )
 

@@ -38,12 +38,16 @@ def count_rows(run: Run, play: Callable[[int], Iterable[Count]]) -> Iterator[Row
         for count in play(seed):
             log(f"{count.name}: {count.value} of {count.total}")
             figures[count.name][f"Seed {seed}"] = count
-    for name, counts in figures.items():
-        first = next(iter(counts.values()))
-        values = {column: [count.value] for column, count in counts.items()}
-        totals = {column: count.total for column, count in counts.items()}
-        target = None
-        if first.goal:
-            target = Target(first.goal.ratio * (1 if first.is_mean else sum(totals.values())))
-        is_minimum = first.goal is not None and first.goal.is_minimum
-        yield Row(name, "", values, target, is_minimum, totals, first.is_mean)
+    yield from map(row_of, figures.values())
+
+
+def row_of(counts: dict[str, Count]) -> Row:
+    """Return the row of one figure, given its count in each column."""
+    first = next(iter(counts.values()))
+    values = {column: [count.value] for column, count in counts.items()}
+    totals = {column: count.total for column, count in counts.items()}
+    target = None
+    if first.goal:
+        target = Target(first.goal.ratio * (1 if first.is_mean else sum(totals.values())))
+    is_minimum = first.goal is not None and first.goal.is_minimum
+    return Row(first.name, "", values, target, is_minimum, totals, first.is_mean)
