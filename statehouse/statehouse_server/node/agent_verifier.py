@@ -2,7 +2,7 @@
 
 An agent is queued by its first verified read, or by a search for large agents, which lets a
 follower finish before it becomes the leader. The work runs on the event loop in short turns: a
-thread would hold the GIL for longer.
+thread would hold the GIL for longer. It pauses while a file is known to be corrupt.
 """
 
 import asyncio
@@ -29,8 +29,8 @@ _BUSY_S: Final = 1.0
 """A node counts as in use for this long after it has applied a commit."""
 
 
-class _DatabaseReplacedError(Exception):
-    """A snapshot was installed, so what was verified until now no longer counts."""
+class _StartOverError(Exception):
+    """A snapshot has replaced what was being verified, or it is not safe to read on."""
 
 
 class AgentVerifier:
@@ -61,7 +61,7 @@ class AgentVerifier:
             self._agents = self._store.verified_agents
             try:
                 await self._verify_database()
-            except _DatabaseReplacedError:
+            except _StartOverError:
                 continue
 
     async def _verify_database(self) -> None:
@@ -137,11 +137,13 @@ class AgentVerifier:
         await self._pause(min(used_s * factor, _POLL_S))
 
     async def _pause(self, seconds: float) -> None:
-        """Sleep, and report any new finding. Raises _DatabaseReplacedError."""
+        """Sleep, and report any new finding. Raises _StartOverError."""
         await asyncio.sleep(seconds)
         if self._store.verified_agents is not self._agents:
-            raise _DatabaseReplacedError
+            raise _StartOverError
         if bad_commit_ts := self._agents.bad_commit_ts:
             self._agents.bad_commit_ts = 0
             await self._report(bad_commit_ts)
+        if self._store.has_corrupt_file:
+            raise _StartOverError
         self._turn_started_s = time.monotonic()

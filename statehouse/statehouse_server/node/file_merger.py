@@ -21,6 +21,8 @@ async def merge_small_files(store: StateStore) -> None:
 
 
 async def merge_once(store: StateStore) -> None:
+    if store.has_corrupt_file:
+        return
     try:
         await call_in_thread(store.merge_small_files, "merge")
     except (CompactionError, OSError) as error:

@@ -91,7 +91,7 @@ class SpaceReclaimer:
 
     def _is_due(self, *, is_low_on_space: bool) -> bool:
         store = self._store
-        if not (store.head.trimmed or store.trimmed_bytes):
+        if store.has_corrupt_file or not (store.head.trimmed or store.trimmed_bytes):
             return False
         if is_low_on_space and self._compacted_database != store.database_path:
             return True

@@ -87,7 +87,7 @@ class RetentionWorker:
             self._paused_until_s = now_s + _PAUSE_AFTER_JUMP_S
             if head.rules:
                 _log.warning("The clock jumped ahead; retention is paused for an hour")
-        if now_s < self._paused_until_s:
+        if now_s < self._paused_until_s or self._store.has_corrupt_file:
             return False
         if not head.rules or head.erasures or not self._node.is_leader():
             return False

@@ -85,6 +85,28 @@ def test_agent_that_nobody_reads_is_verified_once_it_is_large(store, monkeypatch
     asyncio.run(scenario())
 
 
+def test_nothing_is_read_while_a_file_is_known_to_be_corrupt(store):
+    grow(store)
+    file = store.store.database_path / "000012.sst"
+    store.store._corruption.add(file, "it is corrupt")
+    # Such a finding is no reason to pause, because it stops no read.
+    store.store.record_failed_verification(1)
+    agents = store.store.verified_agents
+
+    async def scenario():
+        async with verifying(store) as reports:
+            # Each report of a verified read's finding shows that the verifier has had a turn.
+            for commit_ts in range(1, 20):
+                agents.bad_commit_ts = commit_ts
+                await until(lambda: not agents.bad_commit_ts)
+            assert reports == list(range(1, 20))
+            assert agents.large(NAMES, GENERATIONS) is None
+            store.store.forget_corruption(file)
+            await until(lambda: is_verified(store))
+
+    asyncio.run(scenario())
+
+
 def test_installed_snapshot_is_verified_again(store, tmp_path):
     grow(store)
     store.store.copy(tmp_path / "good")

@@ -102,3 +102,11 @@ def test_backup_on_a_full_disk_is_aborted_only_once_it_uses_space(tmp_path):
     job._advance()
     assert not copy.exists()
     store.close()
+
+
+def test_nothing_is_compacted_while_a_file_is_corrupt(tmp_path):
+    store = trimmed_store(tmp_path)
+    store._corruption.add(min(store.table_files()), "it is corrupt")
+    make_reclaimer(tmp_path, store, MORE_THAN_ANY_DISK)._advance()
+    assert table_bytes(tmp_path) > 1.5 * MIB
+    store.close()

@@ -4,6 +4,7 @@ import asyncio
 import time
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from statehouse_server.core import codec, limits
@@ -200,3 +201,18 @@ def test_full_disk_accepts_deletes_that_unblock_retention(tmp_path):
             assert (await server.commit(cursor("reader", deleted=True))).commit_ts == 5
 
     asyncio.run(scenario())
+
+
+def test_a_leader_with_a_corrupt_file_does_not_trim(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as server:
+            store, worker = server.node._store, server.node._retention
+            await server.commit(rule("a", versions=1))
+            file = store.database_path / "000012.sst"
+            store._corruption.add(file, "it is corrupt")
+            assert not worker.start_if_due()
+            store.forget_corruption(file)
+            assert worker.start_if_due()
+
+    with patch.object(retention, "is_due", return_value=True):
+        asyncio.run(scenario())
