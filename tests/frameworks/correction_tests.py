@@ -22,6 +22,7 @@ from statehouse.integrations.langgraph import (
 
 from statehouse import Grant, InvalidRequestError, conversations
 from tests.frameworks.outside_reads_tests import Model, graph_of
+from tests.helpers.commits import commits_after
 
 FIX = {"365 days": "30 days"}
 THREAD = {"configurable": {"thread_id": "t"}}
@@ -85,7 +86,7 @@ async def test_a_corrected_thread_answers_and_its_history_is_kept(
     before, head = graph.get_state(THREAD).config, statehouse.head().commit_ts
     arguments = graph, ["t"], FIX
     results = await acorrect_threads(*arguments) if is_async else correct_threads(*arguments)
-    assert (results, statehouse.head().commit_ts) == (CORRECTED, head + 1)
+    assert (results, len(commits_after(statehouse, head))) == (CORRECTED, 1)
     assert (ran, graph.get_state(THREAD).next) == (["node", "route"], ())
     assert correct_threads(*arguments) == [ThreadCorrection("t", "unchanged")]
 

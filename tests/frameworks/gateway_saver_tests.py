@@ -25,6 +25,7 @@ from statehouse import (
     Statehouse,
     conversations,
 )
+from tests.helpers.commits import assert_nothing_written
 from tests.helpers.gateway import running_gateway
 
 pytestmark = pytest.mark.full
@@ -128,7 +129,7 @@ def test_a_repeated_put_writes_nothing(gateway, db):
     response, head = gateway.call(PUT, **body), db.head()
 
     assert gateway.call(PUT, **body) == response
-    assert db.head() == head
+    assert_nothing_written(db, after=head.commit_ts)
 
 
 @pytest.mark.parametrize("prefix", ["own:", "statehouse-retry:{}:"])
@@ -212,7 +213,7 @@ def test_an_invalid_put_writes_nothing(gateway, db, fields):
     first, head = store(gateway, values={"log": {"items": ["1"]}}), db.head()
 
     assert gateway.error(PUT, request(first, **fields)) == (400, "InvalidRequest", "no")
-    assert db.head() == head
+    assert_nothing_written(db, after=head.commit_ts)
 
 
 @pytest.mark.parametrize("count", [1, 60_000])

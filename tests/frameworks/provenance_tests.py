@@ -29,6 +29,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, 
 from statehouse.testing import Server
 
 from statehouse import Grant, Statehouse, check_events, conversations
+from tests.helpers.commits import commits_after
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.secure_cluster import SecureCluster
@@ -168,7 +169,7 @@ def test_reads_add_no_commit_and_never_conflict(app):
     app.compile(chain(node=lambda _: {"log": ["a"]})).invoke({"log": []}, thread("plain"))
     before = app.client.head().commit_ts
     app.compile(chain(node=overwrite)).invoke({"log": []}, thread())
-    assert app.client.head().commit_ts - before == len(list(app.client.replay("plain"))) + 1
+    assert len(commits_after(app.client, before)) == len(list(app.client.replay("plain"))) + 1
     assert [
         reader.agent_id
         for reader in conversations.impact(app.client, "store/policy", ":a", 1).readers

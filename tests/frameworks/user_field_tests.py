@@ -37,6 +37,7 @@ from statehouse import (
     provenance,
 )
 from tests.frameworks.importing_tests import ReversingCipher
+from tests.helpers.commits import assert_nothing_written
 
 MARKER = "the moon is cheese"
 SOME_UUID = UUID("0b9c2a1e-5d3f-4c7a-9e21-7f6a5b4c3d2e")
@@ -485,7 +486,7 @@ def test_the_preview_writes_nothing_and_says_what_it_could_not_read(client, caps
         ["visitor"],
         ["encrypted"],
     ]
-    assert list(client.replay(start_ts=head + 1)) == []
+    assert_nothing_written(client, after=head)
 
     cutoff = datetime.now(UTC)
     assert assign("--yes") == (1, preview | {"dry_run": False})

@@ -18,7 +18,6 @@ from statehouse import (
     MembershipError,
     OutcomeUnknownError,
     Statehouse,
-    StorageFullError,
     TransactionAbortedError,
 )
 from tests.helpers import markdown, members
@@ -26,10 +25,9 @@ from tests.helpers.corruption import corrupt_largest_table, flip_bit
 from tests.helpers.machines import section
 from tests.helpers.small_disk import fill, small_disk_node
 from tests.helpers.waiting import eventually
+from tests.integration.full_disks import WAIT_S, is_rejected_as_full, write_values
 
 pytestmark = pytest.mark.extended
-
-WAIT_S = 60
 MIB = 1024 * 1024
 
 
@@ -113,22 +111,6 @@ def test_member_with_a_corrupt_manifest_is_avoided_and_never_called_healthy(
         assert (code, problem in output) == (1, True), output
 
 
-def write_values(client, agent_id):
-    """Write enough incompressible values to make up most of an SST file."""
-    values = {f"k{number:02}": os.urandom(3000).hex() for number in range(40)}
-    with client.begin_transaction() as tx:
-        for key, value in values.items():
-            tx.write(agent_id, key, value)
-    for member in client.cluster.status().members:
-        eventually(
-            lambda address=member.client_address: (
-                client.cluster.status(address).commit_ts >= tx.commit_ts
-            ),
-            timeout_s=WAIT_S,
-        )
-    return values
-
-
 def flip_a_byte(data, pattern):
     """Flip the middle byte of the largest matching file; return its path and new content."""
     corrupted_file = max(data.glob(pattern), key=lambda path: path.stat().st_size)
@@ -180,19 +162,6 @@ def test_full_disk_guide(tmp_path):
         (disk / "filler").unlink()
         write_when_possible(client, "another")
         assert markdown.run(others, **options)
-
-
-def is_rejected_as_full(client, agent_id):
-    """Return whether a write is rejected for lack of space, or None if its outcome is unknown."""
-    tx = client.begin_transaction()
-    tx.write(agent_id, "k", 2)
-    try:
-        tx.commit()
-    except OutcomeUnknownError:
-        return None
-    except TransactionAbortedError as error:
-        return isinstance(error.cause, StorageFullError)
-    return False
 
 
 def write_when_possible(client, agent_id):

@@ -14,6 +14,7 @@ from statehouse import (
     replay_state,
     state_hash,
 )
+from tests.helpers.commits import assert_nothing_written
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +79,8 @@ def test_a_dry_run_predicts_the_result_and_writes_nothing(client):
     client.merge("person", "main")
     head = client.head().commit_ts
     preview = client.erase("person", key="phone", dry_run=True)
-    assert (preview.commit_ts, preview.keys, client.head().commit_ts) == (0, ("phone",), head)
+    assert (preview.commit_ts, preview.keys) == (0, ("phone",))
+    assert_nothing_written(client, after=head)
     assert remaining_copies(preview) == [
         ("main", "merge", ("phone",)),
         ("what-if", "fork", ("phone",)),

@@ -22,6 +22,7 @@ from statehouse.testing.processes import free_base_port
 
 from statehouse import Statehouse
 from tests.helpers import markdown
+from tests.helpers.commits import assert_nothing_written
 from tests.helpers.console import Browser
 from tests.helpers.gateway import Gateway, put, running_gateway
 
@@ -316,7 +317,7 @@ def test_a_repeated_erasure_spares_later_values_and_forks(gateway, client, selec
     client.fork("scout", "later")
     head = gateway.put("later", "key", "new")
     assert erase().body["commit_ts"] == commit_ts
-    assert client.head().commit_ts == head
+    assert_nothing_written(client, after=head)
     assert repeatable(gateway, "agents/erase", agent_id="later", **options)().status == 200
     assert (client.get("scout", "key"), client.get("later", "key")) == ("new", None)
 

@@ -25,8 +25,7 @@ from hypothesis.stateful import (
 from msgspec import structs
 from statehouse_cluster.interfaces import Entry, Position
 from statehouse_server.core import codec, limits
-from statehouse_server.core.errors import Reason
-from statehouse_server.core.model import Committed, Expectation, Kind
+from statehouse_server.core.model import Expectation, Kind
 from statehouse_server.storage.mvcc import records
 from statehouse_server.storage.state_store import StateStore
 
@@ -34,6 +33,7 @@ from tests.helpers.chain import check_chain
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model
 from tests.oracle.model_history import events as events_of
+from tests.oracle.observations import event_summary, observed
 from tests.oracle.paging import in_pages
 from tests.oracle.writing import (
     START_US,
@@ -209,7 +209,7 @@ class Histories(RuleBasedStateMachine):
         unbatched = [self.memory.apply(entry)[0] for entry in bodies]
         assert results == unbatched
         assert [
-            [_observed(result) for result in entry_results] for entry_results in results
+            [observed(result) for result in entry_results] for entry_results in results
         ] == expected
         assert self.store.head == self.memory.head
         self._renew_clients()
@@ -288,7 +288,7 @@ class Histories(RuleBasedStateMachine):
                 until = last if end_ts is None else end_ts
                 expected = events_of(model, last, namespace, agent, start_ts, until)
                 events = list(view.events(namespace, agent, start_ts, end_ts))
-                assert [_event_summary(event) for event in events] == expected
+                assert [event_summary(event) for event in events] == expected
                 backwards = view.events(namespace, agent, start_ts, end_ts, newest_first=True)
                 assert list(backwards) == events[::-1]
         for namespace in NAMESPACES:
@@ -298,27 +298,6 @@ class Histories(RuleBasedStateMachine):
         for _, time_us, _ in model.commits[-3:]:
             for near in (time_us - 1, time_us, time_us + 1):
                 assert view.resolve_time(near) == model.resolve_time(near, last)
-
-
-def _observed(result):
-    """Returns a result as the model reports it: a commit, its conflicts, or a reason."""
-    if isinstance(result, Committed):
-        return result
-    is_conflict = result.reason == Reason.CONFLICT and result.conflicts
-    return result.conflicts if is_conflict else Reason(result.reason)
-
-
-def _event_summary(event):
-    operations = [
-        (
-            (change.namespace, change.agent_id, change.key),
-            change.version,
-            change.kind,
-            change.value,
-        )
-        for change in event.operations
-    ]
-    return event.commit_ts, event.committed_at_us, event.txn_id, operations
 
 
 Histories.TestCase.settings = settings(

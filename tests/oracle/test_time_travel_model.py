@@ -36,9 +36,9 @@ from tests.helpers.seeds import seeds_of
 from tests.oracle import model_history
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model
+from tests.oracle.observations import event_summary, observed
 from tests.oracle.paging import in_pages
 from tests.oracle.stores import OnRocksDB
-from tests.oracle.test_against_the_model import _event_summary, _observed
 from tests.oracle.writing import (
     START_US,
     add,
@@ -230,7 +230,7 @@ def compare_log(seed, store):
         ]
         results = store.apply(*entries)
         assert results == [unbatched.apply(entry)[0] for entry in entries]
-        assert [[_observed(result) for result in entry_results] for entry_results in results] == [
+        assert [[observed(result) for result in entry_results] for entry_results in results] == [
             expected for _, _, expected in batch
         ]
         while unbatched.head.erasures:
@@ -338,7 +338,7 @@ def compare_events(view, model, last):
         for first, end in ((1, None), (last // 2, last), (0, last // 2)):
             expected = model_history.events(model, last, namespace, agent, first, end, **selection)
             events = list(view.events(namespace, agent, first, end, **selection))
-            assert [_event_summary(event) for event in events] == expected
+            assert [event_summary(event) for event in events] == expected
             backwards = view.events(namespace, agent, first, end, newest_first=True, **selection)
             assert list(backwards) == events[::-1]
 

@@ -8,6 +8,7 @@ import pytest
 from statehouse.cli.dump import BATCH_KEYS_MAX
 
 from statehouse import Attached, Ownership, Statehouse, Transaction
+from tests.helpers.commits import assert_nothing_written, commits_after
 
 
 @pytest.fixture
@@ -79,7 +80,7 @@ def test_load_restores_a_dump(ctl, client, sample_data):
 def test_load_rejects_an_agent_that_has_keys(ctl, client, ts, sample_data):
     result = ctl("load", "a", "-", stdin='{"new": {"value": 1}}')
     assert (result.code, "--merge" in result.err) == (1, True)
-    assert client.head().commit_ts == ts(3)
+    assert_nothing_written(client, after=ts(3))
 
 
 def test_merge_writes_only_changed_keys(ctl, client, sample_data):
@@ -107,7 +108,7 @@ def test_load_batches_by_key_count(ctl, client, ts):
 def test_load_batches_by_size(ctl, client, ts):
     dump = {f"k{number}": {"value": "x" * 600_000} for number in range(3)}
     assert ctl("load", "a", "-", stdin=json.dumps(dump)).code == 0
-    assert client.head().commit_ts == ts(3)
+    assert len(commits_after(client, ts(0))) == 3
 
 
 def test_interrupted_load_explains_how_to_resume(ctl, fail):
@@ -135,14 +136,14 @@ def test_invalid_dump_is_rejected_before_writing(ctl, client, ts, text):
     result = ctl("load", "a", "-", stdin=text)
     assert (result.code, result.out) == (1, "")
     assert result.err.startswith("Error: ")
-    assert client.head().commit_ts == ts(0)
+    assert_nothing_written(client, after=ts(0))
 
 
 def test_dump_of_a_later_format_is_rejected_before_writing(ctl, client, ts):
     result = ctl("load", "a", "-", stdin='{"": {"format": 2}, "k": {"value": 1}}')
     assert result.code == 1
     assert "has format 2, but this release reads 1" in result.err
-    assert client.head().commit_ts == ts(0)
+    assert_nothing_written(client, after=ts(0))
 
 
 def test_load_keeps_large_values_attachments_attributes_and_ownership(ctl, client):

@@ -9,6 +9,7 @@ from statehouse.errors import OutcomeUnknownError
 from statehouse.testing import Server
 
 from statehouse import Transaction
+from tests.helpers.commits import assert_nothing_written
 
 
 @pytest.fixture
@@ -157,7 +158,7 @@ def test_failed_condition_writes_nothing(ctl, client, ts, condition):
     result = ctl("put", "a", "k", 2, *condition)
     assert (result.code, result.out) == (1, "")
     assert result.err.startswith("Error: ")
-    assert client.head().commit_ts == ts(1)
+    assert_nothing_written(client, after=ts(1))
 
 
 def test_satisfied_conditions_write(ctl):
@@ -184,7 +185,7 @@ def test_delete_leaves_a_tombstone(ctl, client, ts):
 def test_delete_of_a_missing_key_fails_and_writes_nothing(ctl, client, ts):
     result = ctl("delete", "a", "k")
     assert (result.code, "Key not found" in result.err) == (1, True)
-    assert client.head().commit_ts == ts(0)
+    assert_nothing_written(client, after=ts(0))
 
 
 def test_increment_accepts_a_negative_amount(ctl, ts):

@@ -16,7 +16,7 @@ from statehouse_server.storage.table_rows import StoreFailedError
 
 from tests.helpers.corruption import corrupt_largest_table, flip_bit
 from tests.oracle.writing import write
-from tests.unit.recovery.test_restore import make_store
+from tests.unit.recovery.stores import make_store
 
 
 def test_corruption_is_reported_until_a_snapshot_replaces_it(tmp_path, monkeypatch):

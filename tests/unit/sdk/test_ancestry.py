@@ -1,7 +1,5 @@
 """Finding the states that two agents share, per key range, from lineages and labels."""
 
-from datetime import UTC, datetime
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -16,25 +14,12 @@ from statehouse._merge.ancestry import (
     label_name,
     uniform_ranges,
 )
-from statehouse.models.history import ForkPoint, Label, Lineage
+from statehouse.models.history import Lineage
 
-TIMESTAMP = datetime(2026, 1, 1, tzinfo=UTC)
+from tests.unit.sdk.ancestries import ancestry, label
+
 texts = st.text(st.sampled_from("ab~\U0010ffff\ud7ff"), max_size=3)
 ranges = st.builds(KeyRange, texts, st.none() | texts)
-
-
-def label(name, commit_ts):
-    return Label(name, commit_ts, 1, commit_ts + 1, TIMESTAMP)
-
-
-def ancestry(agent_id, at, *forks, **merged):
-    """Build an ancestry from (parent, point) forks and merged agents with their points."""
-    points, child = [], agent_id
-    for parent_id, commit_ts in forks:
-        points.append(ForkPoint(child, parent_id, commit_ts, commit_ts + 1))
-        child = parent_id
-    labels = [label(f"merged/{name}", point) for name, point in merged.items()]
-    return Ancestry(State(agent_id, at), Lineage(agent_id, tuple(points), ()), labels)
 
 
 def common(first, other):

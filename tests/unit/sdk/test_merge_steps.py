@@ -7,7 +7,7 @@ from statehouse.errors import TooLargeError
 from statehouse.limits import PART_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
 from statehouse.models.merge import MergedKey
 
-from tests.unit.sdk.test_ancestry import ancestry
+from tests.unit.sdk.ancestries import ancestry
 
 SOURCE, TARGET = ancestry("s", 9, ("t", 3)), ancestry("t", 9)
 

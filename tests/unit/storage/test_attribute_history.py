@@ -12,7 +12,7 @@ from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, 
 from tests.helpers.chain import check_chain
 from tests.oracle.stores import InMemory
 from tests.oracle.writing import START_US, delete, entry_body, system_operation, write
-from tests.unit.storage.test_trimming import HOUR_US, History
+from tests.unit.storage.timed_history import HOUR_US, History
 
 THREAD = ("framework", "chat")
 ADA, BO = ("user_id", "ada-lovelace"), ("user_id", "bo")

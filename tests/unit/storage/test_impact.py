@@ -8,7 +8,7 @@ from statehouse_server.core.system_records import Label, Rule
 
 from tests.oracle.stores import InMemory
 from tests.oracle.writing import attach, system_operation, write
-from tests.unit.storage.test_trimming import History
+from tests.unit.storage.timed_history import History
 
 
 @pytest.fixture

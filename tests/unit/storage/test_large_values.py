@@ -33,7 +33,7 @@ from tests.oracle.writing import (
     version_is,
     write,
 )
-from tests.unit.storage.test_trimming import History
+from tests.unit.storage.timed_history import History
 
 DATA = b"a" * limits.PART_BYTES_MAX + b"tail"
 MANIFEST = manifests.encode(DATA, False)

@@ -16,8 +16,8 @@ from statehouse_server.storage import recent_keys
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
-from tests.unit.storage.test_trimming import History
-from tests.unit.storage.test_views_costs import counting_view
+from tests.unit.storage.row_counting import counting_view
+from tests.unit.storage.timed_history import History
 
 AGENTS = "abc"
 PREFIXES = ["", "x/", "y/", "none/"]

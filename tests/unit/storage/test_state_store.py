@@ -36,22 +36,7 @@ from tests.helpers.chain import check_chain
 from tests.helpers.failure_context import failure_context
 from tests.helpers.waiting import eventually
 from tests.oracle.writing import START_US, Writer, system_operation, version_is, write
-
-
-class Log:
-    """Writes entries to a store, as consensus does."""
-
-    def __init__(self, store, writer=None):
-        self.store = store
-        self.writer = writer or Writer()
-
-    def commit(self, *operations, **options):
-        return self.entry([self.writer.submit(*operations, **options)])[0]
-
-    def entry(self, commands, configuration=None):
-        index = self.store.position().index + 1
-        entry = Entry(index, 3, self.store.build_payload(commands))
-        return self.store.apply([entry], Position(index, 3), configuration)[0]
+from tests.unit.storage.entry_log import Log
 
 
 def open_store(path, now_us=lambda: START_US):
@@ -251,7 +236,8 @@ class TestKilled:
 import os, sys, time
 from pathlib import Path
 from statehouse_server.storage.state_store import StateStore
-from tests.unit.storage.test_state_store import Log, write
+from tests.oracle.writing import write
+from tests.unit.storage.entry_log import Log
 store = StateStore(Path(sys.argv[1]), now_us=lambda: 1)
 log = Log(store)
 while True:

@@ -6,10 +6,10 @@ import pytest
 from statehouse._verify import check_events
 from statehouse._wire.decode import event_of
 from statehouse_proto.v2 import history_pb2, state_pb2
-from statehouse_server.core.apply.retention.watermarks import sweep_of, trimmed_record
+from statehouse_server.core.apply.retention.watermarks import trimmed_record
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.core.keys import Table
-from statehouse_server.core.model import Committed, Metadata
+from statehouse_server.core.model import Metadata
 from statehouse_server.core.system_records import Cursor, Fork, Label, Removal, Rule
 from statehouse_server.rpc.services.history import _versions as versions_of_page
 from statehouse_server.rpc.wire.events import event_field
@@ -18,49 +18,12 @@ from tests.helpers.chain import check_chain
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import (
     START_US,
-    Writer,
     create,
     delete,
-    entry_body,
     system_operation,
     write,
 )
-
-HOUR_US = 60 * 60 * 1_000_000
-
-
-class History:
-    """One commit per minute; the results that deduplicate retries expire an hour later."""
-
-    def __init__(self, store):
-        self.store = store
-        self.writer = Writer()
-        self.now_us = START_US
-
-    def commit(self, *operations, **options):
-        self.now_us += 60_000_000
-        (result,) = self.store.commit(self.writer.submit(*operations, **options), at_us=self.now_us)
-        assert isinstance(result, Committed), result
-        return result.commit_ts
-
-    def rejected(self, *operations):
-        (result,) = self.store.commit(self.writer.submit(*operations), at_us=self.now_us)
-        return result
-
-    def trim(self, after_us=2 * HOUR_US):
-        """Advances time, and trims until one sweep has completed."""
-        self.now_us += after_us
-        self.commit(write("now", agent="other"))
-        for _ in range(2):
-            self.store.apply(entry_body(at_us=self.now_us, trims=True))
-            while sweep_of(self.store.rows).through:
-                self.store.apply(entry_body(at_us=self.now_us, trims=True))
-
-    def rows(self, table):
-        return len(self.store.tables()[table])
-
-    def view(self):
-        return self.store.view()
+from tests.unit.storage.timed_history import HOUR_US, History
 
 
 @pytest.fixture(params=[InMemory, OnRocksDB])

@@ -20,26 +20,10 @@ from tests.oracle.writing import (
     version_is,
     write,
 )
-from tests.unit.core.apply.test_agents import splits
+from tests.unit.core.apply.action_history import History
+from tests.unit.core.apply.batch_splits import splits
 
 INT64_MAX = 2**63 - 1
-
-
-class History:
-    """A store with one client."""
-
-    def __init__(self):
-        self.store, self.writer = MemoryStore(), Writer()
-
-    def commit(self, *operations, **options):
-        return self.store.apply(entry_body(self.writer.submit(*operations, **options)))[0][0]
-
-    def value(self, key, agent="a"):
-        record = self.store.view().get("default", agent, key)
-        return None if record is None or not record.kind else record.value
-
-    def list_keys(self, prefix=""):
-        return list(self.store.view().keys("default", "a", prefix))
 
 
 @pytest.fixture

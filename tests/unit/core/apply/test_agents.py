@@ -1,7 +1,5 @@
 """Agents during a batch: what forks inherit does not depend on how the log is batched."""
 
-import itertools
-
 import pytest
 from statehouse_server.core import generations
 from statehouse_server.core.codec import CodecError
@@ -13,15 +11,9 @@ from statehouse_server.core.system_records import Fork
 
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, entry_body, system_operation, write
+from tests.unit.core.apply.batch_splits import splits
 
 PARENT_KEY = agent_key("default", "a")
-
-
-def splits(length):
-    """Every way to split a list of this length into batches."""
-    for cuts in itertools.product([False, True], repeat=length - 1):
-        boundaries = [0, *[index for index, cut in enumerate(cuts, 1) if cut], length]
-        yield list(itertools.pairwise(boundaries))
 
 
 def log():

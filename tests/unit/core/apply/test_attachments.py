@@ -9,7 +9,7 @@ from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Fork, Removal
 
 from tests.oracle.writing import add, attach, delete, entry_body, system_operation, touch, write
-from tests.unit.core.apply.test_actions import History
+from tests.unit.core.apply.action_history import History
 
 TTL_US = 5_000_000
 

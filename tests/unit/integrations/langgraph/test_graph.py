@@ -18,22 +18,15 @@ from langgraph.graph import START, StateGraph, add_messages
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.testing import Server
 
 from statehouse import conversations
 from tests.helpers import markdown
+from tests.helpers.commits import assert_nothing_written
 
 GUIDE = Path(__file__).parents[4] / "docs/sdk/testing.md"
 MEMORIES = ("memories", "u217")
 CONFIG = {"configurable": {"thread_id": "t-4711", "user_id": "u217"}}
 TURNS = ["remember Oslo", "where do I live?", "refund", Command(resume="yes"), "remember Bergen"]
-
-
-@pytest.fixture(scope="module")
-def statehouse_server():
-    """A node for this file alone, because another file's expiring lease would move the head."""
-    with Server() as server:
-        yield server
 
 
 def add_batches(messages, batches):
@@ -150,4 +143,4 @@ def test_the_guide_runs_a_past_turn_again_without_writing(statehouse, build):
     texts = [message.content for message in names["result"]["messages"]]
     assert texts == [message.content for message in original["messages"]]
     assert texts[-1] == "After 7 messages and 3 turns: ['Oslo']"
-    assert statehouse.head() == head
+    assert_nothing_written(statehouse, after=head.commit_ts)

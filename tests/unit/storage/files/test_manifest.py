@@ -12,8 +12,8 @@ from statehouse_server.storage.files.manifest import manifest_is_complete
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
-from tests.oracle.writing import START_US
-from tests.unit.storage.test_state_store import Log, write
+from tests.oracle.writing import START_US, write
+from tests.unit.storage.entry_log import Log
 
 
 @pytest.fixture

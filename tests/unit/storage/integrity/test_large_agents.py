@@ -16,8 +16,8 @@ from tests.helpers.chain import result_of
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
-from tests.unit.storage.test_trimming import History
-from tests.unit.storage.test_views_costs import CountedRows
+from tests.unit.storage.row_counting import CountedRows
+from tests.unit.storage.timed_history import History
 
 KEY = latest_key("default", "a", "ann/k")
 NEWEST = record_key(KEY, 2, 2)
