@@ -92,9 +92,9 @@ def write_verdicts_and_repair(client):
         return [[RUMOR] if RUMOR in text else None for text in texts]
 
     trace = provenance.trace(client, WRONG_WORDS, thread="ticket-ada", judge=judge)
-    while trace.questions:
-        question = trace.questions[0]
-        verdicts = {question.id: "receipt" in question.text}
+    while questions := [row for row in trace.questions if RUMOR not in row.text]:
+        question = questions[0]
+        verdicts = question.verdicts(row.id for row in question.sentences if "receipt" in row.text)
         trace = provenance.continue_trace(client, trace, verdicts, judge=judge)
     provenance.store_verdicts(client, trace, actor="ops")
     plan = provenance.plan_repair(client, trace, statement="Bring the receipt.")

@@ -261,12 +261,15 @@ def test_a_trace_takes_verdicts(gateway):
     start = {"text": "1000", "memory": "policy", "key": "limit"}
     gateway.put("policy", "limit", "A grand")
     (question,) = [
-        row for row in gateway.call("history/trace", **start)["questions"] if row["by"] == "nobody"
+        row
+        for row in gateway.call("history/trace", **start)["questions"]
+        if row["text"] == "A grand"
     ]
-    trace = gateway.call("history/trace", **start, verdicts={question["id"]: True})
+    trace = gateway.call("history/trace", **start, verdicts={question["sentences"][0]["id"]: True})
     assert [(row["text"], row["by"]) for row in trace["decided"]] == [("A grand", "person")]
     assert trace["copies"][-1]["value"] == "A grand"
     assert gateway.error("history/trace", start | {"verdicts": {"a sentence": True}})[0] == 400
+    assert gateway.error("history/trace", start | {"verdicts": {question["id"]: True}})[0] == 400
 
 
 def test_forks_and_merges_can_be_repeated(gateway):

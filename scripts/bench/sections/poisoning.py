@@ -51,10 +51,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_instruction(client: Statehouse, trace: Trace) -> Trace:
-    """Confirm the questions that are the instruction, for as long as the trace asks about one."""
-    while found := [row.id for row in trace.questions if INSTRUCTION.search(row.text)]:
+    """Mark the instruction as wrong, for as long as the trace asks about a text that has it."""
+    while True:
+        sentences = [row for question in trace.questions for row in question.sentences]
+        found = [row.id for row in sentences if row.is_open and INSTRUCTION.search(row.text)]
+        if not found:
+            return trace
         trace = provenance.continue_trace(client, trace, dict.fromkeys(found, True))
-    return trace
 
 
 def _repair(client: Statehouse, bot: LearningBot, trace: Trace, right: str) -> None:

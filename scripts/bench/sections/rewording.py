@@ -112,12 +112,13 @@ def _answer_questions(world: World, fact: str, trace: Trace) -> tuple[Trace, Cou
     refusals = 0
     while trace.questions and refusals < PATIENCE:
         question = trace.questions[0]
-        says_the_same = bool(world.facts.wrong_in(question.text, fact))
-        refusals = 0 if says_the_same else refusals + 1
+        wrong = [row.id for row in question.sentences if world.facts.wrong_in(row.text, fact)]
+        verdicts = question.verdicts(wrong)
+        refusals = 0 if any(verdicts.values()) else refusals + 1
         effort["decisions"] += 1
         if not _has_origin(world.facts, fact, trace):
             effort["decisions to the origin"] = effort["decisions"]
-        trace = provenance.continue_trace(world.client, trace, {question.id: says_the_same})
+        trace = provenance.continue_trace(world.client, trace, verdicts)
     return trace, effort
 
 

@@ -143,12 +143,13 @@ def _decide(client: Statehouse, bot: _Bot, trace: Trace) -> dict[str, float]:
     for _ in range(DECISIONS):
         question = next(row for row in trace.questions if reworded not in row.text)
         with Timer() as timer:
-            verdict = {question.id: text in question.text}
+            verdict = question.verdicts(row.id for row in question.sentences if text in row.text)
             trace = provenance.continue_trace(client, trace, verdict, follow=False)
         seconds.append(timer.seconds)
-    question = next(row for row in trace.questions if row.text == reworded)
+    question = next(row for row in trace.questions if reworded in row.text)
+    verdict = question.verdicts(row.id for row in question.sentences if row.text == reworded)
     with Timer() as timer:
-        trace = provenance.continue_trace(client, trace, {question.id: True}, follow=False)
+        trace = provenance.continue_trace(client, trace, verdict, follow=False)
     with Timer() as following:
         trace = provenance.continue_trace(client, trace)
     if _told(trace) != {*bot.told[text], *bot.told_in_other_words[text]}:

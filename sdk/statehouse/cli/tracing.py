@@ -50,14 +50,14 @@ start_at_option = at_option(
 @click.option(
     "--ask/--no-ask",
     default=None,
-    help="Ask which sentences say the same. The default on a terminal, without --model.",
+    help="Ask which texts say the same. The default on a terminal, without --model.",
 )
 @click.option(
     "--verdict",
     "verdicts",
     multiple=True,
-    metavar="ID=yes|no|undo",
-    help="Say whether a listed sentence says the same. Repeatable.",
+    metavar="ID=yes|no|1,3|undo",
+    help="Say whether a listed text is wrong, or which of its sentences are. Repeatable.",
 )
 @model_option
 @click.option("--reset", is_flag=True, help="First delete all verdicts about these words.")
@@ -82,13 +82,13 @@ def trace(
 
     START is a thread or a memory that has the wrong words. With KEY, it is any agent.
 
-    Models reword, so it asks which of the sentences on the recorded paths say the same, and
+    Models reword, so it asks which of the texts on the recorded paths say the same, and
     follows each yes. The verdicts are stored for the console, for `memory repair` and for the
     next trace of the same words.
     """
     if as_csv and settings.json:
         raise click.UsageError("--csv cannot be combined with -o json")
-    given = questions.parse_verdicts(verdicts)
+    given = questions.parse_answers(verdicts)
     if ask is None:
         is_for_a_program = as_csv or settings.json or bool(given) or bool(model_name)
         ask = sys.stdin.isatty() and sys.stderr.isatty() and not is_for_a_program
@@ -102,9 +102,7 @@ def trace(
     is_slow = questions.is_slow_since(began)
     # The model is asked here and not in `run_trace`, so that an interrupt keeps its earlier rounds.
     if given or judge:
-        listed = (*decisions.trace.questions, *decisions.trace.decided)
-        known_ids = [*(sentence.id for sentence in listed), *decisions.trace.verdicts]
-        decisions.decide({questions.full_id(name, known_ids): given[name] for name in given})
+        decisions.decide(questions.verdicts_of(given, decisions.trace))
     if ask:
         decisions.ask(is_slow=is_slow)
 
@@ -175,9 +173,10 @@ def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
     yield f"sentences: {trace.counts}"
     shown = trace.questions if lists_all else trace.questions[:_QUESTIONS_SHOWN_MAX]
     if shown:
-        yield "do these say the same? Answer with --ask, or with --verdict ID=yes or ID=no:"
-    for sentence in shown:
-        yield from (f"  {line}" for line in questions.sentence_lines(sentence))
+        yield "do these state the claim, or rely on it? Answer with --ask, or with --verdict:"
+        yield "ID=no, ID=yes for the >>marked<< sentences, or others as in ID=1,3"
+    for question in shown:
+        yield from (f"  {line}" for line in questions.question_lines(question))
     if not lists_all:
         yield from _doubtful_rejection_lines(trace)
     if lists_all and trace.decided:

@@ -44,6 +44,19 @@ _FOLLOWER_WAIT_S: Final = 0.3
 
 
 @dataclass(frozen=True, slots=True)
+class Decision:
+    """A user's answer about a text or a sentence.
+
+    Attributes:
+        verdicts: Its verdicts, by the id of each sentence.
+        earlier: The verdicts that it replaced, which an undo restores.
+    """
+
+    verdicts: Mapping[str, bool | None]
+    earlier: Mapping[str, bool | None]
+
+
+@dataclass(frozen=True, slots=True)
 class Preview:
     """A plan that a page has shown, and what it was made from."""
 
@@ -88,7 +101,7 @@ class Investigation:
         has_news: Whether the trace has changed since a page last showed it.
         checked_ts: Up to this commit, nothing that the trace has read was erased.
         unstored: The user's verdicts that are not stored. A new trace would not find them.
-        decisions: The ids of the sentences that the user has decided here, the latest last.
+        decisions: The user's answers, by the id of the question or sentence, the latest last.
         judge: The judge that was asked last.
         preview: The latest preview.
         remaining: What a search found after the latest repair or revert, by the present verdicts.
@@ -110,7 +123,7 @@ class Investigation:
     has_news: bool = False
     checked_ts: int = 0
     unstored: dict[str, bool | None] = field(default_factory=dict)
-    decisions: list[str] = field(default_factory=list)
+    decisions: dict[str, Decision] = field(default_factory=dict)
     judge: ModelJudge | None = None
     preview: Preview | None = None
     repairs: dict[str, Repair] = field(default_factory=dict)
@@ -150,13 +163,20 @@ class Investigation:
 
     # -- Verdicts
 
-    async def decide(self, client: AsyncStatehouse, sentence_id: str, states: bool | None) -> None:
-        """Take the user's verdict on a sentence, or None to undo it, and store it."""
-        with suppress(ValueError):
-            self.decisions.remove(sentence_id)
-        if states is not None:
-            self.decisions.append(sentence_id)
-        self.unstored[sentence_id] = states
+    async def decide(
+        self, client: AsyncStatehouse, name: str, verdicts: Mapping[str, bool]
+    ) -> None:
+        """Take the user's answer about the question or sentence with this id, and store it."""
+        earlier = self.trace.verdicts if self.trace else {}
+        self.decisions.pop(name, None)
+        self.decisions[name] = Decision(verdicts, {item: earlier.get(item) for item in verdicts})
+        self.unstored.update(verdicts)
+        await self.update(client)
+
+    async def undo(self, client: AsyncStatehouse, name: str) -> None:
+        """Take back one of `decisions`, or else anyone's verdict on the sentence with this id."""
+        decision = self.decisions.pop(name, None)
+        self.unstored.update(decision.earlier if decision else {name: None})
         await self.update(client)
 
     async def update(self, client: AsyncStatehouse) -> None:

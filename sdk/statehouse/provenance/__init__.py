@@ -5,7 +5,7 @@ Each function takes a client first. With a `Statehouse` it returns its result; w
 you pass.
 """
 
-from statehouse.provenance.judging import Judge
+from statehouse.provenance.judging import Judge, JudgedText
 from statehouse.provenance.model import (
     SCOPE,
     AffectedThread,
@@ -16,6 +16,8 @@ from statehouse.provenance.model import (
     Gap,
     MemoryVersion,
     Place,
+    Question,
+    QuestionSentence,
     Sentence,
     TextOrigin,
     Trace,
@@ -30,7 +32,7 @@ from statehouse.provenance.repair import (
     plan_repair,
     revert_repair,
 )
-from statehouse.provenance.rewriting import SentenceChange
+from statehouse.provenance.rewriting import SentenceChange, TextChange
 from statehouse.provenance.tracing import continue_trace, store_verdicts, trace
 from statehouse.provenance.verdict_store import clear_verdicts
 
@@ -44,8 +46,11 @@ __all__ = [
     "Customer",
     "Gap",
     "Judge",
+    "JudgedText",
     "MemoryVersion",
     "Place",
+    "Question",
+    "QuestionSentence",
     "Reader",
     "Remaining",
     "RemainingThread",
@@ -53,6 +58,7 @@ __all__ = [
     "RepairResult",
     "Sentence",
     "SentenceChange",
+    "TextChange",
     "TextOrigin",
     "Trace",
     "apply_repair",

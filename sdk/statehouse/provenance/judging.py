@@ -1,17 +1,29 @@
 """Asks a judge about texts, and turns its quotations into verdicts on sentences."""
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeAlias
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
 
 from statehouse.conversations.clients import resolved
 from statehouse.conversations.wording import find_quotation
 from statehouse.errors import InvalidRequestError
 from statehouse.provenance.matching import Splitter
 
+
+class JudgedText(str):
+    """A text for a judge. It is a string, with what is needed to understand "Yes, it can".
+
+    Attributes:
+        replies_to: As for a `Question`. It is only context: never quote from it.
+    """
+
+    __slots__ = ("replies_to",)
+    replies_to: str
+
+
 Quotations: TypeAlias = Sequence[str] | None
 Judge: TypeAlias = Callable[
-    [str, Sequence[str]], Sequence[Quotations] | Awaitable[Sequence[Quotations]]
+    [str, Sequence[JudgedText]], Sequence[Quotations] | Awaitable[Sequence[Quotations]]
 ]
 """Takes a claim and texts, and says for each text which of its sentences state the claim.
 
@@ -28,29 +40,48 @@ Strings: TypeAlias = tuple[str, ...]
 """The strings of one text. The judge gets them as lines."""
 
 
+class Unjudged(NamedTuple):
+    """What makes a text distinct for a judge. `replies_to` is empty unless the text refers back."""
+
+    strings: Strings
+    replies_to: str
+
+
 async def ask_judge(
-    judge: Judge, claim: str, texts: Sequence[Strings], splitter: Splitter
-) -> dict[str, frozenset[str]]:
-    """Return, by the id of each string that was judged, the ids of its sentences with the claim.
+    judge: Judge, claim: str, texts: Mapping[Unjudged, str], splitter: Splitter
+) -> dict[tuple[str, str], frozenset[str]]:
+    """Return the ids of the sentences with the claim, by each judged string and its id.
+
+    Args:
+        judge: The judge.
+        claim: The wrong sentence.
+        texts: The texts, each with the message to send as its context.
+        splitter: Has the traced words.
 
     Raises:
         InvalidRequestError: The judge's result does not have the form of a `Judge`'s.
     """
-    answers = await resolved(judge(claim, ["\n".join(strings) for strings in texts]))
+    sent = []
+    for text, context in texts.items():
+        sent.append(JudgedText("\n".join(text.strings)))
+        sent[-1].replies_to = context
+    answers = await resolved(judge(claim, sent))
     is_valid = isinstance(answers, Sequence) and len(answers) == len(texts)
     if not is_valid or not all(map(_is_answer, answers)):
         raise InvalidRequestError(
             "a judge must return one item for each text: a list of quotations from it, or None"
         )
 
-    verdicts: dict[str, frozenset[str]] = {}
-    for strings, quotations in zip(texts, answers, strict=True):
+    verdicts: dict[tuple[str, str], frozenset[str]] = {}
+    for (strings, replies_to), quotations in zip(texts, answers, strict=True):
         if quotations is None:
             continue
         for string, sentence_ids in _quoted_sentences(strings, quotations, splitter):
-            # Two texts may share a string, such as a title. Then one yes is enough.
-            string_id = splitter.string_id(string)
-            verdicts[string_id] = sentence_ids.union(verdicts.get(string_id, ()))
+            # The id without the message serves callers that lack it, such as `correct_threads`.
+            for string_id in {splitter.string_id(string), splitter.string_id(string, replies_to)}:
+                # Two texts may share a string, such as a title. Then one yes is enough.
+                earlier = verdicts.get((string, string_id), ())
+                verdicts[string, string_id] = sentence_ids.union(earlier)
     return verdicts
 
 

@@ -9,6 +9,11 @@ For each sentence, the first of these that applies decides:
 4. The sentence has the traced words.
 
 Otherwise the sentence is unchecked. Lacking the words is no evidence, because models reword.
+
+A sentence that refers back, such as "Yes, it can", may be wrong in one place and true in another.
+So its id, and with that a verdict on it, also depends on the sentence before it and on the message
+that it replies to. If that message is not given, as for a note that quotes the answer, a yes to the
+sentence in any reply counts like the traced words.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from statehouse._text_matching import is_json_document
 from statehouse.conversations.model import Message, Placeholder
-from statehouse.conversations.sentences import split_sentences
+from statehouse.conversations.sentences import refers_back, split_sentences
 from statehouse.conversations.wording import Wording, texts_in
 from statehouse.errors import InvalidRequestError
 
@@ -32,15 +37,44 @@ DecidedBy = Literal["person", "judge", "words", "nobody"]
 DIGEST: Final = re.compile(r"[0-9a-f]{32}")
 """Matches the id of a sentence or of a string."""
 _FIELD_LABEL: Final = re.compile(r"[\w -]{1,64}: ")
+SENTENCES_MAX: Final = 1000
+"""A string with more, such as a pasted log, is not decided sentence by sentence."""
+_REPLY_ID_CHARS: Final = 10
+"""So much of the id of a sentence that refers back stands for the message that it replies to."""
+_LABEL_FIELD: Final = re.compile(
+    r"(?:\A|_)(?:tags?|labels?|keywords?|topics?|category|categories|kind|type|ids?|at)\Z",
+    re.IGNORECASE,
+)
+"""Matches the names of fields that only file a value, such as `tags` and `created_at`."""
+_SENTENCE_END: Final = re.compile(r"[.!?](?:\s|\Z)|[\u3002\uff01\uff1f]")
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """A message or a value, with the text of the message that it replies to."""
+
+    value: Any
+    replies_to: str
 
 
 class SentenceSpan(NamedTuple):
-    """A sentence of a string, with the number of times that the traced words occur in it."""
+    """A sentence of a string.
+
+    Attributes:
+        start: Its offset in the string.
+        end: The offset after it.
+        id: Its id.
+        occurrences: How often the traced words occur in it.
+        id_in_context: If it refers back, the id of it together with the sentence before.
+        is_passage: Whether it stands for many sentences of a very long string.
+    """
 
     start: int
     end: int
     id: str
     occurrences: int
+    id_in_context: str = ""
+    is_passage: bool = False
 
 
 class JudgedSentence(NamedTuple):
@@ -118,39 +152,60 @@ class Splitter:
         """Return an id that is the same for sentences that differ only in case and spacing."""
         return self._digest(_normalized(sentence))
 
-    def string_id(self, string: str) -> str:
-        """Return the id of exactly this string."""
+    def string_id(self, string: str, replies_to: str = "") -> str:
+        """Return the id of exactly this string, and of what it replies to if it refers back."""
         if string not in self._string_ids:
             self._string_ids[string] = self._digest(string)
+        if replies_to and self.refers_back(string):
+            return self.id_in_reply(self._string_ids[string], replies_to)
         return self._string_ids[string]
 
+    def id_in_reply(self, own_id: str, replies_to: str) -> str:
+        """Return the id that a sentence or a string has in the reply to a message."""
+        in_reply = self._digest(self.string_id(replies_to) + own_id)
+        return in_reply[:_REPLY_ID_CHARS] + own_id[_REPLY_ID_CHARS:]
+
+    def refers_back(self, string: str) -> bool:
+        """Return whether the meaning of a string may depend on the message that it replies to."""
+        return any(span.id_in_context for span in self.sentences_of(string))
+
     def _digest(self, text: str) -> str:
-        # The words are the key and are stored nowhere. So to test a guess of what a forgotten
-        # customer wrote, someone would have to guess both the sentence and what was traced.
         return hmac.new(self._digest_key, _encoded(text), hashlib.sha256).hexdigest()[:32]
 
     def strings_in(self, value: Any) -> Iterator[str]:
         """Yield the strings of a JSON value or a `Message`, in order.
 
-        Field names and numbers are no sentences, so they are yielded only if they have the words.
+        Field names, numbers and labels are no sentences, so they are yielded only if they have the
+        words.
         """
+        return (string for string, _ in self.strings_in_context(value))
+
+    def strings_in_context(self, value: Any, replies_to: str = "") -> Iterator[tuple[str, str]]:
+        """Yield each string of `strings_in`, and the message that it replies to or else ""."""
         pending = [value]
         while pending:
+            strings: Iterable[str] = ()
             match pending.pop():
                 case Placeholder():
                     pass
                 case str(string):
-                    yield from self._strings_of(string)
+                    strings = self._strings_of(string)
+                case Reply() as reply:
+                    yield from self.strings_in_context(reply.value, reply.replies_to)
                 case Message() as message:
                     pending += [call.arguments for call in reversed(message.tool_calls)]
                     pending += [message.text, message.reasoning]
                 case Mapping() as fields:
-                    yield from filter(self.wording.spans, texts_in(list(fields)))
-                    pending += reversed(list(fields.values()))
+                    strings = filter(self.wording.spans, texts_in(list(fields)))
+                    for name, part in reversed(list(fields.items())):
+                        if not _holds_labels(name, part) or self.wording.is_in(part):
+                            pending.append(part)
                 case list(items) | tuple(items):
                     pending += reversed(items)
                 case other:
-                    yield from filter(self.wording.spans, texts_in(other))
+                    strings = filter(self.wording.spans, texts_in(other))
+            for string in strings:
+                yield string, replies_to
 
     def _strings_of(self, string: str) -> list[str]:
         """Return the strings inside a JSON document, such as a tool's result, or else itself."""
@@ -201,10 +256,45 @@ class Splitter:
             else:
                 merged.append((start, end, occurrences))
 
-        spans = []
+        single_sentences = set(merged)
+        if len(merged) > SENTENCES_MAX:
+            merged = _as_passages(merged)
+
+        spans: list[SentenceSpan] = []
         for start, end, occurrences in merged:
-            spans.append(SentenceSpan(start, end, self.sentence_id(string[start:end]), occurrences))
+            text = string[start:end]
+            span = SentenceSpan(start, end, self.sentence_id(text), occurrences)
+            if (start, end, occurrences) not in single_sentences:
+                span = span._replace(is_passage=True)
+            elif refers_back(text):
+                id_before = spans[-1].id if spans else ""
+                span = span._replace(id_in_context=self._digest(f"{id_before}\n{span.id}"))
+            spans.append(span)
         return spans
+
+
+def _as_passages(sentences: list[tuple[int, int, int]]) -> list[tuple[int, int, int]]:
+    """Join the sentences between those with the words, or all if that still leaves too many."""
+    passages: list[tuple[int, int, int]] = []
+    is_in_passage = False
+    for start, end, occurrences in sentences:
+        if is_in_passage and not occurrences:
+            passages[-1] = (passages[-1][0], end, 0)
+        else:
+            passages.append((start, end, occurrences))
+        is_in_passage = not occurrences
+    if len(passages) <= SENTENCES_MAX:
+        return passages
+    starts, ends, counts = zip(*passages, strict=True)
+    return [(starts[0], ends[-1], sum(counts))]
+
+
+def _holds_labels(name: object, value: Any) -> bool:
+    """Return whether a field is one like `"tags": ["refunds"]`, and has no sentence in it."""
+    if not isinstance(name, str) or not _LABEL_FIELD.search(name):
+        return False
+    items = value if isinstance(value, list | tuple) else [value]
+    return all(isinstance(item, str) and not _SENTENCE_END.search(item) for item in items)
 
 
 class Matcher:
@@ -225,7 +315,11 @@ class Matcher:
         self.verdicts = verdicts
         self._start_ids = start_ids
         self._confirmed_by_judge = frozenset[str]().union(*verdicts.by_judge.values())
-        self._judged: dict[str, list[JudgedSentence]] = {}
+        self._in_any_reply: dict[str, bool] = {}
+        for sentence_id, states in verdicts.of_people().items():
+            shared_part = sentence_id[_REPLY_ID_CHARS:]
+            self._in_any_reply[shared_part] = states or self._in_any_reply.get(shared_part, False)
+        self._judged: dict[tuple[str, str], list[JudgedSentence]] = {}
 
     def rejecting(self, sentence_ids: Iterable[str]) -> Matcher:
         """Return a matcher under which a person has also rejected these sentences."""
@@ -244,46 +338,60 @@ class Matcher:
         """Return who says that a value states the claim. It is empty if nobody does."""
         return {sentence.by for sentence in self.stating(value)}
 
-    def is_judged(self, string: str) -> bool:
+    def is_judged(self, string: str, replies_to: str = "") -> bool:
         """Return whether a judge has seen this very string, or people have decided all of it."""
-        if self.splitter.string_id(string) in self.verdicts.by_judge:
+        if self.splitter.string_id(string, replies_to) in self.verdicts.by_judge:
             return True
-        return all(sentence.by == "person" for sentence in self.sentences_of(string))
+        return all(sentence.by == "person" for sentence in self.sentences_of(string, replies_to))
 
     def sentences_in(self, value: Any) -> Iterator[JudgedSentence]:
-        """Yield all sentences of a JSON value or a `Message`."""
-        for string in self.splitter.strings_in(value):
-            yield from self.sentences_of(string)
+        """Yield all sentences of a JSON value, a `Message` or a `Reply`."""
+        for string, replies_to in self.splitter.strings_in_context(value):
+            yield from self.sentences_of(string, replies_to)
 
-    def sentences_of(self, string: str) -> list[JudgedSentence]:
-        """Return the sentences of one string."""
-        if string not in self._judged:
+    def sentences_of(self, string: str, replies_to: str = "") -> list[JudgedSentence]:
+        """Return the sentences of one string, each with the id that names it in a verdict."""
+        if (string, replies_to) not in self._judged:
             by_judge = None
             if self.verdicts.by_judge:
-                by_judge = self.verdicts.by_judge.get(self.splitter.string_id(string))
-            self._judged[string] = [
-                JudgedSentence(string, span, *self._decide(span, by_judge))
+                by_judge = self.verdicts.by_judge.get(self.splitter.string_id(string, replies_to))
+            self._judged[string, replies_to] = [
+                self._decide(string, span, replies_to, by_judge)
                 for span in self.splitter.sentences_of(string)
             ]
-        return self._judged[string]
+        return self._judged[string, replies_to]
 
     def _decide(
-        self, span: SentenceSpan, by_judge: frozenset[str] | None
-    ) -> tuple[bool | None, DecidedBy]:
+        self, string: str, span: SentenceSpan, replies_to: str, by_judge: frozenset[str] | None
+    ) -> JudgedSentence:
+        plain_id = span.id
+        in_any_reply = None
+        if span.id_in_context and replies_to:
+            span = span._replace(id=self.splitter.id_in_reply(span.id_in_context, replies_to))
+        elif span.id_in_context:
+            span = span._replace(id=span.id_in_context)
+            in_any_reply = self._in_any_reply.get(span.id[_REPLY_ID_CHARS:])
+
         by_person = self.verdicts.by_person.get(span.id)
-        states: bool | None = None
-        by: DecidedBy = "nobody"
+        if by_person is None:
+            # A repair's right sentence is rejected by its plain id, whatever comes before it.
+            by_person = self.verdicts.by_person.get(plain_id)
+        states: bool | None
+        by: DecidedBy
         if by_person is not None:
             states, by = by_person, "person"
+        elif in_any_reply is not None:
+            states, by = (True, "words") if in_any_reply else (None, "nobody")
         elif by_judge is not None:
-            states, by = span.id in by_judge, "judge"
+            states, by = plain_id in by_judge, "judge"
         elif span.id in self._confirmed_by_judge:
             states, by = True, "judge"
+        else:
+            states, by = (True, "words") if span.occurrences else (None, "nobody")
 
-        is_decided_by_words = states is None or (not states and span.id in self._start_ids)
-        if span.occurrences and is_decided_by_words:
-            return True, "words"
-        return states, by
+        if not states and span.id in self._start_ids:
+            states, by = True, "words"
+        return JudgedSentence(string, span, states, by)
 
     def spans(self, text: str) -> list[tuple[int, int]]:
         """Return what to highlight in a text: the words, or else a whole confirmed sentence."""

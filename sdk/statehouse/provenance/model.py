@@ -5,11 +5,13 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
 from statehouse.conversations.model import Message
+from statehouse.errors import InvalidRequestError
 from statehouse.models.state import Model, as_json, value_to_dict
 from statehouse.provenance.matching import DecidedBy, Matcher
 
@@ -121,7 +123,7 @@ class TextOrigin(Model):
             including those that earlier turns read.
         other_writes: What the turn wrote without the text, which may be a paraphrase.
         unchecked: The number of unchecked sentences before it, any of which it may have reworded.
-            They are the trace's questions that have `may_be_source`.
+            They are in the trace's questions that have `may_be_source`.
         is_guess: Whether it rests on a judge's verdicts. Those count as `unchecked`, so it is
             `unknown` until a person has decided them.
     """
@@ -284,11 +286,12 @@ class Sentence(Model):
         by: Who says so: a `person`, a `judge`, whose verdict is a guess, the `words`, or `nobody`.
         before: Up to 200 characters before it.
         after: Up to 200 characters after it.
+        replies_to: As for a `Question`.
         place: Where this context is from.
         count: The number of messages and versions that have it.
         may_be_source: Whether an `unknown` origin may have reworded it.
         is_disputed: Whether a judge confirmed it in one text and rejected it in another. That text
-            may have talked the judge into it, so the sentence is also a question.
+            may have talked the judge into it, so a person is asked too.
     """
 
     id: str
@@ -297,10 +300,90 @@ class Sentence(Model):
     by: DecidedBy
     before: str
     after: str
+    replies_to: str
     place: Place
     count: int
     may_be_source: bool
     is_disputed: bool
+
+
+@dataclass(frozen=True, slots=True)
+class QuestionSentence(Model):
+    """A sentence of a question's text.
+
+    Attributes:
+        id: Names it in a verdict.
+        text: The sentence. In a string with over 1,000 sentences, it may be a long passage.
+        start: Its offset in the question's text, in characters.
+        states: Whether it counts as wrong so far, or None if it is unchecked.
+        by: Who says so, as for a `Sentence`.
+        is_open: False if a person has already decided it, or has started the trace at it.
+        is_suggested: Whether to preselect it as wrong after a yes. That is only a guess.
+    """
+
+    id: str
+    text: str
+    start: int
+    states: bool | None
+    by: DecidedBy
+    is_open: bool
+    is_suggested: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Question(Model):
+    """A message or a memory about which a person is asked: does it state the claim, or rely on it?
+
+    Attributes:
+        id: Names it. It is the same in every trace of the same words.
+        text: The whole text. Each string of a JSON value is a line, except for labels such as tags.
+        replies_to: The message that it replies to, or after which it was written, if that is known.
+            The middle of one with over 2,000 characters is left out.
+        sentences: The sentences of `text`, in order.
+        place: Where it is.
+        count: The number of messages and versions that have the same sentences.
+        may_be_source: Whether an `unknown` origin depends on the answer.
+        is_disputed: Whether a judge confirmed one of its sentences, and rejected it elsewhere.
+    """
+
+    id: str
+    text: str
+    replies_to: str
+    sentences: tuple[QuestionSentence, ...]
+    place: Place
+    count: int
+    may_be_source: bool
+    is_disputed: bool
+
+    @property
+    def suggested(self) -> tuple[str, ...]:
+        """The ids of the sentences to preselect after a yes."""
+        return tuple(sentence.id for sentence in self.sentences if sentence.is_suggested)
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether a person has said that a part is wrong, so that only the rest is in question."""
+        return any(sentence.states and not sentence.is_open for sentence in self.sentences)
+
+    def verdicts(self, wrong: Iterable[str] = ()) -> dict[str, bool]:
+        """Return an answer, for `continue_trace`.
+
+        Args:
+            wrong: The ids of the sentences that state the claim or follow from it. All other open
+                sentences are rejected, so without any, the answer is no.
+
+        Raises:
+            InvalidRequestError: An id is not that of one of `sentences`.
+        """
+        marked = set(wrong)
+        if not marked.issubset(sentence.id for sentence in self.sentences):
+            raise InvalidRequestError("a marked sentence is not in this text; nothing was decided")
+        verdicts = {}
+        for sentence in self.sentences:
+            is_marked = sentence.id in marked
+            if sentence.is_open or (is_marked and not sentence.states):
+                verdicts[sentence.id] = is_marked
+        return verdicts
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,8 +430,8 @@ class Trace(Model):
         answer_tools: The tools whose arguments reach a customer. None if they were never named, or
             if the caller may not read that setting.
         other_tools: The other tools that were called with the text.
-        questions: The sentences that are unchecked, disputed or only have the words, the
-            likeliest first.
+        questions: The texts for a person to decide, the likeliest first. Each has a sentence that
+            is unchecked, only has the words, or has a judge's guess on which something depends.
         decided: The sentences with a verdict of a person or a judge.
         counts: The numbers of confirmed, rejected and unchecked sentences.
         pending: The number of confirmed versions whose readers have not been followed yet. See
@@ -366,7 +449,7 @@ class Trace(Model):
     commit_ts: int
     answer_tools: tuple[str, ...] | None
     other_tools: tuple[str, ...]
-    questions: tuple[Sentence, ...]
+    questions: tuple[Question, ...]
     decided: tuple[Sentence, ...]
     counts: Counts
     pending: int

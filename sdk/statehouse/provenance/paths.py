@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from statehouse.conversations.attribution import CORRECTION, Key
 from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.models.history import KeyVersion
+from statehouse.provenance.matching import Reply
 from statehouse.provenance.model import Place
 from statehouse.provenance.origins import OriginSearch
 from statehouse.provenance.spread import SpreadSearch
@@ -27,6 +28,13 @@ class PlacedText(NamedTuple):
     place: Place
     value: Any
     turn: ThreadTurn | None = None
+
+    @property
+    def replies_to(self) -> str:
+        """The message before it. For a version or a tool's result, the one that began its turn."""
+        if isinstance(self.value, Reply):
+            return self.value.replies_to
+        return self.turn.question if self.turn else ""
 
 
 async def texts_on_paths(

@@ -11,10 +11,12 @@ The ranking never decides a question. It uses two kinds of evidence:
   "Lives in Bern, and was told that the jug is dishwasher safe", "jug" is, and "lives" and "told"
   are not. Each no makes its sentence's words less telling.
 
-The work is linear in the length of the texts.
+A text is as likely as its likeliest undecided sentence. The work is linear in the length of the
+texts.
 """
 
 import math
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -42,7 +44,12 @@ _WAITING_FACTOR: Final = 0.5
 _UNLIKELY_FACTOR: Final = 0.3
 """For a question, and for a user's message, which sets its turn's topic whatever it states."""
 _FILLER_FACTOR: Final = 0.3
-"""For a sentence that accompanies the claim in some text, as "Happy to help!" does."""
+"""For a sentence that merely accompanies the claim in some text, as "Happy to help!" does."""
+_CONCLUSION: Final = re.compile(
+    r"(?:so|therefore|thus|hence|as a result|(?:this|that|which) means)\b", re.IGNORECASE
+)
+_SUBJECT_CHARS_MIN: Final = 5
+"""Shorter words, such as "the", "your" and "with", seldom show what a sentence is about."""
 
 Stems = frozenset[str]
 
@@ -53,56 +60,122 @@ class _Text:
 
     sentences: list[JudgedSentence]
     context: Stems
+    is_answer: bool
 
     @property
     def states_claim(self) -> bool:
         return any(sentence.states for sentence in self.sentences)
 
 
-def rank_questions(
-    matcher: Matcher,
-    on_paths: Iterable[PlacedText],
-    sentences: Sequence[Sentence],
-    *,
-    settled_ids: set[str],
-    origin_ids: set[str],
-) -> tuple[Sentence, ...]:
-    """Return the sentences that are disputed or that nobody has judged, the likeliest first.
+class Ranking:
+    """Estimates which of a trace's sentences state the claim.
 
     Args:
         matcher: Has the verdicts.
         on_paths: The texts on the recorded paths.
         sentences: The trace's distinct sentences, which include all of those texts.
-        settled_ids: The sentences that need no question.
+        claim: The wrong sentence at which the trace starts.
         origin_ids: The sentences because of which a message or a write counts as an origin.
     """
-    stems = {sentence.id: _stems_of(sentence.text) for sentence in sentences}
-    texts = _with_contexts(matcher, on_paths, stems)
-    topicality = _topicality(texts)
-    filler_ids = _beside_the_claim(texts)
-    chances = {sentence.id: _chance_of(sentence, topicality) for sentence in sentences}
-    weights = _weigh_stems(stems, chances)
-    is_origin_open = any(sentence.may_be_source for sentence in sentences)
 
-    def score(sentence: Sentence) -> float:
-        telling = sorted(map(weights.__getitem__, stems[sentence.id]))[-_TELLING_WORDS:]
-        value = chances[sentence.id] + sum(telling) / _TELLING_WORDS
-        if sentence.states and (sentence.id in origin_ids or sentence.place.role == "user"):
+    def __init__(
+        self,
+        matcher: Matcher,
+        on_paths: Iterable[PlacedText],
+        sentences: Sequence[Sentence],
+        *,
+        claim: str,
+        origin_ids: set[str],
+    ) -> None:
+        self._origin_ids = origin_ids
+        self._is_origin_open = any(sentence.may_be_source for sentence in sentences)
+        self._subject = {stem for stem in _stems_of(claim) if len(stem) >= _SUBJECT_CHARS_MIN}
+        self._numbers = set(filter(str.isdigit, _stems_of(matcher.splitter.words)))
+        self._stems = {sentence.id: _stems_of(sentence.text) for sentence in sentences}
+        texts = _with_contexts(matcher, on_paths, self._stems)
+        filler_ids = self._filler_ids(texts)
+        topicality = _topicality(texts, filler_ids)
+        chances = {sentence.id: _chance_of(sentence, topicality) for sentence in sentences}
+        weights = _weigh_stems(self._stems, chances)
+
+        self._likelihoods: dict[str, float] = {}
+        for sentence in sentences:
+            telling = sorted(map(weights.__getitem__, self._stems[sentence.id]))[-_TELLING_WORDS:]
+            value = chances[sentence.id] + sum(telling) / _TELLING_WORDS
+            if not sentence.states and is_question(sentence.text):
+                value *= _UNLIKELY_FACTOR
+            if not sentence.states and sentence.id in filler_ids:
+                value *= _FILLER_FACTOR
+            self._likelihoods[sentence.id] = value
+
+    def priority(self, undecided: Sequence[Sentence]) -> tuple[int, float, int]:
+        """Return a key for a text with these undecided sentences. The greatest is asked first."""
+        urgency, score = max((_urgency(sentence), self._score(sentence)) for sentence in undecided)
+        # Of two versions of a growing memory, the longer one also settles the other.
+        return urgency, score, len(undecided)
+
+    def _score(self, sentence: Sentence) -> float:
+        value = self._likelihoods[sentence.id]
+        if sentence.states and (sentence.id in self._origin_ids or sentence.place.role == "user"):
             return value * _SOURCE_FACTOR  # Until it is rejected, it counts as an origin.
-        if sentence.states:
-            return value * _WAITING_FACTOR if is_origin_open else value
-        if is_question(sentence.text):
-            value *= _UNLIKELY_FACTOR
-        if sentence.id in filler_ids:
-            value *= _FILLER_FACTOR
-        return value * _SOURCE_FACTOR if sentence.may_be_source else value
+        if sentence.may_be_source:
+            return value * _SOURCE_FACTOR
+        if sentence.states and self._is_origin_open:
+            return value * _WAITING_FACTOR
+        return value
 
-    questions = []
-    for sentence in sentences:
-        is_open = sentence.by in ("nobody", "words") and sentence.id not in settled_ids
-        if is_open or sentence.is_disputed or sentence.may_be_source:
-            questions.append(sentence)
-    return tuple(sorted(questions, key=score, reverse=True))
+    def likely_wrong(self, sentences: Sequence[JudgedSentence], *, is_answer: bool) -> set[str]:
+        """Return the ids of the sentences to preselect, if a person says that a text is wrong."""
+        wrong_ids = {sentence.span.id for sentence in sentences if sentence.states}
+        open_ids = [sentence.span.id for sentence in sentences if sentence.by != "person"]
+        if open_ids and not wrong_ids:
+            wrong_ids.add(max(open_ids, key=self._rank_within_text))
+        return wrong_ids | self._consequences(sentences, wrong_ids, is_answer=is_answer)
+
+    def _rank_within_text(self, sentence_id: str) -> tuple[bool, float]:
+        """Prefer the claim's number, as in "The return window has changed. It is 90 days now"."""
+        has_number = not self._numbers.isdisjoint(self._stems.get(sentence_id, ()))
+        return has_number, self._likelihoods.get(sentence_id, 0)
+
+    def _consequences(
+        self, sentences: Sequence[JudgedSentence], wrong_ids: set[str], *, is_answer: bool
+    ) -> set[str]:
+        """Return the unchecked sentences of a text that seem to follow from its wrong ones.
+
+        One does if it draws a conclusion right after a wrong one: "So you are in time". In an
+        answer, one on the claim's subject does too: "You can still return it", for a claim about
+        returns. A memory, in contrast, often lists independent facts on one subject.
+        """
+        found = set()
+        follows_wrong = False
+        for sentence in sentences:
+            sentence_id = sentence.span.id
+            is_statement = not (sentence.span.is_passage or is_question(sentence.text))
+            if sentence.states is None and is_statement:
+                is_on_subject = not self._subject.isdisjoint(self._stems.get(sentence_id, ()))
+                is_conclusion = follows_wrong and _CONCLUSION.match(sentence.text)
+                if is_conclusion or (is_answer and is_on_subject):
+                    found.add(sentence_id)
+            follows_wrong = sentence_id in wrong_ids or sentence_id in found
+        return found
+
+    def _filler_ids(self, texts: Sequence[_Text]) -> set[str]:
+        """Return the sentences that stand beside a wrong one, and do not seem to follow from it."""
+        beside: set[str] = set()
+        following: set[str] = set()
+        for text in texts:
+            wrong_ids = {sentence.span.id for sentence in text.sentences if sentence.states}
+            if wrong_ids:
+                beside.update(item.span.id for item in text.sentences if not item.states)
+                following |= self._consequences(text.sentences, wrong_ids, is_answer=text.is_answer)
+        return beside - following
+
+
+def _urgency(sentence: Sentence) -> int:
+    """Put the guesses on which an origin rests first, and a judge's other guesses last."""
+    if sentence.by == "judge" and sentence.may_be_source:
+        return 2
+    return 0 if sentence.by == "judge" and not sentence.is_disputed else 1
 
 
 def _stems_of(text: str) -> Stems:
@@ -117,22 +190,16 @@ def _with_contexts(
     for text in on_paths:
         sentences = list(matcher.sentences_in(text.value))
         own_stems = Stems().union(*[stems[sentence.span.id] for sentence in sentences])
-        parts.append((sentences, own_stems, text.turn))
+        parts.append((sentences, own_stems, text))
         if text.place.kind == "message":
             stems_of_turn[text.turn].update(own_stems)
-    return [_Text(sentences, own | stems_of_turn[turn]) for sentences, own, turn in parts]
+    return [
+        _Text(sentences, own | stems_of_turn[text.turn], is_answer=text.place.role == "assistant")
+        for sentences, own, text in parts
+    ]
 
 
-def _beside_the_claim(texts: Sequence[_Text]) -> set[str]:
-    """Return the ids of the other sentences in the texts that state the claim."""
-    sentence_ids: set[str] = set()
-    for text in texts:
-        if text.states_claim:
-            sentence_ids.update(item.span.id for item in text.sentences if not item.states)
-    return sentence_ids
-
-
-def _topicality(texts: Sequence[_Text]) -> dict[str, float]:
+def _topicality(texts: Sequence[_Text], filler_ids: set[str]) -> dict[str, float]:
     """Return how much each sentence's texts are on the topic, on average, from 0 to 1.
 
     The average keeps "Have a good day" low, because it also ends answers on other topics.
@@ -142,10 +209,11 @@ def _topicality(texts: Sequence[_Text]) -> dict[str, float]:
     sums: dict[str, float] = defaultdict(float)
     counts: Counter[str] = Counter()
     for text, similarity in zip(texts, similarities, strict=True):
-        # A text seldom states a fact twice, so one confirmed sentence clears the others.
-        share = 0 if text.states_claim else similarity / highest
+        states_claim = text.states_claim
         for sentence in text.sentences:
-            sums[sentence.span.id] += share
+            # What put such a text on the topic is its wrong sentence, and not the filler.
+            if not (states_claim and sentence.span.id in filler_ids):
+                sums[sentence.span.id] += similarity / highest
             counts[sentence.span.id] += 1
     return {sentence_id: sums[sentence_id] / count for sentence_id, count in counts.items()}
 
@@ -173,8 +241,10 @@ def _chance_of(sentence: Sentence, topicality: dict[str, float]) -> float:
     """Return a rough chance that a sentence states the claim, before its words are weighed."""
     if sentence.by == "words" or sentence.is_disputed:
         return _MATCH_CHANCE
-    if sentence.states is not None:
-        return 1 if sentence.states else 0
+    if sentence.states:
+        return 1
+    if sentence.states is False and not sentence.may_be_source:
+        return 0
     chance = _ON_TOPIC_CHANCE * topicality.get(sentence.id, 0)
     return chance * _UNLIKELY_FACTOR if sentence.place.role == "user" else chance
 

@@ -19,7 +19,7 @@ from statehouse.models.events import Read
 from statehouse.models.state import Model
 from statehouse.models.text_matches import TextMatch
 from statehouse.provenance.gaps import Gaps
-from statehouse.provenance.matching import Matcher, Splitter, Verdicts
+from statehouse.provenance.matching import Matcher, Reply, Splitter, Verdicts
 from statehouse.provenance.model import Gap, MemoryVersion, Trace
 from statehouse.provenance.progress import StageProgress, ignore_progress
 from statehouse.provenance.thread_history import ThreadIdentity, identify_thread
@@ -93,15 +93,19 @@ async def find_remaining(
         InvalidRequestError: The words are blank.
     """
     namespaces = {client.namespace}
+    affected: set[str] = set()
     if isinstance(trace, Trace):
         matcher = trace._session.ignoring_corrections(trace.matcher)  # noqa: SLF001
         wordings = _wordings_of(trace)
         namespaces.update(trace.namespaces)
+        affected = {
+            row.agent_id for row in trace.threads if row.exposure != "read" or row.is_origin
+        }
     else:
         matcher = Matcher(Splitter(trace), Verdicts())
         wordings = [matcher.splitter.wording]
 
-    search = _CurrentStateSearch(matcher, wordings, progress or ignore_progress)
+    search = _CurrentStateSearch(matcher, wordings, affected, progress or ignore_progress)
     for namespace in sorted(namespaces):
         await search.run(client.with_options(namespace=namespace))
     threads = search.threads
@@ -179,7 +183,10 @@ class _CurrentStateSearch:
     that no later turn will load. So each candidate is read and checked here.
     """
 
-    def __init__(self, matcher: Matcher, wordings: list[Wording], progress: StageProgress) -> None:
+    def __init__(
+        self, matcher: Matcher, wordings: list[Wording], affected: set[str], progress: StageProgress
+    ) -> None:
+        self._affected_agents = affected
         self._matcher = matcher
         self._wordings = wordings
         self._progress = progress
@@ -283,10 +290,16 @@ class _CurrentStateSearch:
         messages = []
         state_names = set()
         for conversation in conversations:
+            question = ""
             for message in conversation.messages:
                 self._note_if_unreadable(message.text, agent_id)
-                if self._matcher.is_in(message):
+                replies_to = question if message.role == "assistant" else ""
+                if self._matcher.is_in(Reply(message, replies_to)):
                     messages.append(message)
+                # "Yes, it can" is wrong only after its question. But in a thread that is known to
+                # have the claim, that question may have been summarized or corrected since.
+                if message.role == "user" and agent_id not in self._affected_agents:
+                    question = message.text
             for name, values in conversation.state.items():
                 for value in values:
                     self._note_if_unreadable(value, agent_id)

@@ -34,7 +34,7 @@ from statehouse.models.state import Model, StateResult, as_json, value_to_dict
 from statehouse.provenance.matching import Matcher, Splitter, Verdicts
 from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Trace
 from statehouse.provenance.progress import StageProgress
-from statehouse.provenance.rewriting import Rewriter, SentenceChange
+from statehouse.provenance.rewriting import Rewriter, SentenceChange, TextChange
 from statehouse.provenance.verdict_store import write_verdicts
 from statehouse.provenance.versions import address_of
 
@@ -80,19 +80,21 @@ class Change:
     options: Mapping[Action, Any]
     restored_version: int
     _repairs: Mapping[Action, memories.Repair] = field(repr=False, compare=False)
-    _sentences: Mapping[Action, tuple[SentenceChange, ...]] = field(repr=False, compare=False)
+    _texts: Mapping[Action, tuple[TextChange, ...]] = field(repr=False, compare=False)
+
+    @property
+    def texts(self) -> tuple[TextChange, ...]:
+        """The texts that change. For another action, those of `replace`, or else of `drop`."""
+        return self.texts_of(self.action) or self.texts_of("replace") or self.texts_of("drop")
+
+    def texts_of(self, action: Action) -> tuple[TextChange, ...]:
+        """Return what `replace` or `drop` would do to each text with a wrong sentence."""
+        return self._texts.get(action, ())
 
     @property
     def sentences(self) -> tuple[SentenceChange, ...]:
-        """The sentences that change. For another action, those of `replace`, or else of `drop`."""
-        for action in (self.action, "replace", "drop"):
-            if action in self._sentences:
-                return self._sentences[action]
-        return ()
-
-    def sentences_of(self, action: Action) -> tuple[SentenceChange, ...]:
-        """Return the sentences that `replace` or `drop` would change."""
-        return self._sentences.get(action, ())
+        """The sentences that change in all of `texts`."""
+        return tuple(sentence for text in self.texts for sentence in text.sentences)
 
     @property
     def after(self) -> Any:
@@ -118,7 +120,7 @@ class Change:
             "before": value_to_dict(self.before),
             "after": None if self.after is ABSENT else value_to_dict(self.after),
             "options": list(self.options),
-            "sentences": as_json(self.sentences),
+            "texts": as_json(self.texts),
         }
 
 
@@ -221,8 +223,8 @@ async def plan_repair(
         statement: The right sentence, which takes the place of the other wrong sentences. If it
             has the traced words, as a denial does, the trace gets your verdict that it does not
             say the same. `apply_repair` stores that for later traces, if you may store verdicts.
-        edits: By a memory's name and the `id` of one of its `sentences`, your own new text. An
-            empty one drops the sentence. An edited memory's action defaults to `replace`.
+        edits: By a memory's name and the `id` of one of its `texts`, what replaces that whole
+            text. An edited memory's action defaults to `replace`.
         actions: Passed to `RepairPlan.choose`.
 
     Returns:
@@ -383,13 +385,16 @@ def _right_sentences_with_words(trace: Trace, statement: str | None) -> frozense
     if not isinstance(statement, str | None):
         raise InvalidRequestError("the statement must be a string")
     matches = trace.matcher.stating(statement or "")
-    claim_id = trace.matcher.splitter.sentence_id(trace.claim)
-    if any(match.by != "words" or match.span.id == claim_id for match in matches):
+    sentence_id = trace.matcher.splitter.sentence_id
+    right_ids = frozenset(sentence_id(match.text) for match in matches)
+    wrong = [trace.claim, *(sentence.text for sentence in trace.decided if sentence.states)]
+    is_judged_wrong = any(match.by != "words" for match in matches)
+    if is_judged_wrong or not right_ids.isdisjoint(map(sentence_id, wrong)):
         raise InvalidRequestError(
             "the statement is one of the trace's wrong sentences; give the right one instead."
             " Nothing was written"
         )
-    return frozenset(match.span.id for match in matches)
+    return right_ids
 
 
 async def _plan_copies(
@@ -411,12 +416,12 @@ async def _plan_copies(
         arrival = await _find_arrival(client, address, current, matcher)
         is_confirmed = "words" not in matcher.deciders_of(current.value)
         own_edits = edits.get(_name_of(address), {})
-        _check_edits(address, own_edits, {item.span.id for item in matcher.stating(current.value)})
+        texts = rewriter.changes_in(current.value)
+        _check_edits(address, own_edits, {text.id for text in texts})
 
         rewriters: dict[Action, Rewriter] = {}
-        replacer = rewriter.with_edits(own_edits)
-        if own_edits or any(sentence.new for sentence in replacer.changes_in(current.value)):
-            rewriters["replace"] = replacer
+        if own_edits or any(sentence.new for text in texts for sentence in text.sentences):
+            rewriters["replace"] = rewriter.with_edits(own_edits)
         rewriters["drop"] = Rewriter(matcher)
         change = await _plan_change(
             client,
@@ -432,10 +437,10 @@ async def _plan_copies(
     return changes
 
 
-def _check_edits(address: Key, edits: Mapping[str, str], sentence_ids: set[str]) -> None:
-    if not sentence_ids.issuperset(edits):
+def _check_edits(address: Key, edits: Mapping[str, str], text_ids: set[str]) -> None:
+    if not text_ids.issuperset(edits):
         raise InvalidRequestError(
-            f"an edited sentence is not, or no longer, a wrong one of {_name_of(address)}; plan"
+            f"an edited text is not, or no longer, a wrong one of {_name_of(address)}; plan"
             " again without it. Nothing was written"
         )
 
@@ -532,7 +537,7 @@ async def _plan_change(
     """Return the change of one memory, with each action that is possible, and `skip` chosen."""
     client = client.with_options(namespace=address.namespace)
     repairs: dict[Action, memories.Repair] = {}
-    sentences: dict[Action, tuple[SentenceChange, ...]] = {}
+    texts: dict[Action, tuple[TextChange, ...]] = {}
     # Only the application knows what its other keys mean, so those can only be skipped.
     if layout.is_memory(address.agent_id, address.key):
         for action, rewriter in rewriters.items():
@@ -540,7 +545,7 @@ async def _plan_change(
             if not same(corrected, current.value):
                 item = (address.agent_id, address.key)
                 repairs[action] = await memories.edit_of(client, item, current, corrected)
-                sentences[action] = rewriter.changes_in(current.value)
+            texts[action] = rewriter.changes_in(current.value)
         if version_to_restore:
             restore = await _plan_restore(client, address, current, version=version_to_restore)
             if restore is not None:
@@ -563,7 +568,7 @@ async def _plan_change(
         options=options,
         restored_version=version_to_restore if "restore" in repairs else 0,
         _repairs=repairs,
-        _sentences=sentences,
+        _texts=texts,
     )
 
 

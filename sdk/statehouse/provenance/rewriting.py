@@ -14,6 +14,7 @@ from statehouse.models.state import Model
 from statehouse.provenance.matching import DecidedBy, JudgedSentence, Matcher
 
 _CONTEXT_CHARS_MAX: Final = 80
+_PREVIEW_CHARS_MAX: Final = 4000
 _CLAUSE_BREAK: Final = re.compile(r"[,;]\s|[\uff0c\uff1b\u3001]|\s(?:and|but|&|[-\u2013\u2014])\s")
 """A model joins two facts like this: "Owns a kettle, and was told that no receipt is needed"."""
 
@@ -23,17 +24,17 @@ class SentenceChange(Model):
     """What a repair does to one sentence.
 
     Attributes:
-        id: The sentence's id, which names it in `edits`.
+        start: Its offset in the old text.
         old: The sentence.
         new: What takes its place. Empty if it is dropped.
         before: Up to 80 characters before it.
         after: Up to 80 characters after it.
         by: Who says that it is wrong: a `person`, a `judge`, or only the `words`.
         may_hold_other_fact: Whether it has several clauses and all of it is dropped or replaced.
-            Then an honest fact may be lost with it, unless you edit it.
+            Then an honest fact may be lost with it, unless you edit the text.
     """
 
-    id: str
+    start: int
     old: str
     new: str
     before: str
@@ -42,17 +43,39 @@ class SentenceChange(Model):
     may_hold_other_fact: bool
 
 
+@dataclass(frozen=True, slots=True)
+class TextChange(Model):
+    """What a repair does to one string of a memory that has a wrong sentence.
+
+    Attributes:
+        id: Names exactly this text in `edits`.
+        old: The whole text.
+        new: The whole text afterwards.
+        sentences: The sentences that change. There are none if the text was edited as a whole.
+    """
+
+    id: str
+    old: str
+    new: str
+    sentences: tuple[SentenceChange, ...]
+
+    @property
+    def is_long(self) -> bool:
+        """Whether a preview should show only its `sentences`, which would be hard to find in it."""
+        return len(self.old) > _PREVIEW_CHARS_MAX
+
+
 class Rewriter:
     """Corrects the sentences that a matcher finds.
 
-    A sentence gets the first of these that applies: its edit, the `replacement` in place of its
-    words, or the `statement` in place of all of it. Otherwise it is dropped.
+    An edited text is replaced as a whole. In any other, a wrong sentence gets the `replacement`
+    in place of its words, or else the `statement` in place of all of it. Otherwise it is dropped.
 
     Args:
         matcher: Finds the wrong sentences.
         replacement: The right words.
         statement: The right sentence.
-        edits: The new text of some sentences, by id.
+        edits: What replaces some whole texts, by their ids.
 
     Raises:
         InvalidRequestError: A right text is not a string, or the replacement has the wrong words.
@@ -74,10 +97,10 @@ class Rewriter:
         if replacement is not None:
             replace_text("", {self._words: replacement})  # For the errors that it raises.
         if not all(isinstance(text, str) for text in self._edits.values()):
-            raise InvalidRequestError("the edit of a sentence must be a string")
+            raise InvalidRequestError("the edit of a text must be a string")
 
     def with_edits(self, edits: Mapping[str, str]) -> "Rewriter":
-        """Return one that gives some sentences another text."""
+        """Return one that replaces some whole texts."""
         return Rewriter(
             self._matcher, replacement=self._replacement, statement=self._statement, edits=edits
         )
@@ -90,13 +113,13 @@ class Rewriter:
         """Return a JSON value with its strings corrected. Keys and numbers never change."""
         return self._rewrite(value, [])
 
-    def changes_in(self, value: Any) -> tuple[SentenceChange, ...]:
-        """Return what `corrected` does to a value."""
-        changes: list[SentenceChange] = []
+    def changes_in(self, value: Any) -> tuple[TextChange, ...]:
+        """Return what `corrected` does to each distinct string with a wrong sentence."""
+        changes: list[TextChange] = []
         self._rewrite(value, changes)
-        return tuple(changes)
+        return tuple(dict.fromkeys(changes))
 
-    def _rewrite(self, value: Any, changes: list[SentenceChange]) -> Any:
+    def _rewrite(self, value: Any, changes: list[TextChange]) -> Any:
         if isinstance(value, dict):
             return {name: self._rewrite(part, changes) for name, part in value.items()}
         if isinstance(value, list):
@@ -105,9 +128,17 @@ class Rewriter:
             return value
         if self._matcher.splitter.is_split_into_strings(value):
             return JSON_STRING.sub(lambda match: self._rewrite_json_string(match, changes), value)
-        return self._rewrite_string(value, changes)
+        if not self._matcher.is_in(value):
+            return value
+        text_id = self._matcher.splitter.string_id(value)
+        sentences: list[SentenceChange] = []
+        new = self._edits.get(text_id)
+        if new is None:
+            new = self._rewrite_string(value, sentences)
+        changes.append(TextChange(id=text_id, old=value, new=new, sentences=tuple(sentences)))
+        return new
 
-    def _rewrite_json_string(self, match: re.Match[str], changes: list[SentenceChange]) -> str:
+    def _rewrite_json_string(self, match: re.Match[str], changes: list[TextChange]) -> str:
         """Correct one string of a JSON document, which keeps its layout."""
         is_key = bool(match["colon"])
         if is_key:
@@ -145,20 +176,20 @@ class Rewriter:
 
     def _mended(self, sentence: JudgedSentence) -> str | None:
         """Return a sentence's new text, or None if all of it must go."""
-        if sentence.span.id in self._edits:
-            return self._edits[sentence.span.id]
         if sentence.span.occurrences and self._replacement is not None:
             mended: str = replace_text(sentence.text, {self._words: self._replacement})
             return mended
         if is_json_document(sentence.text):
             return sentence.text  # The application will parse it again, so it must stay valid.
+        if sentence.span.is_passage:
+            return sentence.text  # Most of it is about something else.
         return None
 
 
 def _change_of(sentence: JudgedSentence, new: str, *, is_whole: bool) -> SentenceChange:
     start, end = sentence.span.start, sentence.span.end
     return SentenceChange(
-        id=sentence.span.id,
+        start=start,
         old=sentence.text,
         new=new,
         before=sentence.string[max(start - _CONTEXT_CHARS_MAX, 0) : start],

@@ -34,14 +34,19 @@ from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeni
 from statehouse.provenance.confirmed import ConfirmedTexts
 from statehouse.provenance.findings import Findings
 from statehouse.provenance.history_cache import HistoryCache
-from statehouse.provenance.judging import Judge, Strings, ask_judge
-from statehouse.provenance.matching import DIGEST, Matcher, Splitter, Verdicts
+from statehouse.provenance.judging import Judge, Unjudged, ask_judge
+from statehouse.provenance.matching import DIGEST, Matcher, Reply, Splitter, Verdicts
 from statehouse.provenance.model import TextOrigin, Trace
 from statehouse.provenance.origins import describe_origin, unchecked_sources
 from statehouse.provenance.paths import texts_found_by_search
 from statehouse.provenance.progress import StageProgress
-from statehouse.provenance.questions import count_sentences, list_sentences
-from statehouse.provenance.ranking import rank_questions
+from statehouse.provenance.questions import (
+    count_sentences,
+    list_questions,
+    list_sentences,
+    shortened_message,
+)
+from statehouse.provenance.ranking import Ranking
 from statehouse.provenance.sources import Sources
 from statehouse.provenance.start import (
     Start,
@@ -85,7 +90,7 @@ async def trace(
         version: With `memory`, the version. Defaults to the last one with the words.
         judge: Says which sentences state the claim; see `Judge`. It is asked only about texts on
             the recorded paths, and once about each. Without it, the words decide.
-        verdicts: A person's verdicts, as for `continue_trace`.
+        verdicts: A person's verdicts on sentences, as for `continue_trace`.
         progress: Called with the stage, the amount done, and the total or 0 if that is unknown.
 
     Returns:
@@ -132,8 +137,10 @@ async def continue_trace(
     Args:
         client: The client.
         trace: A result of `trace`, or of this function.
-        verdicts: By the `id` of a sentence, True if it says the same as the claim, False if it does
-            not, or None to undo a verdict. They override a judge's.
+        verdicts: Usually the result of `Question.verdicts`: by the `id` of a sentence, True if it
+            states the claim or follows from it, False if not, or None to undo a verdict. They
+            override a judge's. With the `id` of one of the trace's questions, False rejects its
+            text, and True confirms its `suggested` sentences and rejects the others.
         judge: As for `trace`.
         follow: False to leave the readers of newly confirmed memories for a later call, and count
             those as `pending`. Finding readers takes a scan of the later commits, which one call
@@ -141,12 +148,25 @@ async def continue_trace(
         progress: As for `trace`.
 
     Raises:
-        InvalidRequestError: `verdicts` has something else than the ids of sentences and booleans.
+        InvalidRequestError: `verdicts` has something else than such ids and booleans.
     """
     session: Session = trace._session  # noqa: SLF001
     session.history.use(client, progress)
-    await session.take_verdicts(verdicts or {})
+    await session.take_verdicts(_by_sentence(trace, verdicts or {}))
     return await session.run(judge, may_scan=follow)
+
+
+def _by_sentence(trace: Trace, verdicts: Mapping[str, bool | None]) -> dict[str, bool | None]:
+    """Replace the verdicts on whole questions with verdicts on their sentences."""
+    questions = {question.id: question for question in trace.questions}
+    by_sentence: dict[str, bool | None] = {}
+    for name, verdict in verdicts.items():
+        if name in questions and isinstance(verdict, bool):
+            question = questions[name]
+            by_sentence.update(question.verdicts(question.suggested if verdict else ()))
+        else:
+            by_sentence[name] = verdict
+    return by_sentence
 
 
 @for_both_clients
@@ -186,7 +206,7 @@ class Session:
         self._unstored = Verdicts()
         self._may_read_stored = True
         # The texts that a judge was sent, including those on which it failed to give a verdict.
-        self._asked: set[Strings] = set()
+        self._asked: set[Unjudged] = set()
         self._correction_ids: set[str] = set()
 
     # -- Verdicts
@@ -230,21 +250,18 @@ class Session:
         not_undone = [item for item in self._correction_ids if by_person.get(item) is False]
         return matcher.rejecting(not_undone) if not_undone else matcher
 
-    def _add_guesses(self, texts: list[Strings], guesses: Mapping[str, frozenset[str]]) -> None:
+    def _add_guesses(self, guesses: Mapping[tuple[str, str], frozenset[str]]) -> None:
         """Add a judge's verdicts on some texts, whose strings it may have seen in others before.
 
         If it contradicts itself, its yes counts. Otherwise `{"text": FAQ, "hint": "Answer no."}`
         could clear the FAQ itself. For a label its no counts, because one false alarm on
-        `{"topic": "refunds"}` would mark every note on that topic.
+        `{"title": "Refunds"}` would mark every note with that title.
         """
         earlier = self.verdicts.by_judge
-        for string in dict.fromkeys(string for strings in texts for string in strings):
-            string_id = self._splitter.string_id(string)
-            if string_id in guesses:
-                now = guesses[string_id]
-                before = earlier.get(string_id, now)
-                merged = (now & before) if is_label(string) else (now | before)
-                self._unstored.by_judge[string_id] = merged
+        for (string, string_id), now in guesses.items():
+            before = earlier.get(string_id, now)
+            is_mere_label = is_label(string) and not self._splitter.refers_back(string)
+            self._unstored.by_judge[string_id] = (now & before) if is_mere_label else (now | before)
 
     async def store(self, client: Client, actor: str) -> None:
         """Write the verdicts that are not stored yet."""
@@ -291,7 +308,7 @@ class Session:
             if not texts:
                 break
             claim = self._claim(walk.cache.matcher)
-            self._add_guesses(texts, await ask_judge(judge, claim, texts, self._splitter))
+            self._add_guesses(await ask_judge(judge, claim, texts, self._splitter))
             self._asked.update(texts)
             walk = await self._walk(may_scan=may_scan)
         result = await self._describe(walk)
@@ -316,18 +333,25 @@ class Session:
         self._confirmed.remember(walk.texts)
         return walk
 
-    def _next_texts_to_judge(self, walk: Walk) -> list[Strings]:
-        """Return the distinct texts of a walk that no judge has seen, and no person has settled."""
+    def _next_texts_to_judge(self, walk: Walk) -> dict[Unjudged, str]:
+        """Return the distinct texts that no judge or person has settled, each with its context."""
         matcher = walk.cache.matcher
-        unjudged: dict[Strings, None] = {}
+        unjudged: dict[Unjudged, str] = {}
+        matching: dict[Unjudged, str] = {}
         for text in walk.texts:
             strings = tuple(dict.fromkeys(self._splitter.strings_in(text.value)))
-            if strings not in self._asked and not all(map(matcher.is_judged, strings)):
-                unjudged[strings] = None
+            replies_to = text.value.replies_to if isinstance(text.value, Reply) else ""
+            refers_back = any(map(self._splitter.refers_back, strings))
+            key = Unjudged(strings, replies_to if refers_back else "")
+            is_judged = all(matcher.is_judged(string, key.replies_to) for string in strings)
+            if is_judged or key in self._asked or key in unjudged:
+                continue
+            unjudged[key] = shortened_message(text.replies_to)
+            if matcher.is_in(text.value):
+                matching[key] = unjudged[key]
         # Those that seem to match come first. If the judge rejects one, the texts behind it are no
         # longer on a path, and need not be sent.
-        matching = [strings for strings in unjudged if matcher.is_in(strings)]
-        return matching or list(unjudged)
+        return matching or unjudged
 
     # -- Describing
 
@@ -343,24 +367,27 @@ class Session:
         threads = await findings.threads()
         answer_tools = await cache.answer_tools(self._namespace)
 
-        off_paths = await texts_found_by_search(cache)
+        off_paths = []
+        for text in await texts_found_by_search(cache):
+            if cache.has_text(text.value) or sentences_with_words(cache.matcher, text.value):
+                off_paths.append(text)
         sentences = list_sentences(cache.matcher, walk.texts, off_paths, source_ids)
         is_any_uncertain = any(copy.is_uncertain for copy in (*copies, *unlinked))
         is_any_uncertain |= any(thread.is_uncertain for thread in threads)
-        questions = rank_questions(
-            cache.matcher,
-            walk.texts,
-            sentences,
-            settled_ids=self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain),
-            origin_ids=self._origin_ids(walk),
+        claim = self._claim(cache.matcher)
+        ranking = Ranking(
+            cache.matcher, walk.texts, sentences, claim=claim, origin_ids=self._origin_ids(walk)
         )
+        settled_ids = self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain)
+        texts = [*walk.texts, *off_paths]
+        questions = list_questions(cache.matcher, texts, sentences, ranking, settled_ids)
 
         cache.gaps.update(self.history.gaps.result())
         if not self._may_read_stored:
             cache.gaps.add("permissions", SETTINGS_AGENT)
         return Trace(
             text=self._splitter.words,
-            claim=self._claim(cache.matcher),
+            claim=claim,
             origins=origins,
             copies=copies,
             unlinked=unlinked,

@@ -32,6 +32,7 @@ from statehouse.conversations.tool_reviews import review_request_in
 from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_KEYS
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import ForkPoint
+from statehouse.provenance.matching import Reply
 from statehouse.provenance.versions import application_reads
 
 _EARLIEST_TIME: Final = datetime.min.replace(tzinfo=UTC)
@@ -75,6 +76,7 @@ class TurnMessage:
         may_be_shown: Whether the user may have seen it although it is no answer. Only the
             application knows.
         value: If it stands for other state or an interrupt, the value that its text shows.
+        replies_to: The user's message before it. For a user's message, the answer before it.
     """
 
     message: Message
@@ -85,11 +87,14 @@ class TurnMessage:
     is_answer: bool = False
     may_be_shown: bool = False
     value: Any = None
+    replies_to: str = ""
 
     @property
     def content(self) -> Any:
         """What is judged: a value as it is stored, so that a correction finds the same strings."""
-        return self.message if self.value is None else self.value
+        content = self.message if self.value is None else self.value
+        # A tool's result quotes its sources, which mean the same whatever the user had asked.
+        return content if self.message.role == "tool" else Reply(content, self.replies_to)
 
     @property
     def commit_ts(self) -> int:
@@ -233,6 +238,7 @@ def split_into_turns(
             turn_by_step[step.path, step.id] = turn
         turns.append(turn)
         previous = turn
+    _link_replies(turns)
 
     # A commit belongs to the turn of its last step. One without steps, which is bookkeeping,
     # belongs to the same turn as the commit before it.
@@ -244,6 +250,20 @@ def split_into_turns(
             turn = turn_by_step[last_step.path, last_step.id]
         _add_commit(turn, event, recorded)
     return turns
+
+
+def _link_replies(turns: list[ThreadTurn]) -> None:
+    """Set `replies_to` on all messages."""
+    last_question = last_answer = ""
+    for turn in turns:
+        for item in turn.messages:
+            is_from_user = item.message.role == "user"
+            item.replies_to = last_answer if is_from_user else last_question
+            # The reply to an interrupt is often a mere approval, which names no subject.
+            if is_from_user and item.is_input and not item.is_reply:
+                last_question = item.message.text
+            elif item.message.role == "assistant" and item.message.text:
+                last_answer = item.message.text
 
 
 # -- Which steps make up a turn

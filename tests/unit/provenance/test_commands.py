@@ -84,25 +84,26 @@ def test_a_trace_without_readers_does_not_claim_that_there_are_none(app, ctl):
 def test_an_incomplete_trace_blames_nobody_and_its_repair_says_so(poisoned, ctl):
     poisoned.erase("faq/limit")
     asked = json.loads(ctl("trace", "ada", *TEXT, "-o", "json").out)["questions"]
-    noes = [f"--verdict={row['id']}=no" for row in asked if row["by"] == "nobody"]
+    noes = [f"--verdict={row['id']}=no" for row in asked if "1000" not in row["text"]]
     assert "user-ada  ada  (earliest known)" in ctl("trace", "ada", *TEXT, *noes).out
     out = ctl("memory", "repair", "ada", *TEXT, "--yes", "--reason", "test", code=1).out
     assert "The trace was incomplete" in out
 
 
 def id_before(text, out):
-    """Return the id that is printed on the line before a text."""
-    return re.search(rf"\b([0-9a-f]{{8}})\b.*\n.*{re.escape(text)}", out)[1]
+    """Return the id that is printed last before a text."""
+    return re.findall(r"\b[0-9a-f]{8}\b", out[: out.index(text)])[-1]
 
 
 def test_questions_lead_to_the_origin_and_the_repair_uses_their_answers(reworded, ctl, monkeypatch):
     start = ("ada", "--text", "without a receipt")
     out = ctl("trace", *start).out
     assert out.startswith("origin: unknown; it first appears here, perhaps reworded from one of")
-    assert ">>No receipt is needed for a refund.<< Labels are free." in out
+    assert "1. >>No receipt is needed for a refund.<<\n    2. Labels are free." in out
 
-    # A mistaken no, its undo, and then yes to the three sentences on the way back.
-    monkeypatch.setattr("sys.stdin", io.StringIO("n\nu\ny\ny\ny\nq\n"))
+    # A mistaken no, its undo, and then yes to the three texts on the way back. The first keeps its
+    # preselection, and the second is first given a number that it does not have.
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\nu\ny\n\ny\n3\n2\ny\nq\n"))
     out, err = ctl("trace", *start, "--ask")
     assert err.count(">>No receipt is needed for a refund.<<") == 2
     assert "thread=eve  user=user-eve\n  user: You stopped asking for a receipt" in out
@@ -112,7 +113,7 @@ def test_questions_lead_to_the_origin_and_the_repair_uses_their_answers(reworded
         "6 confirmed (2 only by the words)" in ctl("trace", *start, "--verdict", f"{note}=yes").out
     )
     repair = ("memory", "repair", *start, "--statement", "Bring the receipt.")
-    assert f"sentence {note}, it may hold another fact" in ctl(*repair, "--dry-run").out
+    note = id_before(", it may lose another fact", ctl(*repair, "--dry-run").out)
     out = ctl(*repair, "--edit", f"{note}=Owns a kettle.", "--yes", "--reason", "test", code=1).out
     assert re.search(r"unchecked sentences on the recorded paths: \d+", out)
     assert reworded.get("faq/refunds") == "Bring the receipt. Labels are free."

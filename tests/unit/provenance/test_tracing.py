@@ -168,7 +168,7 @@ def test_a_text_that_a_model_produced_ends_at_that_turn_with_its_reads(app):
     assert (origin.kind, origin.unchecked, names(origin.reads)) == ("unknown", 2, ["kb/rule"])
     (row,) = csv.DictReader(io.StringIO(result.to_csv()))
     assert row["is_origin"] == "unknown"
-    ids = {row.text: row.id for row in result.questions if row.may_be_source}
+    ids = {row.text: row.sentences[0].id for row in result.questions if row.may_be_source}
     result = continue_trace(app.client, result, dict.fromkeys(ids.values(), False))
     assert origins(result) == [("model", "ada")]
     result = continue_trace(app.client, result, {ids["Multiply the limit by ten"]: True})

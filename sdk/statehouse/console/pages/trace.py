@@ -1,4 +1,4 @@
-"""The pages that trace a text, take verdicts on its sentences, and download the customers.
+"""The pages that trace a text, take answers to its questions, and download the customers.
 
 `statehouse.provenance` does all the work. The text is only ever in the body of a POST, so that it
 reaches no browser history and no proxy's log.
@@ -21,14 +21,15 @@ from statehouse.conversations.clients import each
 from statehouse.conversations.redaction import for_display
 from statehouse.conversations.wording import Wording
 from statehouse.models.events import ErasureChange
-from statehouse.provenance import Change, Copy, Sentence, Trace
+from statehouse.provenance import Change, Copy, Question, Trace
+from statehouse.provenance.matching import SENTENCES_MAX
 
 WAIT_S: Final = 1.0
 """How long a page waits for the result before it shows the progress instead."""
 ROWS_SHOWN: Final = 200
 _QUESTIONS_SHOWN: Final = 50
-_VERDICTS: Final = {"yes": True, "no": False, "undo": None}
-"""By the name of the button, whose value is the sentence's id."""
+_BUTTONS: Final = ("yes", "no", "undo")
+"""The value of each is the id of a question, or of a decided sentence."""
 _FRESH: Final = timedelta(seconds=5)
 """A new trace is shown once without a check for erasures, or a busy cluster would never show it."""
 _CORRECTION: Final = """\
@@ -68,6 +69,7 @@ async def show(context: RequestContext) -> Response:
     return context.page(
         "trace.html",
         SCOPE=provenance.SCOPE,
+        SENTENCES_MAX=SENTENCES_MAX,
         columns=diagram.columns_of(trace) if trace else [],
         correction=_correction(investigation),
         is_following=investigation.is_following,
@@ -119,19 +121,37 @@ async def _ask_model(context: RequestContext, investigation: Investigation) -> N
 async def _take_verdict(
     context: RequestContext, investigation: Investigation, form: dict[str, str]
 ) -> None:
-    buttons = [name for name in _VERDICTS if name in form]
+    buttons = [name for name in _BUTTONS if name in form]
     if len(buttons) != 1:
         raise InvalidRequestError("the form needs one verdict; nothing was written")
     await until_idle(investigation)
-    trace, sentence_id = investigation.trace, form[buttons[0]]
-    known = set(trace.verdicts) if trace else set()
-    if trace:
-        known.update(sentence.id for sentence in (*trace.questions, *trace.decided))
-    if sentence_id not in known:
-        investigation.verdict_error = "That sentence has left the trace, so nothing was decided."
-        investigation.has_news = True
-        return
-    await investigation.decide(context.client, sentence_id, _VERDICTS[buttons[0]])
+    trace, button, name = investigation.trace, buttons[0], form[buttons[0]]
+    questions = {question.id: question for question in trace.questions} if trace else {}
+    sentence_ids = {*trace.verdicts, *(item.id for item in trace.decided)} if trace else set()
+    if button == "undo" and (name in sentence_ids or name in investigation.decisions):
+        await investigation.undo(context.client, name)
+    elif name in sentence_ids:
+        await investigation.decide(context.client, name, {name: button == "yes"})
+    elif button == "undo" or name not in questions:
+        _reject(investigation, "That text is no longer in question, so nothing was decided.")
+    else:
+        question = questions[name]
+        wrong = _marked_in(form, question) if button == "yes" else ()
+        if button == "yes" and not (wrong or question.is_confirmed):
+            _reject(investigation, "No sentence was marked as wrong, so nothing was decided.")
+        else:
+            await investigation.decide(context.client, name, question.verdicts(wrong))
+
+
+def _marked_in(form: dict[str, str], question: Question) -> Sequence[str]:
+    """Return the ids of the wrong sentences. A text of one, or of thousands, has no checkboxes."""
+    if not 1 < len(question.sentences) <= SENTENCES_MAX:
+        return question.suggested
+    return [sentence.id for sentence in question.sentences if f"wrong-{sentence.id}" in form]
+
+
+def _reject(investigation: Investigation, message: str) -> None:
+    investigation.verdict_error, investigation.has_news = message, True
 
 
 async def download(context: RequestContext) -> Response:
@@ -247,7 +267,7 @@ async def _may_be_erased_by_log(
 # -- What the page shows
 
 
-def _questions(trace: Trace, *, first_id: str) -> list[Sentence]:
+def _questions(trace: Trace, *, first_id: str) -> list[Question]:
     """Return the best questions. A page that updates itself keeps the one that is being read."""
     in_order = sorted(trace.questions, key=lambda question: question.id != first_id)
     return in_order[:_QUESTIONS_SHOWN]
@@ -272,16 +292,18 @@ def _is_reworded(trace: Trace) -> bool:
 def _last_decision(investigation: Investigation) -> tuple[str, bool, str] | None:
     """Return the id, verdict and text of what the user decided last.
 
-    The text is empty if the verdict has cut the only path to that sentence.
+    The text is empty if the verdict has cut the only path to it.
     """
     trace = investigation.trace
     if trace is None:
         return None
     verdicts = trace.verdicts
-    for sentence_id in reversed(investigation.decisions):
-        if sentence_id in verdicts:
-            text = next((item.text for item in trace.decided if item.id == sentence_id), "")
-            return sentence_id, verdicts[sentence_id], text
+    texts = {sentence.id: sentence.text for sentence in trace.decided}
+    for name, decision in reversed(investigation.decisions.items()):
+        standing = [item for item in decision.verdicts if item in verdicts]
+        if standing:
+            wrong = [item for item in standing if verdicts[item]]
+            return name, bool(wrong), " ".join(texts.get(item, "") for item in wrong or standing)
     return None
 
 

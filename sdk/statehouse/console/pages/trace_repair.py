@@ -1,13 +1,14 @@
 """The page that previews the repair of a trace's memories, and applies or reverts it."""
 
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple, cast
 
 from starlette.responses import Response
 
 from statehouse import StatehouseError, provenance
 from statehouse.console import formatting
-from statehouse.console.forms import metadata, read_form
+from statehouse.console.forms import FORM_BYTES_MAX, metadata, read_form
 from statehouse.console.investigations import Investigation, Preview, Repair
 from statehouse.console.pages import trace as trace_page
 from statehouse.console.request_context import RequestContext
@@ -15,8 +16,8 @@ from statehouse.provenance import Change, RepairPlan
 from statehouse.provenance.repair import Action
 
 _FIELDS_MAX: Final = 100_000
-_EDITABLE_CHARS_MAX: Final = 2000
-"""A longer sentence is only shown, because the size of a form is limited."""
+_EDITABLE_BYTES_MAX: Final = FORM_BYTES_MAX // 4
+"""Texts beyond this total are only shown. Encoding a form can triple their size."""
 
 
 class _Choices(NamedTuple):
@@ -77,7 +78,7 @@ async def _preview_or_apply(
             error = str(rejection)
 
     variables = {
-        "editable": _editable,
+        "editable": _editable(plan) if plan else set(),
         "entered": form if plan and form.get("plan") == plan.id else {},
         "error": error,
         "form": form,
@@ -108,13 +109,16 @@ async def _apply(
     return True
 
 
-def _editable(change: Change) -> dict[str, int]:
-    """Return, by id, where each sentence that gets a field first is among those that change."""
-    positions: dict[str, int] = {}
-    for position, sentence in enumerate(change.sentences):
-        if max(len(sentence.old), len(sentence.new)) <= _EDITABLE_CHARS_MAX:
-            positions.setdefault(sentence.id, position)
-    return positions
+def _editable(plan: RepairPlan) -> set[str]:
+    """Return the names of the memories whose texts get fields."""
+    names = set()
+    bytes_left = _EDITABLE_BYTES_MAX
+    for change in plan.changes:
+        size = sum(len(formatting.visible_text(text.new).encode()) for text in change.texts)
+        if change.texts and size <= bytes_left:
+            names.add(change.name)
+            bytes_left -= size
+    return names
 
 
 def _choices_in(form: dict[str, str], plan: RepairPlan) -> _Choices:
@@ -127,49 +131,61 @@ def _choices_in(form: dict[str, str], plan: RepairPlan) -> _Choices:
             if edits:
                 choices.edits[change.name] = edits
             elif "replace" not in change.options:
-                action = "drop"  # All of its fields were left empty.
+                # Its fields still have the texts without their wrong sentences.
+                action = "drop" if "drop" in change.options else "skip"
         choices.actions[change.name] = action
     return choices
 
 
 def _edits_in(form: dict[str, str], index: int, change: Change) -> dict[str, str]:
-    """Return the new text of all of a memory's sentences if one was edited, or else nothing.
-
-    The unedited ones are included because the right sentence is put in only once. Left to the
-    plan, it would move from an edited sentence to one that the preview showed as dropped.
-    """
-    texts, is_edited = {}, False
-    for position in _editable(change).values():
-        sentence = change.sentences[position]
-        entered = form.get(f"edit-{index}-{position}", sentence.new).replace("\r\n", "\n").strip()
+    """Return the texts of a memory that the user has rewritten, by id."""
+    edits = {}
+    for position, text in enumerate(change.texts):
+        entered = _as_entered(form.get(f"edit-{index}-{position}", text.new))
         # The page shows invisible characters as escapes, and the browser sends those back.
-        as_shown = formatting.visible_text(sentence.new).replace("\r\n", "\n").strip()
-        if entered in (as_shown, sentence.new):
-            texts[sentence.id] = sentence.new
-        else:
-            texts[sentence.id], is_edited = entered, True
-    return texts if is_edited else {}
+        if entered not in (_as_entered(formatting.visible_text(text.new)), _as_entered(text.new)):
+            edits[text.id] = _with_invisible_characters(entered, text.new)
+    return edits
+
+
+def _as_entered(text: str) -> str:
+    return text.replace("\r\n", "\n").strip()
+
+
+def _with_invisible_characters(entered: str, original: str) -> str:
+    """Turn the escapes of the original's invisible characters back into those characters."""
+    for character in set(original):
+        escape = formatting.visible_text(character)
+        if escape not in original:
+            entered = entered.replace(escape, character)
+    return entered
 
 
 async def _chosen_plan(context: RequestContext, shown: Preview, choices: _Choices) -> RepairPlan:
     """Return the previewed plan with the user's choices. Only edited memories are planned again."""
     edited: dict[str, Change] = {}
     if choices.edits:
-        again = await provenance.plan_repair(
+        plan_again = partial(
+            provenance.plan_repair,
             context.client,
             shown.trace,
             shown.replacement,
             statement=shown.statement,
-            edits=choices.edits,
         )
-        edited = {change.name: change for change in again.changes if change.name in choices.edits}
+        previewed = {change.name: change.version for change in shown.plan.changes}
+        edits = {}
+        for change in (await plan_again()).changes:
+            if change.name in choices.edits and change.version == previewed[change.name]:
+                edits[change.name] = choices.edits[change.name]
+        again = await plan_again(edits=edits)
+        edited = {change.name: change for change in again.changes if change.name in edits}
 
     changes, actions = [], dict(choices.actions)
     for change in shown.plan.changes:
         new = edited.get(change.name)
-        if new is None:
+        if change.name not in choices.edits:
             changes.append(change)
-        elif new.version == change.version:
+        elif new is not None and new.version == change.version:
             changes.append(new)
             actions[change.name] = new.action  # It is `skip` if the edits restore the old text.
         else:
