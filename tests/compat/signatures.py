@@ -35,7 +35,6 @@ PROVISIONAL = {name for names in _PROVISIONAL_FEATURES.values() for name in name
 """The names in `MODULES` that docs/compatibility.md calls provisional, without `Async`."""
 
 _INTERNAL = {
-    *("StatehouseSaver.amending", "StatehouseSaver.codec", "StatehouseSaver.step_inputs"),
     *("Claim.renewed_s", "Lease.renewed_s", "TooLargeError.for_limit"),
 }
 """These have no underscore only because our other modules use them."""

@@ -11,6 +11,7 @@ from claude_agent_sdk import query
 from google.adk.agents import LlmAgent
 from google.adk.errors import StaleSessionError
 from google.adk.errors.session_not_found_error import SessionNotFoundError
+from google.adk.events import Event
 from google.adk.memory.memory_entry import MemoryEntry
 from google.adk.runners import Runner
 from google.genai import types
@@ -85,20 +86,19 @@ async def test_a_chat_step_and_its_writes_are_rejected(client, remove, seen_by):
     assert (await chat.messages(), await client.get("memories", "ben")) == ([user("Hello")], None)
 
 
-@pytest.mark.parametrize("erased", ["chat/ben", "memories"])
-async def test_a_step_that_never_read_its_chat_is_fenced_from_its_first_read(client, erased):
+async def test_a_step_that_never_read_its_chat_is_fenced_from_its_first_read(client):
     eraser = Eraser(client)
     await AsyncChat("ben", client).append(user("secret"))
     await client.put("memories", "ben", "secret")
     step = AsyncChat("ben", client).step()
     step.append(user(await step.get("memories", "ben")))
-    await eraser.erase(erased, remove=erased == "chat/ben")
+    await eraser.erase("chat/ben")
     with pytest.raises(ThreadDeletedError):
         await step.commit()
     assert await eraser.was_last()
 
 
-async def test_a_step_goes_on_after_an_erasure_of_what_it_has_not_read(client):
+async def test_a_step_goes_on_after_an_erasure_of_memories(client):
     chat = AsyncChat("ben", client)
     for name in ("ada", "ben", "deleted"):
         await client.put("memories", name, name)
@@ -106,7 +106,7 @@ async def test_a_step_goes_on_after_an_erasure_of_what_it_has_not_read(client):
     async with chat.step() as step:
         step.append(user(await step.get("memories", "ben")))
         await step.get("memories", "deleted")
-        for name in ("ada", "deleted"):
+        for name in ("ada", "ben", "deleted"):
             await client.erase("memories", key=name, timeout=0)
     assert await chat.messages() == [user("ben")]
 
@@ -225,6 +225,19 @@ async def test_a_tool_of_google_adk_adds_no_memory_after_its_session(client):
     await sessions.delete_session(app_name="shop", **names)
     await memory.add_memory(app_name="shop", user_id="ada", memories=entries)
     assert len(await client.list_agents(prefix="google-adk-memory/")) == 2
+
+
+async def test_google_adk_remembers_a_session_that_was_only_deleted(client):
+    names = {"app_name": "shop", "user_id": "ada", "session_id": "s"}
+    sessions, memory = StatehouseSessionService(client), StatehouseMemoryService(client)
+    session = await sessions.create_session(**names)
+    first, second = (Event(author="user", content=types.UserContent("tea")) for _ in range(2))
+    await sessions.append_event(session, first)
+    await sessions.delete_session(**names)
+    await memory.add_session_to_memory(session)
+    await memory.add_events_to_memory(events=[second], **names)
+    found = await memory.search_memory(app_name="shop", user_id="ada", query="tea")
+    assert {entry.id for entry in found.memories} == {first.id, second.id}
 
 
 async def test_pydantic_ai(client):

@@ -258,7 +258,7 @@ def test_a_thread_may_run_between_any_two_commits_of_an_erasure(saver):
             commits += 1
             return saver._begin(*names, **metadata)
 
-        saver._clients.run(deletion.prune, saver.codec, begin, str(position), True)
+        saver._clients.run(deletion.prune, saver._codec, begin, str(position), True)
         for saved_config in (config, put_draft(saver, config, "public")):
             values = saver.get_tuple(saved_config).checkpoint["channel_values"]
             assert values == {"draft": "public", "title": "unchanged"}

@@ -142,8 +142,8 @@ async def test_a_conflicting_checkpoint_is_retried_with_its_results(client, save
 
 @pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
 async def test_results_are_stored_if_their_checkpoint_is_not(saver, parent, monkeypatch, error):
-    async def failing_put(*arguments, **_):
-        _, results = arguments[-1]()
+    async def failing_put(write):
+        _, results = write.begin()
         assert results
         await asyncio.sleep(0)
         raise error

@@ -26,7 +26,7 @@ THREAD = {"configurable": {"thread_id": "t", "user_id": "ada"}}
 
 
 def test_the_oldest_langgraph_gives_the_results_of_its_own_saver(statehouse):
-    assert f'"langgraph>={OLDEST.removesuffix(".0")}"' in (ROOT / "sdk/pyproject.toml").read_text()
+    assert f'"langgraph>={OLDEST.removesuffix(".0")},' in (ROOT / "sdk/pyproject.toml").read_text()
     overlay = install_tool(f"langgraph=={OLDEST}", "--no-deps")
     environment = os.environ | {"PYTHONPATH": str(overlay)}
     subprocess.run([sys.executable, "-P", __file__], env=environment, check=True, timeout=100)

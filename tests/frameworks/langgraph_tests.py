@@ -269,7 +269,7 @@ def test_thread_continues_while_one_of_its_runs_is_deleted(saver, monkeypatch):
 
         for run_id in ("a", "b"):
             app.invoke({"log": [run_id]}, thread | {"metadata": {"run_id": run_id}})
-        saver._clients.run(deletion.delete_for_runs, saver.codec, begin, ["b"])
+        saver._clients.run(deletion.delete_for_runs, saver._codec, begin, ["b"])
         assert app.invoke({"log": ["d"]}, thread)["log"][-3:] == ["d", "first", "second"]
         position += 1
     assert position > 5
@@ -287,7 +287,7 @@ def test_interrupted_deletion_can_be_retried(saver, monkeypatch):
         return saver._begin(*names, **metadata)
 
     with pytest.raises(KeyboardInterrupt):
-        saver._clients.run(deletion.delete_for_runs, saver.codec, begin, ["a"])
+        saver._clients.run(deletion.delete_for_runs, saver._codec, begin, ["a"])
     saver.delete_for_runs(["a"])
     assert saver._clients.blocking.list_keys("t", prefix="langgraph/write/") == []
 

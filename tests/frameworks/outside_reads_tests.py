@@ -54,7 +54,7 @@ def graph_of(node, **options):
 def saver(statehouse):
     with StatehouseSaver(statehouse) as saver:
         yield saver
-        assert saver.step_inputs._threads == {}
+        assert saver._step_inputs._threads == {}
 
 
 @pytest.fixture

@@ -80,7 +80,7 @@ def app(url):
         StatehouseStore(client) as store,
     ):
         yield App(client, saver, store)
-        assert (saver.step_inputs._threads, saver.step_inputs._size) == ({}, 0)
+        assert (saver._step_inputs._threads, saver._step_inputs._size) == ({}, 0)
 
 
 def thread(name="t"):
@@ -391,7 +391,7 @@ def test_the_reads_of_abandoned_runs_are_bounded(app, monkeypatch, caplog):
         graph = chain(node=node_that_reads("a")).compile(checkpointer=saver, store=app.store)
         for number in range(5):
             graph.invoke({"log": []}, thread(f"t{number}"))
-        assert list(saver.step_inputs._threads) == ["t2", "t3", "t4"]
+        assert list(saver._step_inputs._threads) == ["t2", "t3", "t4"]
     assert "thread 't0'" in caplog.text
 
 

@@ -57,8 +57,8 @@ class RangeReceipt(Body):
 class ThreadPosition(Body):
     """Where a run is in its thread. Pass the latest one unchanged to each write of that run.
 
-    The write fails with the reason `ThreadDeleted` if the thread, or the key `parent` in it, was
-    deleted, erased or expired after the commit `since`.
+    A write to the thread fails with the reason `ThreadDeleted` if that was deleted, erased or
+    expired after the commit `since`. A write to the store fails only if the thread was erased.
     """
 
     since: Count

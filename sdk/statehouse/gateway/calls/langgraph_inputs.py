@@ -13,7 +13,7 @@ from statehouse import AsyncStatehouse
 from statehouse.gateway.call import Body, Count, Name
 from statehouse.gateway.receipts import Receipt, ThreadPosition, require_current
 from statehouse.integrations._base.bridge import location_of
-from statehouse.integrations._base.fence import MEMORIES_MAX, Fence, Memory
+from statehouse.integrations._base.fence import Fence
 from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.step_inputs import WRITES_MAX, Inputs
 from statehouse.integrations.langgraph.thread_ids import thread_agent
@@ -38,26 +38,13 @@ class CallerPosition(Body):
     position: ThreadPosition
 
 
-class UsedMemory(Body):
-    """An item of the store, and the commit at which a run has read or written it."""
-
-    namespace: Name
-    agent_id: Name
-    key: Name
-    used_at: Count
-
-
 class RunSources(Body):
     """What a run holds besides its own thread. Pass it to each write of that run.
 
-    The write fails with the reason `ThreadDeleted` if the thread of one of `callers` was deleted,
-    or one of `memories` was erased. Those come from `langgraph/store/batch`.
+    The write fails with the reason `ThreadDeleted` if the thread of one of `callers` was erased.
     """
 
     callers: Annotated[list[CallerPosition], Meta(max_length=100)] = msgspec.field(
-        default_factory=list
-    )
-    memories: Annotated[list[UsedMemory], Meta(max_length=MEMORIES_MAX)] = msgspec.field(
         default_factory=list
     )
 
@@ -66,9 +53,6 @@ class RunSources(Body):
             caller.position.fence(caller.namespace, thread_agent(caller.thread_id))
             for caller in self.callers
         ]
-
-    def used_memories(self) -> list[Memory]:
-        return [Memory(*msgspec.structs.astuple(memory)) for memory in self.memories]
 
 
 class ThreadLink(Body):

@@ -264,9 +264,8 @@ async def put(caller: Caller, request: CheckpointPutRequest) -> CheckpointPutRes
     """Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
 
     If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
-    all channels in `values`. The reason `ThreadDeleted` means that the parent is gone, or the
-    thread was deleted after `position`: end the run. After any other error, send `tasks` to
-    `put_writes`.
+    all channels in `values`. The reason `ThreadDeleted` means that the thread was deleted after
+    `position`: end the run. After any other error, send `tasks` to `put_writes`.
     """
     metadata = _parse(request.metadata, dict[str, Any], "metadata")
     _convert(metadata, _Metadata, "metadata")
@@ -378,12 +377,11 @@ def _saver_of_run(caller: Caller, request: CheckpointPutRequest | PutWritesReque
     saver = _saver(caller)
     if request.position is None:
         return saver
-    from statehouse.integrations.langgraph.fences import FencedRun, memory_fence
+    from statehouse.integrations.langgraph.fences import FencedRun
 
     graph, sources = GraphKeys.of(request.config()), request.sources
     fence = request.position.fence(caller.client.namespace, graph.thread)
-    memories = memory_fence(sources.used_memories())
-    return saver.for_run(FencedRun(fence, graph, memories, sources.caller_fences()))
+    return saver.for_run(FencedRun(fence, graph, sources.caller_fences()))
 
 
 def _raw_items(items: list[str]) -> list[Serialized]:

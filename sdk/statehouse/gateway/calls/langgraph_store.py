@@ -17,12 +17,10 @@ from statehouse.gateway.calls.langgraph_inputs import (
     Reads,
     RunSources,
     SaverLocation,
-    UsedMemory,
     receipts_of,
 )
 from statehouse.gateway.receipts import Receipt, ThreadPosition
 from statehouse.integrations._base.bridge import Location
-from statehouse.integrations._base.fence import Memory
 from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.step_inputs import Task
 
@@ -169,16 +167,12 @@ class StoreTexts(msgspec.Struct):
 
 
 class StoreBatchResponse(msgspec.Struct):
-    """One result per operation. Pass `reads` and `store_writes` on in the task's `inputs`.
-
-    Add `memories` to the `sources` of the task's run.
-    """
+    """One result per operation. Pass `reads` and `store_writes` on in the task's `inputs`."""
 
     results: list[StoreResult]
     reads: list[Receipt]
     store_writes: list[int]
     missing_vectors: StoreTexts | UnsetType = UNSET
-    memories: list[UsedMemory] = msgspec.field(default_factory=list)
 
 
 async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchResponse:
@@ -205,7 +199,6 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
     task = None if step is None else _remote_task(step)
     vectors = Vectors(dict(request.vectors.documents), dict(request.vectors.queries))
     attempt = Attempt(caller.idempotency_key)
-    known_memories = set(_memories_of(task))
     try:
         results, inputs = await store.run(ops, name, task, vectors, attempt)
     except MissingVectorsError as missing:
@@ -216,12 +209,7 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
         caller.may_have_written = attempt.has_written
     converted = list(map(_result, request.operations, results))
     reads = receipts_of(caller.client, inputs)
-    used = [UsedMemory(*memory) for memory in _memories_of(task) if memory not in known_memories]
-    return StoreBatchResponse(converted, reads, inputs.writes, memories=used)
-
-
-def _memories_of(task: "RemoteTask | None") -> list[Memory]:
-    return task.memories.memories if task and task.memories else []
+    return StoreBatchResponse(converted, reads, inputs.writes)
 
 
 def _stores(client: AsyncStatehouse) -> "Callable[[str, bool], RemoteStore]":
@@ -266,7 +254,6 @@ def _object(text: str | None, name: str) -> dict[str, Any] | None:
 
 
 def _remote_task(step: StoreStep) -> "RemoteTask | None":
-    from statehouse.integrations.langgraph.fences import memory_fence
     from statehouse.integrations.langgraph.remote_store import RemoteTask
 
     if (given := step.task) is None:
@@ -278,7 +265,7 @@ def _remote_task(step: StoreStep) -> "RemoteTask | None":
     fences = given.sources.caller_fences()
     if given.position:
         fences.append(given.position.fence(saver.namespace, graph.thread))
-    return RemoteTask(task, saver, reads, fences, memory_fence(given.sources.used_memories()))
+    return RemoteTask(task, saver, reads, fences)
 
 
 def _result(operation: StoreOperation, result: Any) -> StoreResult:

@@ -32,6 +32,7 @@ from statehouse.integrations._base.bridge import run_inline
 from statehouse.integrations.langgraph import state_text
 from statehouse.integrations.langgraph.amendment import ThreadChangedError
 from statehouse.integrations.langgraph.layout import SENDS
+from statehouse.integrations.langgraph.runtime import config_with_saver
 from statehouse.integrations.langgraph.saver import StatehouseSaver
 from statehouse.integrations.langgraph.thread_ids import thread_agent
 
@@ -242,7 +243,7 @@ class _Corrector:
         writer = _with_all_channels(graph)
         node = NodeBuilder().write_to(**{name: itemgetter(name) for name in updates})
         writer.nodes = {**graph.nodes, _NODE: node.build()}
-        config = _config(thread_id, path, self._saver.amending())
+        config = _config(thread_id, path, self._saver._amending())  # noqa: SLF001  # not for applications
         config["configurable"]["checkpoint_id"] = state.config["configurable"]["checkpoint_id"]
         update = writer.aupdate_state if self._is_async else writer.update_state
         try:
@@ -271,7 +272,7 @@ def _with_all_channels(graph: Any) -> Any:
 
 def _config(thread_id: str, path: str, saver: StatehouseSaver) -> dict[str, Any]:
     names = {"thread_id": thread_id, "checkpoint_ns": path}
-    return {"configurable": names | {"__pregel_checkpointer": saver}}
+    return config_with_saver(names, saver)
 
 
 def _update_for(name: str, channel: BaseChannel[Any, Any, Any], old: Any, new: Any) -> Any:

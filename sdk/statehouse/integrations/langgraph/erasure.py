@@ -157,15 +157,18 @@ async def _rewrite_checkpoint(
         decoded = metadata_codec.metadata(metadata)
         checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost, decoded)
         begin_guarded = partial(_begin_unchanged, begin, graph.thread, record)
-        return (await writer.put(client, codec, begin_guarded, graph, known, checkpoint))[1]
+        write = writer.CheckpointWrite(client, codec, graph, checkpoint, begin_guarded, known)
+        return (await writer.put(write))[1]
 
     return await retry_conflicts(client, attempt)
 
 
-def _begin_unchanged(begin: Begin, thread: str, record: Any) -> AsyncTransaction:
+def _begin_unchanged(
+    begin: Begin, thread: str, record: Any
+) -> tuple[AsyncTransaction, dict[str, bytes]]:
     tx = begin()
     tx.require(thread, record.key, unchanged_since=record.served_at)
-    return tx
+    return tx, {}
 
 
 async def _readable_values(

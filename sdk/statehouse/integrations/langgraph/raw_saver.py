@@ -133,6 +133,8 @@ class _RawCodec(Codec):
 class RawSaver(StatehouseSaver):
     """A saver whose values are `RawValue`s. Every write is safe to repeat."""
 
+    _runs_graphs = False
+
     def __init__(self, client: AsyncStatehouse) -> None:
         super().__init__(client, serde=_RawSerializer())
         self._cache = GraphCache(MEMORY)
@@ -140,7 +142,7 @@ class RawSaver(StatehouseSaver):
         self._idempotency_key: str | None = None
 
     @property
-    def codec(self) -> Codec:
+    def _codec(self) -> Codec:
         return _RawCodec(self.serde)
 
     def _begin(self, client: AsyncStatehouse, thread: str, **metadata: Any) -> AsyncTransaction:
@@ -155,13 +157,13 @@ class RawSaver(StatehouseSaver):
     def for_run(self, run: FencedRun | None) -> Self:
         """Return a saver for one request of a run. Only a load may be without its fences."""
         saver = copy.copy(self)
-        saver.run_fences = RemoteFences(run)
+        saver._run_fences = RemoteFences(run)  # noqa: SLF001  # a copy of self
         return saver
 
     @property
     def position(self) -> Position | None:
         """For a saver from `for_run`: where its load or its checkpoint has left the run."""
-        fences = self.run_fences
+        fences = self._run_fences
         run = fences.run if isinstance(fences, RemoteFences) else None
         return run.fence.position if run else None
 
@@ -183,7 +185,7 @@ class RawSaver(StatehouseSaver):
         return loaded
 
     async def was_deleted(self, config: Config) -> bool:
-        """Return whether a config names a checkpoint that was stored once, and is gone."""
+        """Return whether a config names a checkpoint that was deleted with its thread."""
         if checkpoint_id := get_checkpoint_id(config):
             try:
                 await read_fence(self._client, GraphKeys.of(config), checkpoint_id)
@@ -204,7 +206,7 @@ class RawSaver(StatehouseSaver):
             before_id = f"{cursor.checkpoint_id} "  # The next id in the order of the keys.
         count = limit + (len(cursor.listed) if cursor else 0)
         before = {"configurable": {"checkpoint_id": before_id}} if before_id else None
-        found = await find(self._client, self.codec, config, filter, before, count)
+        found = await find(self._client, self._codec, config, filter, before, count)
         positions = [_position(graph, record.value["id"]) for graph, record in found]
         listed = {(cursor.checkpoint_id, place) for place in cursor.listed} if cursor else set()
         matches = [match for match, at in zip(found, positions, strict=True) if at not in listed]
@@ -226,7 +228,7 @@ class RawSaver(StatehouseSaver):
         """Load the readable checkpoints that fit in a page, and return whether it is full."""
         checkpoints, page_bytes = [], 0
         while matches:
-            batch, matches = await load_first(self._client, self.codec, matches)
+            batch, matches = await load_first(self._client, self._codec, matches)
             for checkpoint in map(_raw_checkpoint, batch):
                 checkpoints.append(checkpoint)
                 page_bytes += sum(map(size_bytes, checkpoint.values.values()))
@@ -353,7 +355,7 @@ class RawSaver(StatehouseSaver):
         record = await self._client.get_state(new.graph.thread, key)
         if record.exists and new.parent_id != new.id:
             with suppress(LostValueError):
-                saved = await load(self._client, self.codec, new.graph, record)
+                saved = await load(self._client, self._codec, new.graph, record)
                 stored = _raw_checkpoint(saved)
                 # It may also have values of its parent that the graph does not declare.
                 values = {name: stored.values[name] for name in stored.values.keys() & new.values}
