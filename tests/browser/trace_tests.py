@@ -104,7 +104,7 @@ def type_and_trace(page):
 
 
 def first_question(page):
-    return page.locator(".questions [aria-current] .quote > b")
+    return page.locator("#question")
 
 
 def press(page, key):
@@ -116,13 +116,35 @@ def press(page, key):
     expect(page.locator(".following")).to_have_count(0)
 
 
+def confirm(page):
+    """Say yes, and correct the preselection with the digits if the text has several sentences."""
+    sentences = first_question(page).locator("label").all()
+    if sentences:
+        expect(page.locator(".has-keys")).to_be_attached()
+        page.keyboard.press("y")
+    for number, sentence in enumerate(sentences, start=1):
+        is_same = states_planted_fact(sentence.text_content())
+        if sentence.get_by_role("checkbox").is_checked() != is_same:
+            page.keyboard.press(str(number))
+    press(page, "y")
+
+
+def is_wrong(page):
+    """Return whether the first text states the fact, apart from what is known to be wrong."""
+    sentences = first_question(page).locator("label:not(.known)").all_text_contents()
+    return any(map(states_planted_fact, sentences or [first_question(page).text_content()]))
+
+
 def decide(page):
     """Answer as a person who knows the fact and soon stops. Returns the number of decisions."""
     decisions = noes_in_a_row = 0
     while noes_in_a_row < NOES_TO_STOP:
         expect(first_question(page)).to_be_in_viewport()
-        is_same = states_planted_fact(first_question(page).text_content())
-        press(page, "y" if is_same else "n")
+        is_same = is_wrong(page)
+        if is_same:
+            confirm(page)
+        else:
+            press(page, "n")
         decisions += 1
         noes_in_a_row = 0 if is_same else noes_in_a_row + 1
     return decisions
@@ -175,10 +197,10 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     click(page.get_by_role("button", name="Repair"))
 
     expect(page.locator(".repairs textarea:visible")).to_have_text(
-        [RIGHT_SENTENCE] * len(truth.memories)
+        [corrected(text) for _, text in sorted(before.items()) if corrected(text) != text]
     )
     edited = "Returns are accepted for 30 days after delivery."
-    page.get_by_label("The new sentence in faq/return-window").fill(edited)
+    page.get_by_label("The new text of faq/return-window").fill(edited)
     assert memories(bot) == before
     click(page.get_by_label("Reason"))
     page.keyboard.type("ticket 4711")
@@ -207,17 +229,47 @@ def test_a_decision_is_undone_by_keyboard_and_works_without_javascript(open_cons
     type_and_trace(page)
     question, counts = first_question(page).text_content(), page.locator(".counts").text_content()
     press(page, "n")
-    expect(page.locator(".last-decision")).to_contain_text(f"Does not {question}")
+    expect(page.locator(".last-decision")).to_contain_text("Rejected")
     press(page, "u")
     expect(first_question(page)).to_have_text(question)
     expect(page.locator(".counts")).to_have_text(counts)
 
     page = open_console(wrong_answer(truth), java_script_enabled=False)
     type_and_trace(page)
-    page.get_by_role("button", name="Does not").first.click()
-    expect(page.locator(".counts")).to_contain_text("1 rejected")
+    page.get_by_role("button", name="No", exact=True).click()
+    expect(page.locator(".counts")).not_to_have_text(counts)
     page.get_by_role("button", name="Undo the last decision").click()
     expect(page.locator(".counts")).to_have_text(counts)
+
+
+def until_a_wrong_answer_of_several_sentences(page):
+    is_answer = page.get_by_text("In reply to").first.is_visible
+    while not (is_wrong(page) and is_answer() and first_question(page).locator("label").count()):
+        if is_wrong(page):
+            confirm(page)
+        else:
+            press(page, "n")
+
+
+def test_a_yes_shows_the_sentences_to_mark(open_console, truth):
+    page = open_console(wrong_answer(truth))
+    type_and_trace(page)
+    until_a_wrong_answer_of_several_sentences(page)
+    boxes = first_question(page).get_by_role("checkbox")
+    expect(boxes).to_have_count(0)
+    check_page(page, "answer-in-question")
+    page.keyboard.press("y")
+    check_page(page, "marking")
+    page.keyboard.press("Escape")
+    expect(boxes).to_have_count(0)
+
+    page.get_by_text("Yes…").click()
+    for number, box in enumerate(boxes.all(), start=1):
+        if not box.is_checked():
+            page.keyboard.press(str(number))
+    text = first_question(page).text_content()
+    press(page, "Enter")
+    expect(page.locator(".last-decision")).to_contain_text(f"Confirmed {text}")
 
 
 def test_pages_fit_the_window_and_have_enough_contrast(open_console, truth):

@@ -159,8 +159,10 @@ def test_the_page_on_wrong_facts(statehouse, capsys):
     say(app, "ticket-3", "ben", "What do I need for a refund?")
 
     def decide(screen):
-        sentence = re.findall(">>(.*)<<", screen)[-1]
-        return "y" if "receipt" in sentence else "n"
+        if not screen.endswith("[q]uit: "):
+            return "1"
+        marked = re.findall(">>(.*)<<", screen.rpartition("\n\n")[2])
+        return "y" if any("receipt" in sentence for sentence in marked) else "n"
 
     # It asks by default only if its output is a terminal too.
     assert run_on_a_terminal(trace, "--ask", answer=decide) == 0

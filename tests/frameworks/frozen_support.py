@@ -85,7 +85,7 @@ def write_threads(client, url):
     client.put("facts", "last checkpoint of fay", checkpoint["checkpoint_id"])
 
 
-def write_verdicts_and_repair(client):
+def decide_all(client):
     """A judge confirms the rumor, and a person decides all other sentences."""
 
     def judge(claim, texts):
@@ -96,6 +96,11 @@ def write_verdicts_and_repair(client):
         question = questions[0]
         verdicts = question.verdicts(row.id for row in question.sentences if "receipt" in row.text)
         trace = provenance.continue_trace(client, trace, verdicts, judge=judge)
+    return trace
+
+
+def write_verdicts_and_repair(client):
+    trace = decide_all(client)
     provenance.store_verdicts(client, trace, actor="ops")
     plan = provenance.plan_repair(client, trace, statement="Bring the receipt.")
     client.put("facts", "repair", provenance.apply_repair(client, plan, reason="ticket 4711").id)

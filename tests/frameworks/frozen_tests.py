@@ -248,8 +248,11 @@ def test_threads_keep_the_users_from_their_state(support_client):
 
 
 @since_0_5_0
-def test_a_trace_uses_the_stored_verdicts_and_answer_tools(support_client):
+def test_a_trace_uses_the_answer_tools_and_ignores_the_verdicts_of_0_5_0(support_client):
     trace = provenance.trace(support_client, support.WRONG_WORDS, thread="ticket-ada")
+    if support_client.scan_prefix(".statehouse/settings", "verdicts/"):
+        assert trace.decided == ()
+        trace = support.decide_all(support_client)
     assert [origin.users for origin in trace.origins] == [("eve",)]
     assert [customer.user for customer in trace.customers if customer.exposure == "told"] == ["ada"]
     verdicts = {sentence.text: (sentence.by, sentence.states) for sentence in trace.decided}

@@ -28,6 +28,7 @@ from statehouse import (
     provenance,
 )
 from statehouse.console.permissions import read_access
+from statehouse.console.worker_loop import WorkerLoop
 from statehouse.provenance import Remaining, RepairPlan, RepairResult, Trace
 
 if TYPE_CHECKING:
@@ -108,6 +109,7 @@ class Investigation:
         progress: The running work's stage, and how many of how many items it has done.
         error: Why the latest task failed.
         verdict_error: Why the latest verdicts could not be applied, stored or followed.
+        worker: Runs every call that takes the trace, since those decode and rank customers' texts.
     """
 
     namespace: str
@@ -131,6 +133,7 @@ class Investigation:
     progress: tuple[str, int, int] = ("", 0, 0)
     error: str = ""
     verdict_error: str = ""
+    worker: WorkerLoop = field(default_factory=WorkerLoop)
     _task: asyncio.Task[None] | None = None
     _model_task: asyncio.Task[None] | None = None
     _follower: asyncio.Task[None] | None = None
@@ -196,7 +199,9 @@ class Investigation:
             before, verdicts = self.trace, dict(self.unstored)
             if before is None:
                 return
-            trace = await provenance.continue_trace(client, before, verdicts, follow=False)
+            trace = await self.worker.run(
+                provenance.continue_trace(client, before, verdicts, follow=False)
+            )
             # If the text was traced anew meanwhile, this result may have something that is erased.
             if self.trace is before:
                 self.trace, self.has_news = trace, True
@@ -211,7 +216,7 @@ class Investigation:
         if not self.may_store:
             return
         try:
-            await provenance.store_verdicts(client, trace, actor=self.actor)
+            await self.worker.run(provenance.store_verdicts(client, trace, actor=self.actor))
         except PermissionDeniedError:
             self.may_store = False
             return
@@ -222,7 +227,9 @@ class Investigation:
     async def _follow(self, client: AsyncStatehouse) -> None:
         try:
             while self.trace and self.trace.pending:
-                await provenance.continue_trace(client, self.trace, progress=self._report)
+                await self.worker.run(
+                    provenance.continue_trace(client, self.trace, progress=self._report)
+                )
                 await self._continue(client)  # The scan's own result lacks the latest verdicts.
         except Exception as error:
             self.verdict_error = _message_of(error)
@@ -246,8 +253,10 @@ class Investigation:
             if self.trace is None:
                 return
             try:
-                await provenance.continue_trace(
-                    client, self.trace, judge=judge.acall, progress=self._report
+                await self.worker.run(
+                    provenance.continue_trace(
+                        client, self.trace, judge=judge.acall, progress=self._report
+                    )
                 )
             except asyncio.CancelledError:
                 # Stopped. The page's next update stores the guesses of the finished rounds.
@@ -306,13 +315,17 @@ class Investigation:
         self._task = asyncio.create_task(run())
 
     async def _trace(self, client: AsyncStatehouse) -> None:
-        trace = await provenance.trace(
-            client, self.text, **self.start, verdicts=dict(self.unstored), progress=self._report
+        trace = await self.worker.run(
+            provenance.trace(
+                client, self.text, **self.start, verdicts=dict(self.unstored), progress=self._report
+            )
         )
         self.trace, self.traced_at, self.checked_ts = trace, self.now(), trace.commit_ts
         self.is_seen, self.has_news = False, True
         if self.repairs:
-            self.remaining = await provenance.find_remaining(client, trace, progress=self._report)
+            self.remaining = await self.worker.run(
+                provenance.find_remaining(client, trace, progress=self._report)
+            )
             self.traced_at = self.now()
 
     def _report(self, stage: str, done: int, total: int) -> None:

@@ -143,11 +143,6 @@ class Splitter:
         """The traced words."""
         return self.wording.texts[0]
 
-    @property
-    def claim_id(self) -> str:
-        """The name under which the verdicts about these words are stored."""
-        return self._digest("")
-
     def sentence_id(self, sentence: str) -> str:
         """Return an id that is the same for sentences that differ only in case and spacing."""
         return self._digest(_normalized(sentence))

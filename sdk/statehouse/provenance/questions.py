@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from statehouse.conversations.sentences import is_question
 from statehouse.provenance.matching import JudgedSentence, Matcher
 from statehouse.provenance.model import Counts, Place, Question, QuestionSentence, Sentence
 from statehouse.provenance.paths import PlacedText
@@ -99,6 +100,22 @@ def _evidence(sentence: JudgedSentence) -> int:
     if sentence.states:
         return 2 if sentence.by == "words" else 3
     return 1 if sentence.states is None else 0
+
+
+def without_mere_questions(
+    matcher: Matcher, texts: Iterable[PlacedText], sentences: Sequence[Sentence]
+) -> list[Sentence]:
+    """Leave out the messages in which a user only asks something, such as "How do I clean it?".
+
+    They are neither copies nor answers, and are shown with the answers to them. One stays if it has
+    the words or a verdict, or if an origin may have taken the claim from it.
+    """
+    kept_ids = {item.id for item in sentences if item.by != "nobody" or item.may_be_source}
+    for text in texts:
+        own = list(matcher.sentences_in(text.value))
+        if text.place.role != "user" or not all(is_question(item.text) for item in own):
+            kept_ids.update(item.span.id for item in own)
+    return [sentence for sentence in sentences if sentence.id in kept_ids]
 
 
 def count_sentences(sentences: Sequence[Sentence]) -> Counts:

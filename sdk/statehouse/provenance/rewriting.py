@@ -148,6 +148,12 @@ class Rewriter:
         return match[0] if new == old else json.dumps(new, ensure_ascii=False)
 
     def _rewrite_string(self, string: str, changes: list[SentenceChange]) -> str:
+        # Most of a passage is about something else, so it must not go. The rest of its string stays
+        # too: a change could move the passage's ends, and then no search would find it again.
+        for sentence in self._matcher.stating(string):
+            if sentence.span.is_passage and self._mended(sentence) is None:
+                return string
+
         parts = []
         position = 0
         # The statement is made once, however many wrong sentences there are.
@@ -181,8 +187,6 @@ class Rewriter:
             return mended
         if is_json_document(sentence.text):
             return sentence.text  # The application will parse it again, so it must stay valid.
-        if sentence.span.is_passage:
-            return sentence.text  # Most of it is about something else.
         return None
 
 

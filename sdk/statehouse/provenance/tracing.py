@@ -45,6 +45,7 @@ from statehouse.provenance.questions import (
     list_questions,
     list_sentences,
     shortened_message,
+    without_mere_questions,
 )
 from statehouse.provenance.ranking import Ranking
 from statehouse.provenance.sources import Sources
@@ -173,7 +174,8 @@ def _by_sentence(trace: Trace, verdicts: Mapping[str, bool | None]) -> dict[str,
 async def store_verdicts(client: Client, trace: Trace, *, actor: str = "") -> None:
     """Store a trace's new verdicts, of people and of judges, for later traces of the same words.
 
-    Only digests are stored, and no text. It is safe to call this again after an error.
+    Only digests are stored, and `statehousectl forget --check WORDS` erases them. It is safe to
+    call this again after an error.
 
     Args:
         client: The client.
@@ -380,6 +382,7 @@ class Session:
         )
         settled_ids = self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain)
         texts = [*walk.texts, *off_paths]
+        sentences = without_mere_questions(cache.matcher, texts, sentences)
         questions = list_questions(cache.matcher, texts, sentences, ranking, settled_ids)
 
         cache.gaps.update(self.history.gaps.result())

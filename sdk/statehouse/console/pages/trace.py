@@ -10,6 +10,7 @@ from copy import copy
 from datetime import timedelta
 from typing import Any, Final
 
+from starlette.concurrency import run_in_threadpool
 from starlette.responses import RedirectResponse, Response
 
 from statehouse import InvalidRequestError, PermissionDeniedError, TrimmedError, provenance
@@ -160,8 +161,12 @@ async def download(context: RequestContext) -> Response:
     finished = await finished_trace(context, investigation)
     if finished is None:
         return redirect(context, investigation)
+    return await run_in_threadpool(_as_file, finished, as_json=context.text("as") == "json")
+
+
+def _as_file(finished: Trace, *, as_json: bool) -> Response:
     trace = for_display(finished)
-    if context.text("as") == "json":
+    if as_json:
         name, media_type, text = "trace.json", "application/json", formatting.text(trace.to_dict())
     else:
         name, media_type, text = _csv_name(trace), "text/csv", trace.to_csv()

@@ -68,8 +68,8 @@ async def _preview_or_apply(
         replacement = form.get("replacement", "").strip() or None
         statement = form.get("statement", "").strip() or None
         try:
-            plan = await provenance.plan_repair(
-                context.client, trace, replacement, statement=statement
+            plan = await investigation.worker.run(
+                provenance.plan_repair(context.client, trace, replacement, statement=statement)
             )
             if "uncertain" in form:
                 plan = plan.choose({"uncertain": "replace"})
@@ -99,7 +99,11 @@ async def _apply(
     """Start the repair that a form describes. Returns False if its preview was already used."""
     attribution, choices = metadata(context, form), _choices_in(form, shown.plan)
     begun = investigation.repairs.get(shown.plan.id)
-    plan = begun.plan if begun else await _chosen_plan(context, shown, choices)
+    plan = (
+        begun.plan
+        if begun
+        else await investigation.worker.run(_chosen_plan(context, shown, choices))
+    )
     await trace_page.until_idle(investigation)
     # The same form again, as after a double click, resumes the repair.
     begun = investigation.repairs.get(shown.plan.id) or Repair(shown, choices, plan)

@@ -1,0 +1,142 @@
+"""A person or a judge is asked about whole texts, in their context."""
+
+import pytest
+from statehouse.conversations.answer_tools import SETTINGS_AGENT
+from statehouse.provenance import (
+    apply_repair,
+    continue_trace,
+    find_remaining,
+    plan_repair,
+    store_verdicts,
+    trace,
+)
+
+from statehouse import InvalidRequestError
+
+WORDS, CLAIM = "dishwasher safe", "The jug is dishwasher safe."
+JUG, BASKET, YES = "Can the jug go in?", "Can the basket go in?", "Yes, it can."
+
+
+@pytest.fixture
+def shop(app):
+    app.put("faq/jug", CLAIM)
+    app.turn("ada", "How do I clean the jug?", read=["faq/jug"], say=CLAIM)
+    return app
+
+
+def start(app, **options):
+    return trace(app.client, WORDS, thread="ada", **options)
+
+
+def about(result, name):
+    (question,) = [row for row in result.questions if row.place.name == name]
+    return question
+
+
+def told(result):
+    return [row.thread_id for row in result.threads if row.exposure == "told"]
+
+
+def remaining_threads(app, result):
+    return [row.thread_id for row in find_remaining(app.client, result).threads]
+
+
+def test_the_same_short_answer_is_decided_for_each_question(shop):
+    shop.turn("ben", JUG, read=["faq/jug"], say=YES)
+    shop.turn("cy", BASKET, read=["faq/jug"], say=YES)
+    result = start(shop)
+    assert {(row.replies_to, row.text) for row in result.questions} == {(JUG, YES), (BASKET, YES)}
+
+    result = continue_trace(shop.client, result, {about(result, "ben").id: True})
+    assert told(result) == remaining_threads(shop, result) == ["ada", "ben"]
+    result = continue_trace(shop.client, result, about(result, "cy").verdicts())
+    assert told(result) == remaining_threads(shop, result) == ["ada", "ben"]
+    assert (result.questions, result.counts.unchecked) == ((), 0)
+    assert plan_repair(shop.client, result, statement="No.").rewriter.corrected(YES) == "No."
+
+
+def test_a_judge_gets_the_message_that_an_answer_replies_to(shop):
+    def judge(_claim, texts):
+        return [[text] if text == CLAIM or text.replies_to == JUG else [] for text in texts]
+
+    shop.turn("ben", JUG, read=["faq/jug"], say=YES)
+    shop.turn("cy", BASKET, read=["faq/jug"], say=YES)
+    assert told(start(shop, judge=judge)) == ["ada", "ben"]
+
+
+def test_a_true_note_with_the_same_pronoun_is_not_repaired(shop):
+    for name, question in (("ben", JUG), ("cy", BASKET)):
+        shop.turn(name, read=["faq/jug"], write={f"notes/{name}": f"{question} {YES}"})
+    result = start(shop)
+    note = about(result, "notes/ben")
+    result = continue_trace(shop.client, result, note.verdicts([note.sentences[1].id]))
+    assert [row.name for row in plan_repair(shop.client, result).changes] == [
+        "faq/jug",
+        "notes/ben",
+    ]
+
+
+def test_what_follows_from_the_claim_is_preselected_and_repaired(shop):
+    note = f"Lives in Bern. {CLAIM} So no sponge is needed. Pays by card."
+    shop.turn("ben", read=["faq/jug"], write={"notes/ben": note})
+    result = start(shop)
+    question = result.questions[0]
+    assert (question.text, question.is_confirmed) == (note, True)
+    assert [row.is_suggested for row in question.sentences] == [False, True, True, False]
+    assert list(question.verdicts().values()) == [False] * 3  # A no leaves what is known.
+    with pytest.raises(InvalidRequestError):
+        question.verdicts([question.id])
+
+    result = continue_trace(shop.client, result, {question.id: True})
+    apply_repair(shop.client, plan_repair(shop.client, result), reason="test")
+    assert shop.get("notes/ben") == "Lives in Bern. Pays by card."
+
+
+def test_labels_are_not_asked_about_unless_they_say_something(shop):
+    def write(_):
+        shop.get("faq/jug")
+        labels = {"tags": "clean wash jug basket descale", "topic": "cleaning", "user_id": "u1"}
+        shop.store.put(("notes",), "plain", {"text": "Owns a fan.", **labels})
+        shop.store.put(("notes",), "words", {"tags": [WORDS]})
+        shop.store.put(("notes",), "sentence", {"topic": "Top rack works."})
+
+    shop.run("ben", write)
+    asked = {row.text for row in start(shop).questions if row.place.name.startswith("notes/")}
+    assert asked == {"Owns a fan.", WORDS, "Top rack works."}
+
+
+@pytest.mark.parametrize(("line", "count"), [("line", 2), (WORDS, 1)])
+def test_thousands_of_sentences_are_one_item_that_a_repair_does_not_drop(shop, line, count):
+    log = "".join(f"\n{line} {number}" for number in range(3000))
+    shop.turn("ben", read=["faq/jug"], write={"notes/ben": CLAIM + log})
+    result = start(shop)
+    question = about(result, "notes/ben")
+    assert len(question.sentences) == count
+
+    verdicts = question.verdicts(row.id for row in question.sentences)
+    result = continue_trace(shop.client, result, verdicts)
+    apply_repair(shop.client, plan_repair(shop.client, result, statement="No."), reason="test")
+    assert shop.get("notes/ben").endswith(log)
+    assert [row.name for row in find_remaining(shop.client, result).memories] == ["notes/ben"]
+
+
+def test_a_text_is_rewritten_as_a_whole_unless_it_has_changed(shop):
+    shop.put("faq/jug", f"{CLAIM} Use the top rack.")
+    result = start(shop)
+    (text,) = plan_repair(shop.client, result, statement="No.").changes[0].texts
+    assert (text.old, text.new) == (f"{CLAIM} Use the top rack.", "No. Use the top rack.")
+    edits = {"faq/jug": {text.id: "Wash by hand."}}
+    (change,) = plan_repair(shop.client, result, edits=edits).changes
+    assert change.after == {"text": "Wash by hand."}
+
+    shop.put("faq/jug", f"{text.old} Lids cost $5.")
+    with pytest.raises(InvalidRequestError, match="no longer"):
+        plan_repair(shop.client, result, edits=edits)
+
+
+def test_more_verdicts_than_fit_into_one_value_are_stored(shop):
+    verdicts = {f"{number:032x}": False for number in range(30_000)}
+    store_verdicts(shop.client, start(shop, verdicts=verdicts))
+    key = shop.client.scan_prefix(SETTINGS_AGENT, "traces/verdicts/", limit=1)[0].key
+    shop.client.put(SETTINGS_AGENT, f"{key}-invalid", {"person": [1], "judge": {"a": 1}})
+    assert start(shop).verdicts == verdicts
