@@ -49,6 +49,7 @@ SECTIONS: Final = {
     "real_model": "the same on a small corpus that a real model wrote; needs no model",
     "trace": "the time of tracing a wrong answer among 10,000 threads",
     "forget": "the calls that forgetting a customer costs, among deleted threads",
+    "importing": "an import from PostgreSQL and its repeat, compared with 0.5.0",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
     "capacity": "one node with a large store: memory, restart, backup and more",
@@ -67,6 +68,7 @@ OPTIONAL: Final = (
     "rewording",
     "real_model",
     "chat_history",
+    "importing",
 )
 
 

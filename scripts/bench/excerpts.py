@@ -18,6 +18,7 @@ FIGURES: Final = {
     "recent": ".*",
     "leader": ".*",
     "chat_history": ".*",
+    "importing": ".*",
     "totals": ".*",
     "rewording": "Repair: .*|Wrong answers .*",
     "poisoning": "Attack.*: traces that find the origin|Repair: poisoned memories left",

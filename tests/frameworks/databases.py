@@ -11,3 +11,15 @@ def create_database(server_url):
     with psycopg.connect(server_url, autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {name}")
     return server_url.replace("/postgres?", f"/{name}?")
+
+
+def as_new_role(url, privileges):
+    """Return a database's URL for a new role that has only these privileges on its tables."""
+    import psycopg
+
+    name = f"role_{uuid4().hex}"
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute(f"CREATE ROLE {name} LOGIN")
+        connection.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+        connection.execute(f"GRANT {privileges} ON ALL TABLES IN SCHEMA public TO {name}")
+    return url.replace("//postgres@", f"//{name}@")

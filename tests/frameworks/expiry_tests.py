@@ -18,6 +18,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import add_messages
+from langgraph.store.sqlite import SqliteStore
 from langgraph.types import interrupt
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
@@ -26,12 +27,13 @@ from statehouse._forget.model import Request
 from statehouse.conversations import find_threads, read
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.integrations._base.database import open_sqlite
-from statehouse.integrations._base.migration import Counts
+from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.chat import AsyncChat
 from statehouse.integrations.google_adk import StatehouseSessionService
+from statehouse.integrations.importers.progress import with_progress
 from statehouse.integrations.langgraph import StatehouseSaver, current
-from statehouse.integrations.langgraph.importer.tables import SaverTables
-from statehouse.integrations.langgraph.importer.threads import copy_thread
+from statehouse.integrations.langgraph.importer.store import ItemImporter
+from statehouse.integrations.langgraph.importer.threads import ThreadImporter
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse_server.node import retention
 
@@ -221,12 +223,41 @@ def test_retention_still_trims_what_no_latest_state_needs(with_retention):
     with_retention(scenario)
 
 
-async def import_threads(client, file):
+async def import_threads(client, file, importer=ThreadImporter):
     with open_sqlite(file) as database:
-        tables, counts = SaverTables(database), Counts()
-        for thread in tables.threads():
-            await copy_thread(client, tables, thread, counts)
+        counts = await importer(client, Migration(database, with_progress, print, print)).run()
     assert not counts.skipped
+    return counts
+
+
+def test_an_import_is_repeated_after_retention(with_retention, tmp_path):
+    """Retention removes the erased versions, and the old values that a repeat would compare."""
+    file = tmp_path / "bot.db"
+
+    async def scenario(client, trim):
+        with SqliteStore.from_conn_string(str(file)) as store:
+            store.setup()
+            for namespace in (("ada",), ("memories", "ada"), ("memories", "ben")):
+                store.put(namespace, "card", {"number": 1})
+        async with AsyncSqliteSaver.from_conn_string(str(file)) as official:
+            for thread in ("erased", "grows", "grows"):
+                await ask(bot(Plain, official), config_of(thread), "question")
+            await import_threads(client, file)
+            await import_threads(client, file, ItemImporter)
+            for agent_id in ("erased", "store/ada"):
+                await client.erase(agent_id, everything=True, remove=True, timeout=0)
+            await client.erase("store/memories", prefix="ada/", timeout=0)
+            await client.delete("store/memories", "ben/:card")
+            await trim()
+            await ask(bot(Plain, official), config_of("grows"), "another")
+            expected = await official.aget_tuple(config_of("grows"))
+        threads = await import_threads(client, file)
+        items = await import_threads(client, file, ItemImporter)
+        assert (threads.erased, threads.deleted, items.erased, items.new) == (1, 0, 2, 1)
+        assert await client.list_agents(live=True) == ["grows", "store/memories"]
+        assert await StatehouseSaver(client).aget_tuple(config_of("grows")) == expected
+
+    with_retention(scenario)
 
 
 def test_retention_keeps_encrypted_imported_threads(with_retention, tmp_path):

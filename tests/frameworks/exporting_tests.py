@@ -34,6 +34,7 @@ from statehouse import UnavailableError
 from tests.compat import frozen
 from tests.frameworks import conversation_data as data
 from tests.frameworks.conversation_data import config
+from tests.frameworks.databases import as_new_role
 from tests.frameworks.langgraph_tests import SaltedCipher, with_deltas
 from tests.frameworks.search_tests import VectorConnection
 from tests.helpers.gateway import running_gateway
@@ -559,6 +560,35 @@ def test_an_export_resumes_and_notices_a_running_application(saver, target, monk
     assert (code, output.splitlines()[0]) == (1, "2 threads exported, 1 already present")
     assert "were written or erased during the export" in output
     assert target.export() == (0, "1 threads exported, 2 already present\n")
+
+
+def test_a_repeated_export_reads_only_the_threads_that_changed(
+    statehouse, saver, target, monkeypatch
+):
+    for thread in ("idle", "grown", "pending write", "lost there", "erased"):
+        data.chat(saver, thread, 1)
+    assert target.export()[0] == 0
+    data.chat(saver, "grown", 1)
+    saver.put_writes(saver.get_tuple(config("pending write")).config, [("note", 1)], "task")
+    statehouse.erase("erased", prefix=f"{CHANNELS}/__start__/", timeout=0)
+    read = Mock(wraps=procedure.SourceThread.read)
+    monkeypatch.setattr(procedure.SourceThread, "read", read)
+    with target.saver() as official:
+        official.delete_thread("lost there")
+        assert target.export("--replace")[1].startswith("4 threads exported, 1 already present\n")
+        assert official.get_tuple(config("pending write")).pending_writes == [("task", "note", 1)]
+    assert "idle" not in {call.args[1] for call in read.call_args_list}
+    read.reset_mock()
+    assert "5 already present\n1 earlier checkpoints were not copied" in target.export()[1]
+    assert not read.called
+
+
+def test_an_export_needs_no_privilege_to_create_tables(saver, postgres_database):
+    with Target(postgres_database, False).saver():
+        target = Target(as_new_role(postgres_database, "ALL"), False)
+    data.chat(saver, "t", 1)
+    assert target.export() == (0, "1 threads exported, 0 already present\n")
+    assert target.export() == (0, "0 threads exported, 1 already present\n")
 
 
 def test_store_items_keep_their_times_and_replace_others_only_on_request(statehouse, target):

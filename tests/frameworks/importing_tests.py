@@ -280,7 +280,7 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(writer, "put", failing_put)
         code, output = run(file)
-    assert (code, len(calls)) == (1, 6), output
+    assert (code, len(calls) in (6, 7)) == (1, True), output  # Each thread fails at most once.
     assert "repeat the import to resume" in output
     assert run(file) == (0, f"{total - 5} checkpoints imported, 5 already present\n")
     assert run(file) == (0, f"0 checkpoints imported, {total} already present\n")

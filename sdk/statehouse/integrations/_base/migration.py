@@ -30,6 +30,10 @@ class Counts:
     present: int = 0
     expired: int = 0
     deleted: int = 0
+    erased: int = 0
+    """How many were left out, because they were erased in Statehouse."""
+    removed_noun: str = ""
+    """What `deleted` and `erased` count, if not items: threads, rather than their checkpoints."""
     skipped: list[str] = field(default_factory=list)
 
     @contextmanager
@@ -48,8 +52,10 @@ class Migration:
         database: The source or the target.
         url: The address of Statehouse, or None for the default.
         user_field: For an import, the field of a LangGraph state that has the id of its user.
+        max_deletions: For an import, how many threads, and how many items, may be gone from the
+            source. None stands for half of them.
         note: Shows a message that is no failure.
-        progress: Wraps items, and optionally their number, in a progress bar.
+        progress: Shows the progress through items, given optionally their number and a `label`.
         unread: The tables that no integration has taken yet.
         results: The counts of each kind of item that was copied.
         skipped: Why tables of a framework were not copied.
@@ -64,10 +70,12 @@ class Migration:
         url: str | None = None,
         *,
         user_field: str | None = None,
+        max_deletions: int | None = None,
     ) -> None:
         self.database = database
         self.url = url
         self.user_field = user_field
+        self.max_deletions = max_deletions
         self.note = note
         self.progress = progress
         self._show = show

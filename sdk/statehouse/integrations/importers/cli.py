@@ -3,8 +3,8 @@
 import re
 import sqlite3
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -19,6 +19,7 @@ from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations._base.database import open_postgres, open_sqlite, open_writable
 from statehouse.integrations._base.migration import Counts, Migration
+from statehouse.integrations.importers.progress import with_progress
 
 POSTGRES_URL_PREFIXES = ("postgresql://", "postgres://")
 
@@ -42,17 +43,34 @@ _url_option = click.option(
     help="The field of a LangGraph state that has the id of a thread's user, such as customer_id"
     " or customer.id. It also applies to threads that are already present.",
 )
-def main(source: str, url: str | None, user_field: str | None) -> None:
+@click.option(
+    "--max-deletions",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Stop if more than N imported threads, or store items, are gone from SOURCE. By default,"
+    " N is half of them, and at least 5.",
+)
+def main(source: str, url: str | None, user_field: str | None, max_deletions: int | None) -> None:
     """Copy an agent framework's data into Statehouse.
 
     SOURCE is a SQLite file or a postgresql:// URL that contains LangGraph threads, a LangGraph
     store, OpenAI Agents SDK sessions or Google ADK sessions. It is opened read-only. Values are
-    copied in serialized form, and each copy is compared with its source. Run the command again to
-    resume an interrupted import. The exit code is 1 if anything was skipped.
+    copied in serialized form, and each copy is compared with its source. The exit code is 1 if
+    anything was skipped.
+
+    The application may keep running. Run the command again to resume, or to copy what has changed.
+    A repeat also deletes the LangGraph threads and items that are gone from SOURCE, unless they
+    were written in Statehouse, and leaves out those that were erased in Statehouse.
     """
     with _reported_errors("import"), _open(source) as database:
         migration = Migration(
-            database, _with_progress, partial(_show, "imported"), _note, url, user_field=user_field
+            database,
+            with_progress,
+            partial(_show, "imported"),
+            _note,
+            url,
+            user_field=user_field,
+            max_deletions=max_deletions,
         )
         for module in _migration_modules():
             import_module(module).run(migration)
@@ -95,7 +113,7 @@ def export(target: str, url: str | None, serde: str | None, replace: bool) -> No
 
         serializer = _load_serializer(serde) if serde else None
         with closing(Clients(url)) as clients, open_writable(_location(target)) as database:
-            migration = Migration(database, _with_progress, partial(_show, "exported"), _note, url)
+            migration = Migration(database, with_progress, partial(_show, "exported"), _note, url)
             clients.run(procedure.export, migration, serializer, replace)
     if not migration.results and not migration.skipped:
         raise click.ClickException(
@@ -180,14 +198,11 @@ def _note(message: str) -> None:
 
 def _show(verb: str, noun: str, counts: Counts) -> None:
     expired = f", {counts.expired} expired" if counts.expired else ""
-    deleted = f", {counts.deleted} deleted" if counts.deleted else ""
-    click.echo(f"{counts.new} {noun} {verb}, {counts.present} already present{expired}{deleted}")
+    removed = f" {counts.removed_noun}".rstrip()
+    deleted = f", {counts.deleted}{removed} deleted" if counts.deleted else ""
+    erased = f", {counts.erased}{removed} left out as erased" if counts.erased else ""
+    click.echo(
+        f"{counts.new} {noun} {verb}, {counts.present} already present{expired}{deleted}{erased}"
+    )
     for message in counts.skipped:
         _note(message)
-
-
-def _with_progress(items: Iterable[Any], length: int | None = None) -> Any:
-    """Wrap items in a progress bar if stderr is a terminal."""
-    if not sys.stderr.isatty():
-        return nullcontext(items)
-    return click.progressbar(items, length, file=sys.stderr)

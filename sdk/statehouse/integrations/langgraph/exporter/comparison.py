@@ -15,11 +15,13 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from statehouse import AgentNotFoundError, AsyncStatehouse
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Migration
+from statehouse.integrations.langgraph.exporter.receipts import Receipt
 from statehouse.integrations.langgraph.exporter.savers import open_saver
 from statehouse.integrations.langgraph.exporter.source import SourceThread
 from statehouse.integrations.langgraph.exporter.threads import has_other_data
 from statehouse.integrations.langgraph.exporter.values import cipher_of
-from statehouse.integrations.langgraph.importer.store import is_same, item_rows
+from statehouse.integrations.langgraph.importer.store import is_same
+from statehouse.integrations.langgraph.importer.store_table import StoreTable
 from statehouse.integrations.langgraph.importer.tables import SaverTables
 from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.store_items import StoredItem
@@ -33,9 +35,10 @@ ItemName = tuple[Namespace, str]
 
 @dataclass(slots=True)
 class Differences:
-    """What the database has, apart from exact copies and the beginnings of threads.
+    """How the database compares with Statehouse.
 
     Attributes:
+        unchanged_agents: The threads that have changed on neither side since their last export.
         changed_threads: Threads with a checkpoint or a pending write that Statehouse lacks.
         deleted_threads: Threads that were deleted or erased in Statehouse.
         uncompared_agents: The agents of threads that cannot be converted, and so not compared.
@@ -45,6 +48,7 @@ class Differences:
         unknown_items: How many items Statehouse has no record of.
     """
 
+    unchanged_agents: dict[str, Receipt] = field(default_factory=dict)
     changed_threads: set[str] = field(default_factory=set)
     deleted_threads: list[str] = field(default_factory=list)
     uncompared_agents: set[str] = field(default_factory=set)
@@ -98,9 +102,12 @@ class _Comparison:
         if not thread_ids:
             return
         target = open_saver(self._migration.database, self._serde)
-        with self._migration.progress(thread_ids) as progress:
+        with self._migration.progress(thread_ids, label="Comparing threads") as progress:
             for thread_id in progress:
                 agent_id = thread_agent(thread_id)
+                if receipt := await target.receipts.find(self._client, agent_id, thread_id):
+                    self.differences.unchanged_agents[agent_id] = receipt
+                    continue
                 try:
                     thread = await SourceThread.read(self._client, agent_id, cipher_of(self._serde))
                     if thread is None:
@@ -115,9 +122,10 @@ class _Comparison:
 
     async def compare_items(self) -> None:
         database = self._migration.database
-        with self._migration.progress(item_rows(database), database.count("store")) as rows:
+        table, total = StoreTable(database), database.count("store")
+        with self._migration.progress(table.rows(), total, "Comparing store items") as rows:
             for prefix, key, value, *_ in rows:
-                name = tuple(prefix.split(".")), key
+                name = table.namespace(prefix), key
                 agent_id, stored_key = item_address(*name)
                 item = StoredItem(agent_id, await self._client.get_state(agent_id, stored_key))
                 if item.row.exists:

@@ -95,8 +95,14 @@ async def _export_threads(
         with target.database.transaction():
             target.delete(thread_id)
         counts.deleted += 1
-    lost, others, converted, has_javascript = 0, 0, 0, False
-    with migration.progress(agents) as progress:
+    unchanged = differences.unchanged_agents.values()
+    counts.present = len(unchanged)
+    lost = sum(receipt.lost for receipt in unchanged)
+    converted = sum(receipt.has_transcripts for receipt in unchanged)
+    has_javascript = any(receipt.is_javascript for receipt in unchanged)
+    others = 0
+    remaining = [agent_id for agent_id in agents if agent_id not in differences.unchanged_agents]
+    with migration.progress(remaining, label="Copying threads") as progress:
         for agent_id in progress:
             try:
                 thread = await SourceThread.read(client, agent_id, cipher_of(serde))

@@ -21,6 +21,7 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 
 from statehouse.integrations._base.database import Database
 from statehouse.integrations.langgraph.exporter import values
+from statehouse.integrations.langgraph.exporter.receipts import Receipts
 from statehouse.integrations.langgraph.exporter.source import SavedCheckpoint, SourceThread
 from statehouse.integrations.langgraph.importer.tables import SaverTables, split_checkpoint
 from statehouse.integrations.langgraph.layout import WHOLE_CHECKPOINT, Serialized, StoredWrite
@@ -59,6 +60,7 @@ class TargetSaver(ABC):
     def __init__(self, database: Database, saver: BaseCheckpointSaver[str]) -> None:
         self.database = database.reloaded()
         self.tables = SaverTables(self.database)
+        self.receipts = Receipts(self.database, self.tables)
         self._saver = saver
 
     def begin(self, thread: SourceThread) -> None:
@@ -84,6 +86,7 @@ class TargetSaver(ABC):
 
     def delete(self, thread_id: str) -> None:
         """Delete all rows of a thread. Call this before `begin`."""
+        self.receipts.delete(thread_id)
         for table in ("checkpoints", "checkpoint_blobs", self._writes_table):
             if table in self.database.tables:
                 self.database.query(f"DELETE FROM {table} WHERE thread_id = ?", thread_id)

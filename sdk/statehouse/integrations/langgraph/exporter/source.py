@@ -13,6 +13,7 @@ from langgraph.checkpoint.serde.base import CipherProtocol
 from statehouse import AsyncStatehouse, TrimmedError
 from statehouse._values.names import is_shortened
 from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph.exporter.receipts import Receipt, last_commit
 from statehouse.integrations.langgraph.exporter.transcripts import inlined
 from statehouse.integrations.langgraph.exporter.values import (
     CODECS,
@@ -69,6 +70,7 @@ class SourceThread:
     Attributes:
         records: The record of each checkpoint by namespace and id, oldest first within a graph.
         lost: How many checkpoints `checkpoints` has found to be erased or trimmed.
+        last_commit: Identifies a state of the thread that is no newer than the one that was read.
     """
 
     def __init__(
@@ -97,6 +99,7 @@ class SourceThread:
         self.is_javascript = any(LANGUAGE in row.value for row in rows)
         self.has_transcripts = False
         self.lost = 0
+        self.last_commit = ""
 
     @classmethod
     async def read(
@@ -108,6 +111,7 @@ class SourceThread:
             ValueError: It cannot continue in LangGraph's savers.
             LostValueError: It cannot continue anywhere.
         """
+        commit = await last_commit(client, agent_id)
         pointers = await client.scan_prefix(agent_id, NEWEST)
         at = pointers[0].served_at if pointers else None
         rows = await client.scan_prefix(agent_id, CHECKPOINTS, at=at)
@@ -115,6 +119,7 @@ class SourceThread:
             return None
         write_rows = await client.scan_prefix(agent_id, WRITES, at=at)
         thread = cls(client, agent_id, rows, write_rows, cipher)
+        thread.last_commit = commit
         latest = {GraphKeys(agent_id, ns).newest: last for ns, last in thread.latest.items()}
         if any(row.value > latest.get(row.key, "") for row in pointers):
             raise LostValueError("its latest checkpoint was erased or trimmed")
@@ -123,6 +128,11 @@ class SourceThread:
         if is_shortened(thread.thread_id):
             raise ValueError("it is a copy whose full id is not stored yet; run one turn in it")
         return thread
+
+    @property
+    def receipt(self) -> Receipt:
+        """What to report, once all its checkpoints have been read."""
+        return Receipt(self.lost, self.has_transcripts, self.is_javascript)
 
     @property
     def latest(self) -> dict[str, str]:

@@ -11,13 +11,18 @@ would execute pickles.
 
 import json
 from base64 import b64decode
+from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from langgraph.checkpoint.serde.types import TASKS
 
 from statehouse.integrations._base.database import Database
+from statehouse.integrations.langgraph.importer.origins import digest_of
 from statehouse.integrations.langgraph.layout import (
     LANGUAGE,
     TYPESCRIPT,
@@ -26,6 +31,7 @@ from statehouse.integrations.langgraph.layout import (
     Serialized,
     StoredWrite,
 )
+from statehouse.integrations.langgraph.thread_ids import thread_agent
 from statehouse.integrations.langgraph.writer import Checkpoint
 
 _SPLITTABLE_CODECS: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
@@ -34,12 +40,69 @@ _SENDS_CHANNEL_FORMAT: Final = 4
 
 _GRAPH_CONDITION: Final = "thread_id = ? AND checkpoint_ns = ?"
 
+_PAGE_CHECKPOINTS_MAX: Final = 100
+_PAGE_BYTES: Final = 2_000_000
+"""What a page would take if each of its checkpoints had the thread's largest value."""
+
+CheckpointIds = list[tuple[GraphKeys, str]]
+_Blobs = dict[tuple[str, str | None], tuple[str, bytes]]
+"""The type and the bytes of values, by channel and version. The shallow saver has no versions."""
+
+
+class Summary(NamedTuple):
+    """What can be known about a thread without reading its values."""
+
+    fingerprint: str
+    """Changes whenever one of its rows is inserted, updated or deleted."""
+    checkpoints: int
+    largest_value_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Outline:
+    """A thread's summary, and each checkpoint that has a row or writes, by graph and age."""
+
+    thread_id: str
+    agent_id: str
+    summary: Summary
+    ids: CheckpointIds
+
+    def pages(self) -> Iterator[CheckpointIds]:
+        """Split the checkpoints, because the values of a long thread may not fit in memory."""
+        size = min(_PAGE_BYTES // (self.summary.largest_value_bytes + 1) + 1, _PAGE_CHECKPOINTS_MAX)
+        for start in range(0, len(self.ids), size):
+            yield self.ids[start : start + size]
+
+
+@dataclass(slots=True)
+class Original:
+    """A checkpoint in the source.
+
+    Attributes:
+        checkpoint: Its channel values are `Serialized`. It is None if there are only writes.
+        writes: Its pending writes, in LangGraph's order.
+        error: Why its rows cannot be read, if they are corrupt.
+    """
+
+    graph: GraphKeys
+    id: str
+    checkpoint: Checkpoint | None = None
+    writes: list[StoredWrite] = field(default_factory=list)
+    error: ValueError | None = None
+
+    @property
+    def begins_thread(self) -> bool:
+        """Whether it continues no earlier state. The shallow saver stores no parents."""
+        if self.checkpoint is None or self.graph.ns or self.checkpoint.parent_id:
+            return False
+        return self.checkpoint.metadata.get("step") in (-1, 0)
+
 
 class SaverTables:
     """The checkpoints and pending writes in a database."""
 
     def __init__(self, database: Database) -> None:
-        self._database = database
+        self.database = database
         self._has_blobs = "checkpoint_blobs" in database.tables
         self._writes_table = "checkpoint_writes" if self._has_blobs else "writes"
         self._is_shallow = "checkpoint_id" not in database.tables["checkpoints"]
@@ -50,72 +113,164 @@ class SaverTables:
         query = (
             f"SELECT thread_id FROM checkpoints UNION SELECT thread_id FROM {self._writes_table}"
         )
-        return sorted(row[0] for row in self._database.query(query))
+        return sorted(row[0] for row in self.database.query(query))
 
     def checkpoint_ids(self, thread: str) -> list[tuple[str, str]]:
         """The namespace and id of each checkpoint that has a row or writes, oldest first."""
-        rows = self._database.query(
+        rows = self.database.query(
             f"SELECT checkpoint_ns, {self._id_column} FROM checkpoints WHERE thread_id = ? UNION"
             f" SELECT checkpoint_ns, checkpoint_id FROM {self._writes_table} WHERE thread_id = ?",
             *(thread, thread),
         )
         return sorted(rows)
 
-    def writes(self, graph: GraphKeys, checkpoint_id: str) -> list[StoredWrite]:
-        """The pending writes of a checkpoint, in LangGraph's order."""
-        return self._select_writes(graph, "checkpoint_id = ?", checkpoint_id)
+    def summaries(self, page_size: int) -> Iterator[tuple[str, Summary]]:
+        """Yield the id and the summary of every thread. Each page is one snapshot."""
+        condition, bounds = "1 = 1", list[str]()
+        while True:
+            with self.database.snapshot():
+                query = (
+                    f"SELECT DISTINCT thread_id FROM checkpoints WHERE {condition}"
+                    f" ORDER BY thread_id LIMIT 1 OFFSET {page_size - 1}"
+                )
+                last = [row[0] for row in self.database.query(query, *bounds)]
+                if last:
+                    condition += " AND thread_id <= ?"
+                page = self._summaries(condition, *bounds, *last)
+            yield from sorted(page.items())
+            if not last:
+                return
+            condition, bounds = "thread_id > ?", last
 
-    def checkpoint(self, graph: GraphKeys, checkpoint_id: str) -> Checkpoint | None:
-        """A checkpoint whose channel values are `Serialized`; None if it has only writes.
+    def summary(self, thread_id: str) -> Summary:
+        """Return the summary of one thread. Its fingerprint is empty if it has no rows."""
+        return self._summaries("thread_id = ?", thread_id).get(thread_id, Summary("", 0, 0))
 
-        Raises:
-            ValueError: The row is corrupt.
-        """
-        parent = self._database.column("checkpoints", "parent_checkpoint_id", "NULL")
-        rows = self._database.query(
-            f"SELECT {parent}, type, checkpoint, metadata FROM checkpoints"
-            f" WHERE {_GRAPH_CONDITION} AND {self._id_column} = ?",
-            *(graph.thread_id, graph.ns, checkpoint_id),
+    def outline(self, thread_id: str) -> Outline:
+        """Return the outline of one thread."""
+        ids = [(GraphKeys(thread_id, ns), name) for ns, name in self.checkpoint_ids(thread_id)]
+        return Outline(thread_id, thread_agent(thread_id), self.summary(thread_id), ids)
+
+    def read(self, ids: CheckpointIds) -> list[Original]:
+        """Read checkpoints with their values and pending writes."""
+        originals = []
+        for graph, pairs in groupby(ids, key=lambda pair: pair[0]):
+            originals += self._read_graph(graph, [checkpoint_id for _, checkpoint_id in pairs])
+        return originals
+
+    def _summaries(self, condition: str, *parameters: str) -> dict[str, Summary]:
+        concatenate = "group_concat" if self.database.is_sqlite else "string_agg"
+        queries = [
+            f"SELECT thread_id, '{table}', count(*), max({size}), {concatenate}({version}, ',')"
+            f" FROM {table} WHERE {condition} GROUP BY thread_id"
+            for table, (version, size) in self._row_versions_and_sizes().items()
+        ]
+        tables_by_thread: dict[str, dict[str, Any]] = defaultdict(dict)
+        rows = self.database.query(" UNION ALL ".join(queries), *parameters * len(queries))
+        for thread_id, table, count, size, versions in rows:
+            digest = digest_of(sorted(versions.split(",")))
+            tables_by_thread[thread_id][table] = Summary(digest, count, size or 0)
+        summaries = {}
+        for thread_id, tables in tables_by_thread.items():
+            if tables.keys() != {"checkpoint_blobs"}:
+                summaries[thread_id] = Summary(
+                    digest_of(sorted(tables.items())),
+                    tables["checkpoints"].checkpoints if "checkpoints" in tables else 0,
+                    max(part.largest_value_bytes for part in tables.values()),
+                )
+        return summaries
+
+    def _row_versions_and_sizes(self) -> dict[str, tuple[str, str]]:
+        """Return for each table the SQL of a text that changes with a row, and of its size."""
+        if self._has_blobs:
+            # xmin is the transaction that wrote a row. A length is stored apart from its value.
+            return {
+                "checkpoints": ("xmin::text", "pg_column_size(checkpoint)"),
+                "checkpoint_blobs": ("xmin::text", "length(blob)"),
+                "checkpoint_writes": ("xmin::text", "length(blob)"),
+            }
+        # SqliteSaver replaces rows, which gives them a new rowid. But VACUUM renumbers them, so the
+        # writes that are regularly replaced, which are errors and interrupts, count by their value.
+        row = "rowid || ':' || checkpoint_id || ':' || "
+        write = "task_id || ':' || CASE WHEN idx < 0 THEN hex(value) ELSE quote(length(value)) END"
+        return {
+            "checkpoints": (f"{row}quote(length(checkpoint))", "length(checkpoint)"),
+            "writes": (f"{row}{write}", "length(value)"),
+        }
+
+    def _read_graph(self, graph: GraphKeys, ids: list[str]) -> list[Original]:
+        is_selected = f"IN ({', '.join('?' * len(ids))})"
+        parent = self.database.column("checkpoints", "parent_checkpoint_id", "NULL")
+        found = self.database.query(
+            f"SELECT {self._id_column}, {parent}, type, checkpoint, metadata FROM checkpoints"
+            f" WHERE {_GRAPH_CONDITION} AND {self._id_column} {is_selected}",
+            *(graph.thread_id, graph.ns, *ids),
         )
-        for parent_id, kind, content, metadata in rows:
-            if self._has_blobs:
-                fields = self._with_blobs(graph, content, parent_id)
-            else:
-                fields = split_checkpoint(_serialized(kind, content), checkpoint_id)
-            decoded_metadata = (
-                json.loads(metadata) if isinstance(metadata, bytes | str) else metadata or {}
-            )
-            if fields.get("id") != checkpoint_id or not isinstance(decoded_metadata, dict):
-                raise ValueError("its row is corrupt")
-            if _is_javascript(fields):
-                fields[LANGUAGE] = TYPESCRIPT
-            return Checkpoint(fields, decoded_metadata, parent_id or None, fields["channel_values"])
-        return None
+        rows = {row[0]: row for row in found}
+        write_rows = defaultdict(list)
+        for row in self._select_writes(graph, f"checkpoint_id {is_selected}", *ids):
+            write_rows[row[0]].append(row)
+        blobs = self._select_blobs(graph, [row[3] for row in rows.values()])
+        originals = [Original(graph, checkpoint_id) for checkpoint_id in ids]
+        for original in originals:
+            try:
+                original.writes = _writes_of(write_rows[original.id])
+                if original.id in rows:
+                    original.checkpoint = self._checkpoint_of(graph, rows[original.id], blobs)
+            except ValueError as error:
+                original.error = error
+        return originals
 
-    def _select_writes(self, graph: GraphKeys, condition: str, parameter: str) -> list[StoredWrite]:
-        path = self._database.column(self._writes_table, "task_path", "''")
+    def _checkpoint_of(self, graph: GraphKeys, row: Any, blobs: _Blobs) -> Checkpoint:
+        checkpoint_id, parent_id, kind, content, metadata = row
+        if self._has_blobs:
+            fields = self._with_blobs(graph, content, parent_id, blobs)
+        else:
+            fields = split_checkpoint(_serialized(kind, content), checkpoint_id)
+        metadata = json.loads(metadata) if isinstance(metadata, bytes | str) else metadata or {}
+        if fields.get("id") != checkpoint_id or not isinstance(metadata, dict):
+            raise ValueError("its row is corrupt")
+        if _is_javascript(fields):
+            fields[LANGUAGE] = TYPESCRIPT
+        return Checkpoint(fields, metadata, parent_id or None, fields["channel_values"])
+
+    def _select_writes(self, graph: GraphKeys, condition: str, *parameters: str) -> list[Any]:
+        path = self.database.column(self._writes_table, "task_path", "''")
         value = "blob" if self._has_blobs else "value"
-        rows = self._database.query(
-            f"SELECT {path}, task_id, idx, channel, type, {value} FROM {self._writes_table}"
-            f" WHERE {_GRAPH_CONDITION} AND {condition}",
-            *(graph.thread_id, graph.ns, parameter),
+        rows = self.database.query(
+            f"SELECT checkpoint_id, {path}, task_id, idx, channel, type, {value}"
+            f" FROM {self._writes_table} WHERE {_GRAPH_CONDITION} AND {condition}",
+            *(graph.thread_id, graph.ns, *parameters),
         )
-        return sorted(
-            StoredWrite(path, task, idx, channel, _serialized(kind, data))
-            for path, task, idx, channel, kind, data in rows
-        )
+        return list(rows)
 
-    def _with_blobs(self, graph: GraphKeys, fields: Any, parent_id: str | None) -> dict[str, Any]:
+    def _select_blobs(self, graph: GraphKeys, checkpoints: list[Any]) -> _Blobs:
+        if not self._has_blobs:
+            return {}
+        version, condition, parameters = "NULL", "", []
+        if not self._is_shallow:
+            versions = {version for fields in checkpoints for _, version in self._blob_keys(fields)}
+            version, condition, parameters = "version", "AND version = ANY(?)", [list(versions)]
+        rows = self.database.query(
+            f"SELECT channel, {version}, type, blob FROM checkpoint_blobs"
+            f" WHERE {_GRAPH_CONDITION} AND type != 'empty' {condition}",
+            *(graph.thread_id, graph.ns, *parameters),
+        )
+        return {row[:2]: row[2:] for row in rows}
+
+    def _blob_keys(self, fields: Any) -> list[tuple[str, str | None]]:
+        versions = fields["channel_versions"]
+        return [(name, None if self._is_shallow else str(versions[name])) for name in versions]
+
+    def _with_blobs(
+        self, graph: GraphKeys, fields: Any, parent_id: str | None, blobs: _Blobs
+    ) -> dict[str, Any]:
         """A PostgreSQL checkpoint with its values, assembled as the official saver does."""
         inline, versions = fields.get("channel_values") or {}, fields["channel_versions"]
         values = {name: Serialized.of_json(value) for name, value in inline.items()}
-        version = "" if self._is_shallow else "AND b.version = v.value"
-        blobs = self._database.query(
-            "SELECT channel, type, blob FROM jsonb_each_text(?::jsonb) v JOIN checkpoint_blobs b"
-            f" ON b.channel = v.key {version} WHERE {_GRAPH_CONDITION} AND type != 'empty'",
-            *(json.dumps(versions), graph.thread_id, graph.ns),
-        )
-        values |= {name: _serialized(kind, data) for name, kind, data in blobs}
+        for name, version in self._blob_keys(fields):
+            if (name, version) in blobs:
+                values[name] = _serialized(*blobs[name, version])
         if fields["v"] < _SENDS_CHANNEL_FORMAT:
             if sends := self._pending_sends(graph, fields.get("pending_sends"), parent_id):
                 values[TASKS], versions[TASKS] = sends, max(versions.values(), default=1)
@@ -130,11 +285,18 @@ class SaverTables:
             sends = Serialized(field[0], b64decode(field[1]))
             return None if sends == ("json", b"[]") else sends
         if self._is_shallow:
-            writes = self._select_writes(graph, "channel = ?", TASKS)
+            rows = self._select_writes(graph, "channel = ?", TASKS)
         else:
-            writes = self.writes(graph, parent_id) if parent_id else []
-        items = [write.value for write in writes if write.channel == TASKS]
+            rows = self._select_writes(graph, "checkpoint_id = ?", parent_id) if parent_id else []
+        items = [write.value for write in _writes_of(rows) if write.channel == TASKS]
         return Serialized.of_list(items) if items else None
+
+
+def _writes_of(rows: list[Any]) -> list[StoredWrite]:
+    return sorted(
+        StoredWrite(path, task, idx, channel, _serialized(kind, data))
+        for _, path, task, idx, channel, kind, data in rows
+    )
 
 
 def _is_javascript(fields: dict[str, Any]) -> bool:

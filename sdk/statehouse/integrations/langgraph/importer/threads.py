@@ -1,245 +1,266 @@
-"""Copies the threads of LangGraph's official savers, and compares each copy with its source."""
+"""Decides whether a thread is copied, replaced, deleted or left alone."""
 
-from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import replace
-from functools import partial
-from itertools import groupby
-from typing import Any, Final
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field, replace
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ConflictError, StaleOwnerError
-from statehouse.conversations.content import as_dict
-from statehouse.conversations.model import IMPORT_REASON
+from statehouse import AsyncStatehouse, Get, Scan
+from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.conversations.tagging import FRAMEWORK, Labels
-from statehouse.errors import LostValueError
-from statehouse.integrations._base.migration import Counts
-from statehouse.integrations.langgraph import writer
+from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph.assignment import assign, examine
-from statehouse.integrations.langgraph.decoder.serialization import loads
-from statehouse.integrations.langgraph.importer.tables import SaverTables
-from statehouse.integrations.langgraph.importer.tasks import nodes_by_task
-from statehouse.integrations.langgraph.layout import (
-    CHECKPOINTS,
-    ERROR,
-    IMPORTED_NODE,
-    INTERRUPT,
-    RESTORED_SEEDS,
-    WHOLE_CHECKPOINT,
-    GraphKeys,
-    StoredWrite,
-    quoted,
-    stored_writes,
-    time_of_id,
-    unpack_records,
+from statehouse.integrations.langgraph.importer.checkpoints import (
+    DivergedError,
+    Mode,
+    ThreadCopier,
+    positions,
+    writes_in,
 )
-from statehouse.integrations.langgraph.reader import read_channels
-from statehouse.integrations.langgraph.records import RawCodec
-from statehouse.integrations.langgraph.tagging import Tagger
+from statehouse.integrations.langgraph.importer.erasures import (
+    erases_thread,
+    last_erased_checkpoint,
+)
+from statehouse.integrations.langgraph.importer.inventory import Entry, Inventory
+from statehouse.integrations.langgraph.importer.origins import Origin
+from statehouse.integrations.langgraph.importer.procedure import PAGE_SIZE, Importer
+from statehouse.integrations.langgraph.importer.tables import Outline, SaverTables
+from statehouse.integrations.langgraph.layout import CHECKPOINTS, ORIGIN, WRITES, GraphKeys
+from statehouse.integrations.langgraph.store_layout import AGENTS
+from statehouse.integrations.langgraph.tagging import NAME
 from statehouse.integrations.langgraph.thread_ids import thread_agent
-from statehouse.integrations.langgraph.user_field import UserField, user_id_of
-
-_CODEC: Final = RawCodec()
-
-
-async def copy_thread(
-    client: AsyncStatehouse,
-    source: SaverTables,
-    thread: str,
-    counts: Counts,
-    user_field: UserField | None = None,
-) -> None:
-    """Copy the missing checkpoints of a thread, unless it was continued in Statehouse."""
-    ids = [
-        (GraphKeys(thread, ns), checkpoint_id)
-        for ns, checkpoint_id in source.checkpoint_ids(thread)
-    ]
-    is_continued = await _was_continued(client, source, thread, ids)
-    copier = _ThreadCopier(client, source, is_continued, user_field)
-    skipped = 0
-    for graph, checkpoint_id in ids:
-        try:
-            skipped += not (await copier.copy(graph, checkpoint_id, counts))
-        except (ValueError, LostValueError) as error:
-            counts.skipped.append(f"thread {thread}: checkpoint {checkpoint_id}: {error}")
-    if skipped:
-        counts.skipped.append(
-            f"thread {thread}: it was continued in Statehouse, so {skipped} checkpoints were not"
-            " copied"
-        )
-    # An earlier import may have copied checkpoints without the field.
-    if user_field is not None and copier.has_found_checkpoints:
-        await _assign_users(client, thread, user_field, counts)
+from statehouse.integrations.langgraph.user_field import UserField
+from statehouse.models.events import LeaseChange, ReplayEvent
 
 
-async def _assign_users(
-    client: AsyncStatehouse, thread: str, user_field: UserField, counts: Counts
-) -> None:
-    assignment = await examine(client, thread_agent(thread), user_field)
-    try:
-        await assign(client, assignment, user_field, actor="langgraph")
-    except (ConflictError, StaleOwnerError):
-        counts.skipped.append(f"thread {thread}: it is in use, so its user was not assigned")
-
-
-async def lacks_user(client: AsyncStatehouse, thread: str) -> bool:
-    """Return whether a thread is listed in Statehouse, and has no user there."""
-    attributes = await client.get_attributes(thread_agent(thread))
-    return FRAMEWORK in attributes and not Labels.of_attributes(attributes).users
-
-
-async def _was_continued(
-    client: AsyncStatehouse, source: SaverTables, thread: str, ids: list[tuple[GraphKeys, str]]
-) -> bool:
-    """Whether the thread in Statehouse has checkpoints or newer writes that the source lacks."""
-    keys = await client.list_keys(thread_agent(thread), prefix=CHECKPOINTS)
-    stored_ids = [GraphKeys.of_checkpoint(thread, key) for key in keys]
-    if not set(ids).issuperset(stored_ids):
-        return True
-    for graph, newest_id in dict(stored_ids).items():
-        writes = await _stored_writes(client, graph, newest_id)
-        if _positions(writes) - _positions(source.writes(graph, newest_id)):
-            return True
-    return False
-
-
-class _ThreadCopier:
-    """Copies the checkpoints of one thread, oldest first.
+@dataclass(slots=True)
+class _StoredThread:
+    """What Statehouse has of a thread.
 
     Attributes:
-        has_found_checkpoints: Whether Statehouse already had any of them.
+        read_at: The commit at which it was read. Every write requires that it is unchanged since.
+        origin: Where it was imported from, if that is known.
+        ids: The graph and the id of each checkpoint, oldest first within a graph.
+        write_prefixes: The `GraphKeys.writes` of the checkpoints that have pending writes.
+        is_written: Whether anything but an import has changed a thread that has an origin.
+        is_partly_erased: Whether such a change was an erasure.
     """
 
-    def __init__(
-        self,
-        client: AsyncStatehouse,
-        source: SaverTables,
-        is_continued: bool,
-        user_field: UserField | None,
-    ) -> None:
-        self.has_found_checkpoints = False
-        self._user_field = user_field
-        self._client = client
-        self._source = source
-        self._is_continued = is_continued
-        self._states: dict[GraphKeys, writer.GraphState] = {}
-        self._tagger = Tagger(user_field)
+    read_at: int
+    origin: Origin | None = None
+    ids: list[tuple[GraphKeys, str]] = field(default_factory=list)
+    write_prefixes: set[str] = field(default_factory=set)
+    is_written: bool = False
+    is_partly_erased: bool = False
 
-    async def copy(self, graph: GraphKeys, checkpoint_id: str, counts: Counts) -> bool:
-        """Copy a checkpoint and its writes. Return False if the thread must not be written.
 
-        Raises:
-            ValueError: The source is corrupt, exceeds a limit, or differs from its copy.
-        """
-        checkpoint = self._source.checkpoint(graph, checkpoint_id)
-        writes = self._source.writes(graph, checkpoint_id)
-        is_missing = checkpoint is not None and not (await self._is_stored(graph, checkpoint))
-        if checkpoint is not None and not is_missing:
-            self.has_found_checkpoints = True
-        existing_writes = await _stored_writes(self._client, graph, checkpoint_id)
-        if self._is_continued:
-            # Resuming a thread replaces its interrupts and errors, so only positions are compared.
-            is_complete = not is_missing and _positions(writes) <= _positions(existing_writes)
-            counts.present += is_complete and checkpoint is not None
-            return is_complete
-        if checkpoint is not None and is_missing:
-            await self._put(graph, checkpoint)
-        if existing_writes != writes:
-            lacks_paths = checkpoint is not None and not all(write.path for write in writes)
-            nodes = nodes_by_task(graph.ns, checkpoint) if checkpoint and lacks_paths else {}
-            await self._put_writes(graph, checkpoint_id, writes, nodes)
-        if checkpoint is not None:
-            counts.new += is_missing or existing_writes != writes
-            counts.present += not is_missing and existing_writes == writes
-        return True
+class ThreadImporter(Importer):
+    """Imports the threads of LangGraph's official savers."""
 
-    async def _is_stored(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> bool:
-        """Whether Statehouse has the checkpoint; ValueError if it has it with other content."""
-        key = graph.checkpoint(checkpoint.content["id"])
-        record: Any = await self._client.get_state(graph.thread, key)
-        if not record.exists:
-            return False
-        rows = await self._client.scan_prefix(graph.thread, graph.channels, at=record.commit_ts)
-        channels = read_channels(_CODEC, graph, record, rows)
-        values = {name: value for name, (_, value) in channels.items()}
-        added = ("names", RESTORED_SEEDS)
-        fields = {name: field for name, field in record.value.items() if name not in added}
-        is_equal = fields | {"values": {}} == checkpoint.record(_CODEC, {})
-        if not is_equal or values != checkpoint.content["channel_values"]:
-            advice = "; to replace it, delete the thread there and import again"
-            raise ValueError(
-                f"Statehouse has it with different bytes{'' if self._is_continued else advice}"
+    noun = "threads"
+    table = "checkpoints"
+
+    def __init__(self, client: AsyncStatehouse, migration: Migration) -> None:
+        super().__init__(client, migration)
+        self._source = SaverTables(migration.database)
+        self._user_field = None if migration.user_field is None else UserField(migration.user_field)
+        self._origin = replace(self._origin, user_field=migration.user_field)
+        self._counts.removed_noun = self.noun
+
+    def _list_source(self) -> Iterator[Entry]:
+        for thread_id, summary in self._source.summaries(PAGE_SIZE):
+            yield Entry(
+                thread_agent(thread_id),
+                name=thread_id,
+                fingerprint=summary.fingerprint,
+                size=summary.checkpoints,
             )
-        return True
 
-    async def _put(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> None:
-        # `delete_for_runs` finds checkpoints by the run id of their commits.
-        begin = partial(self._begin, run_id=str(checkpoint.metadata.get("run_id") or ""))
-        while True:
-            state = self._states.pop(graph, None)
-            tag = await self._tagger.for_checkpoint(
-                self._client,
-                graph,
-                checkpoint.content["id"],
-                checkpoint.parent_id,
-                Labels.of([checkpoint.metadata]),
-                is_parent_latest=state is not None,
-                state_user=self._state_user(checkpoint.content["channel_values"]),
-            )
-            with suppress(ConflictError):
-                _, self._states[graph] = await writer.put(
-                    self._client, _CODEC, begin, graph, state, checkpoint, tag=tag
-                )
-                break
-        if not (await self._is_stored(graph, checkpoint)):
-            raise ValueError("it was deleted during the import")
+    async def _compare(self, inventory: Inventory) -> None:
+        names = (entry.name for entry in inventory.entries("changed"))
+        self._migration.warn_of_personal_ids("thread ids", names)
+        await super()._compare(inventory)
 
-    def _state_user(self, values: Mapping[str, Any]) -> str | None:
-        """Return the id in the user field. Only its channel is decoded, and only as plain data."""
-        if self._user_field is None:
-            return None
-        channel = self._user_field.channel
-        if WHOLE_CHECKPOINT in values:
-            whole = as_dict(loads(*values[WHOLE_CHECKPOINT]))
-            channel_value = as_dict(whole.get("channel_values")).get(channel)
-        elif channel in values:
-            channel_value = loads(*values[channel])
+    async def _list_copies(
+        self, inventory: Inventory
+    ) -> AsyncIterator[tuple[Entry, Origin | None]]:
+        async for page in self._agent_pages():
+            agents = [agent_id for agent_id in page if not agent_id.startswith(AGENTS)]
+            # Verifying would make the node read every thread. Each is read again before a write.
+            rows = await self._client.read(*(Get(name, ORIGIN) for name in agents), verified=False)
+            for agent_id, row in zip(agents, rows, strict=True):
+                if row.exists:
+                    yield Entry(agent_id), Origin.of_stored(row.value)
+                elif not inventory.get(agent_id) and await self._ends_with_import(agent_id):
+                    yield Entry(agent_id), None
+
+    async def _ends_with_import(self, agent_id: str) -> bool:
+        """Recognize a thread that an earlier release imported, without recording its origin."""
+        events = self._client.replay(agent_id, prefix=CHECKPOINTS, last=1, preview_bytes=0)
+        return [event.metadata.reason async for event in events] == [IMPORT_REASON]
+
+    def _is_current(self, entry: Entry, origin: Origin | None) -> bool:
+        return super()._is_current(entry, origin) and not self._has_new_user_field(origin)
+
+    def _has_new_user_field(self, origin: Origin | None) -> bool:
+        return self._origin.user_field not in (None, origin and origin.user_field)
+
+    def _describe(self, entry: Entry) -> str:
+        return f"thread {entry.name or entry.agent_id}"
+
+    async def _delete(self, entry: Entry) -> None:
+        stored = await self._read(entry.agent_id)
+        if self._is_mere_copy(stored):
+            await self._remove(entry.agent_id, unchanged_since=stored.read_at)
+        elif stored.ids:
+            self._keep(entry)
+
+    async def _copy(self, entry: Entry) -> None:
+        stored = await self._read(entry.agent_id)
+        if self._user_field and stored.ids and self._has_new_user_field(stored.origin):
+            assignment = await examine(self._client, entry.agent_id, self._user_field)
+            await assign(self._client, assignment, self._user_field, actor="langgraph")
+            stored = await self._read(entry.agent_id)
+        # The source is read second, so it is no older than what a concurrent import has copied.
+        with self._database.snapshot():
+            outline = self._source.outline(entry.name)
+        if not outline.ids:
+            await self._delete(entry)  # It was deleted after the listing.
+        elif await self._was_erased(outline, stored):
+            self._leave_out(outline, stored)
+        elif self._is_mere_copy(stored):
+            await self._update_or_replace(outline, stored)
         else:
-            return None
-        return user_id_of(self._user_field.value_in(channel_value))
+            is_continued = await self._was_continued(outline, stored)
+            await self._copier(outline, stored, "compare" if is_continued else "append").run()
 
-    async def _put_writes(
-        self, graph: GraphKeys, checkpoint_id: str, writes: list[StoredWrite], nodes: dict[str, str]
-    ) -> None:
-        for (path, task, _), group in groupby(sorted(writes, key=_attempt_of), key=_attempt_of):
-            prefix = f"{graph.writes(checkpoint_id)}{quoted(task)}/"
-            numbered = [(write.idx, write.channel, write.value) for write in group]
-            packed = [
-                replace(record, header=record.header | {IMPORTED_NODE: nodes.get(task, "")})
-                for record in writer.pack_writes(_CODEC, prefix, numbered, path)
-            ]
-            written = {write.channel: write.value for write in writes if write.task == task}
-            tag = self._tagger.for_task(
-                graph, set(written), time_of_id(checkpoint_id), state_user=self._state_user(written)
+    async def _update_or_replace(self, outline: Outline, stored: _StoredThread) -> None:
+        """Append to a copy, unless the source has cleared, pruned or rewritten the thread."""
+        unchanged_since = stored.read_at
+        write_prefixes = {graph.writes(checkpoint_id) for graph, checkpoint_id in outline.ids}
+        if set(outline.ids).issuperset(stored.ids) and write_prefixes >= stored.write_prefixes:
+            copier = self._copier(outline, stored, "mirror")
+            try:
+                return await copier.run()
+            except DivergedError:
+                unchanged_since = copier.unchanged_since
+        removed_at = await self._remove(outline.agent_id, unchanged_since=unchanged_since)
+        return await self._copier(outline, _StoredThread(removed_at), "append").run()
+
+    def _copier(self, outline: Outline, stored: _StoredThread, mode: Mode) -> ThreadCopier:
+        return ThreadCopier(
+            client=self._client,
+            source=self._source,
+            outline=outline,
+            origin=self._origin,
+            counts=self._counts,
+            mode=mode,
+            is_new=not (stored.ids or stored.write_prefixes),
+            unchanged_since=stored.read_at,
+            user_field=self._user_field,
+        )
+
+    async def _read(self, agent_id: str) -> _StoredThread:
+        row, first_keys = await self._client.read(
+            Get(agent_id, ORIGIN), Scan(agent_id, "", limit=1)
+        )
+        stored = _StoredThread(row.served_at, Origin.of_stored(row.value))
+        for key in await self._client.list_keys(agent_id) if first_keys else ():
+            if key.startswith(CHECKPOINTS):
+                stored.ids.append(GraphKeys.of_checkpoint(agent_id, key))
+            elif key.startswith(WRITES):
+                stored.write_prefixes.add(f"{key.rsplit('/', 2)[0]}/")
+        if stored.origin is not None:
+            # Retention keeps the event of every current version, so it cannot hide a change.
+            async for event in self._client.replay(agent_id, preview_bytes=0):
+                stored.is_written |= _is_local_change(event)
+                stored.is_partly_erased |= event.commit_ts > row.commit_ts and erases_thread(event)
+        return stored
+
+    def _is_mere_copy(self, stored: _StoredThread) -> bool:
+        """Return whether a thread came from this source, and nothing else has written it."""
+        return self._origin.supersedes(stored.origin) and not stored.is_written
+
+    async def _remove(self, agent_id: str, *, unchanged_since: int) -> int:
+        tx = self._client.begin_transaction(actor="langgraph", reason=IMPORT_REASON)
+        tx.require(agent_id, unchanged_since=unchanged_since)
+        tx.remove_agent(agent_id)
+        commit_ts = await tx.commit()
+        self._counts.deleted += 1
+        return commit_ts
+
+    async def _was_erased(self, outline: Outline, stored: _StoredThread) -> bool:
+        """Return whether the source's thread may hold anything that was erased in Statehouse.
+
+        Every later checkpoint repeats the erased messages. So only a thread that has begun anew
+        under the same id, after all the erased checkpoints, is certain not to.
+        """
+        if self._origin.supersedes(stored.origin) and not stored.is_partly_erased:
+            return False  # The import that stored the origin has checked the earlier erasures.
+        erased_id = await last_erased_checkpoint(self._client, outline.agent_id)
+        if erased_id is None:
+            return False
+        first = min(outline.ids, key=lambda pair: pair[1])
+        if not erased_id or first[1] <= erased_id:
+            return True
+        with self._database.snapshot():
+            (oldest,) = self._source.read([first])
+        return not oldest.begins_thread
+
+    def _leave_out(self, outline: Outline, stored: _StoredThread) -> None:
+        self._counts.erased += 1
+        if stored.ids and max(pair[1] for pair in outline.ids) > max(
+            pair[1] for pair in stored.ids
+        ):
+            self._counts.skipped.append(
+                f"thread {outline.thread_id}: a part of it was erased in Statehouse, so its new"
+                " checkpoints were not copied"
             )
-            await writer.put_writes(self._begin, graph.thread, packed, tag=tag)
-        if (await _stored_writes(self._client, graph, checkpoint_id)) != writes:
-            raise ValueError("Statehouse has different pending writes for it")
 
-    def _begin(self, **metadata: Any) -> AsyncTransaction:
-        return self._client.begin_transaction(actor="langgraph", reason=IMPORT_REASON, **metadata)
+    async def _was_continued(self, outline: Outline, stored: _StoredThread) -> bool:
+        """Return whether Statehouse has checkpoints or newer writes that the source lacks."""
+        if not set(outline.ids).issuperset(stored.ids):
+            return True
+        newest_ids = dict(stored.ids)
+        for graph, checkpoint_id in outline.ids:
+            if newest_ids.get(graph) == checkpoint_id:
+                rows = await self._client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
+                with self._database.snapshot():
+                    (original,) = self._source.read([(graph, checkpoint_id)])
+                if positions(writes_in(rows)) - positions(original.writes):
+                    return True
+        return False
+
+    async def _add_notes(self, inventory: Inventory) -> None:
+        without_user, cursor = 0, None
+        while page := await self._client.find_agents(
+            {FRAMEWORK: NAME}, limit=PAGE_SIZE, cursor=cursor
+        ):
+            for agent in page:
+                has_user = bool(Labels.of_attributes(agent.attributes).users)
+                if not has_user and inventory.get(agent.agent_id):
+                    without_user += 1
+            cursor = page[-1].cursor
+        if without_user:
+            total = inventory.count("changed") + inventory.count("unchanged")
+            self._migration.note(_no_user_warning(without_user, total, self._user_field))
 
 
-async def _stored_writes(
-    client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str
-) -> list[StoredWrite]:
-    rows = await client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
-    return sorted(stored_writes(unpack_records(rows)))
+def _is_local_change(event: ReplayEvent) -> bool:
+    """Return whether a commit did more than import a thread, assign its user, or claim it."""
+    if event.metadata.reason in (IMPORT_REASON, ASSIGNMENT_REASON):
+        return False
+    return not all(isinstance(each.system_change, LeaseChange) for each in event.operations)
 
 
-def _attempt_of(write: StoredWrite) -> tuple[str, str, bool]:
-    """Order a task's errors and interrupts before its result, which a later attempt wrote."""
-    return write.path, write.task, write.channel not in (ERROR, INTERRUPT)
-
-
-def _positions(writes: list[StoredWrite]) -> set[tuple[str, int]]:
-    return {(write.task, write.idx) for write in writes}
+def _no_user_warning(count: int, total: int, user_field: UserField | None) -> str:
+    if user_field is None:
+        advice = (
+            "If a field of the graph's state has the customer's id, repeat the import with"
+            " --user-field FIELD. Otherwise list their thread_id and user_id in a file, for"
+            " `statehousectl threads --assign-users FILE.csv`"
+        )
+    else:
+        advice = f"Their {user_field.path} never had an id, or is encrypted or pickled"
+    return (
+        f"warning: {count:,} of {total:,} threads have no user, so neither a trace nor `forget`"
+        f" can tell whose they are. {advice}"
+    )
