@@ -254,7 +254,8 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path):
         threads = await import_threads(client, file)
         items = await import_threads(client, file, ItemImporter)
         assert (threads.erased, threads.deleted, items.erased, items.new) == (1, 0, 2, 1)
-        assert await client.list_agents(live=True) == ["grows", "store/memories"]
+        assert await client.list_keys("erased") == await client.list_keys("store/ada") == []
+        assert await client.list_keys("store/memories") == ["ben/:card"]
         assert await StatehouseSaver(client).aget_tuple(config_of("grows")) == expected
 
     with_retention(scenario)

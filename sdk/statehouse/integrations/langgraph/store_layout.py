@@ -6,8 +6,8 @@ value is the item's value. So any write of that key leaves a valid item.
 The attachment has the vectors, and under "langgraph" a JSON object of details, all optional:
 "created_at", "updated_at", "has_ttl", "index" (the argument of `put`), "users" (the ids that the
 writing run named), "vector_fields" (what LangGraph's SQL stores call each of the vectors),
-"imported" and "edited" (by a tool that has no embedding model). If the agent id or the key had to
-be shortened, there are also "namespace" and "key".
+"imported" with its "origin", and "edited" (by a tool that has no embedding model). If the agent id
+or the key had to be shortened, there are also "namespace" and "key".
 
 People name that item `a/b/c/key`. Percent-encoding keeps such names unambiguous.
 """

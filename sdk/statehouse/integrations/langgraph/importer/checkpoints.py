@@ -228,7 +228,7 @@ class ThreadCopier:
 
     async def _put(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> None:
         # `delete_for_runs` finds checkpoints by the run id of their commits.
-        begin = partial(self._begin, run_id=str(checkpoint.metadata.get("run_id") or ""))
+        run_id = str(checkpoint.metadata.get("run_id") or "")
         state = self._states.pop(graph, None)
         tag = await self._tagger.for_checkpoint(
             self.client,
@@ -239,8 +239,16 @@ class ThreadCopier:
             is_parent_latest=state is not None,
             state_user=self._state_user(checkpoint.content["channel_values"]),
         )
-        tag = partial(self._tag_with_origin, tag)
-        tx, state = await writer.put(self.client, _CODEC, begin, graph, state, checkpoint, tag=tag)
+        write = writer.CheckpointWrite(
+            client=self.client,
+            codec=_CODEC,
+            graph=graph,
+            checkpoint=checkpoint,
+            begin=lambda: (self._begin(run_id=run_id), {}),
+            state=state,
+            tag=partial(self._tag_with_origin, tag),
+        )
+        tx, state = await writer.put(write)
         self._states = {graph: state}  # The graphs are copied one after the other.
         self._note_commit(tx)
 

@@ -46,7 +46,7 @@ class Origin:
 
     @classmethod
     def of_stored(cls, value: Any) -> Self | None:
-        """Reverse `to_dict`. Return None for anything else, such as the flag that 0.5.0 stored."""
+        """Reverse `to_dict`. Return None for anything else: releases before 0.6.0 stored none."""
         try:
             return msgspec.convert(value, cls)
         except msgspec.ValidationError:

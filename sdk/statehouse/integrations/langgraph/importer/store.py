@@ -33,7 +33,8 @@ from statehouse.integrations.langgraph.store_layout import (
 from statehouse.limits import ATTACHMENT_BYTES_MAX
 
 _IMPORTED: Final = "imported"
-"""The detail that has an item's `Origin`. A `put` or an edit in Statehouse drops it."""
+"""The detail that marks a copy. A `put` or an edit in Statehouse drops it."""
+_ORIGIN: Final = "origin"
 _LAST_ERASURE: Final = f"{RESERVED}erasures"
 """In a precondition, this key stands for the last erasure of its agent."""
 _FIRST_PAGE_SIZE: Final = 8
@@ -165,7 +166,7 @@ class ItemImporter(Importer):
     ) -> Attached:
         item = self._source.namespace(entry.prefix), entry.name, _value_of(row)
         origin = replace(self._origin, fingerprint=entry.fingerprint)
-        details = _details_of(row) | {_IMPORTED: origin.to_dict()}
+        details = _details_of(row) | {_IMPORTED: True, _ORIGIN: origin.to_dict()}
         if embedding is not None:
             stored = stored_form(*item, details | {VECTOR_FIELDS: fields}, embedding)
             if len(stored.attachment) <= ATTACHMENT_BYTES_MAX:
@@ -203,7 +204,7 @@ class ItemImporter(Importer):
 
 
 def _origin_of(item: StoredItem) -> Origin | None:
-    return Origin.of_stored(item.details.get(_IMPORTED))
+    return Origin.of_stored(item.details.get(_ORIGIN)) if item.details.get(_IMPORTED) else None
 
 
 def _value_of(row: ItemRow) -> dict[str, Any]:
