@@ -27,7 +27,7 @@ FIGURES: Final = {
 """The rows that are shown with all their columns and their targets, by section."""
 GRIDS: Final = {
     "saturation": "Recorded turns, .*: (latency, .*|leader CPU|throughput)",
-    "rewording": ".*: (traces that .*|.* named|named .*|decisions.*)",
+    "rewording": ".*: (traces that .*|.* named|named .*|decisions.*|default repair.*)",
     "real_model": ".*",
     "trace": ".*: (?!client CPU|node CPU).*",
 }

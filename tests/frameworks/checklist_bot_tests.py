@@ -2,6 +2,7 @@
 
 import pytest
 
+from statehouse import provenance
 from tests.frameworks.checklist_bot import CLOSED, POLICY, REFUSAL, deployed, memories_of
 
 
@@ -34,3 +35,19 @@ def test_a_tool_forgets_the_customer_whose_thread_its_turn_has_claimed(site):
     assert [bot.state(thread) for thread in ("t1", "t2", "t2-orders")] == [([], ())] * 3
     site.forget("u1", "--check", "ada@example.com")
     assert bot.say("u1", "t1", "What do you know about me?") == "You told me: "
+
+
+def test_a_trace_has_no_gap_under_the_retention_rule(site):
+    site.bot.say("u1", "t1", "I get a voucher of 500 euros")
+    site.bot.say("u1", "t2", "What do you know about me?")
+    site.bot.say("u2", "t3", "What is your policy?")
+    site.bot.say("u3", "t4", "Send an email")
+    site.bot.say("u4", "t5", "Where is my order?")
+    assert site.admin.retention.list()
+    for words, thread, origin, told in [
+        ("500 euros", "t2", "message", ["u1"]),
+        ("30 days", "t3", "write", ["u2", "u3"]),
+    ]:
+        trace = provenance.trace(site.admin, words, thread=thread)
+        assert ([row.kind for row in trace.origins], trace.gaps) == ([origin], ())
+        assert [row.user for row in trace.customers if row.exposure == "told"] == told

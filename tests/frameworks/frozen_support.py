@@ -103,6 +103,7 @@ def write_verdicts_and_repair(client):
     trace = decide_all(client)
     provenance.store_verdicts(client, trace, actor="ops")
     plan = provenance.plan_repair(client, trace, statement="Bring the receipt.")
+    plan = plan.choose({row.name: "replace" for row in plan.changes if row.group == "guessed"})
     client.put("facts", "repair", provenance.apply_repair(client, plan, reason="ticket 4711").id)
 
 

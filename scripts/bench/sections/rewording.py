@@ -39,6 +39,8 @@ PATIENCE: Final = 20
 
 WORDS, FAULTLESS, ERRING = "Words alone", "Faultless judge", "Judge with 5% errors"
 PERSON, MODEL = "Simulated person", "Model"
+CHECKED: Final = "That judge, then a person"
+CHECKED_ORIGINS: Final = Goal(30 / 32, is_minimum=True)
 RECALL_GOALS: Final = {FAULTLESS: ALL, PERSON: Goal(0.9, is_minimum=True)}
 """These judges must also find every origin, and name nothing wrongly."""
 DECISIONS_MAX, DECISIONS_TO_ORIGIN_MAX = 80, 20
@@ -103,6 +105,22 @@ def _erring(world: World, start: Complaint, claim: str, texts: Sequence[str]) ->
     return verdicts
 
 
+def _true_verdicts(facts: Facts, fact: str, question: provenance.Question) -> dict[str, bool]:
+    return question.verdicts(row.id for row in question.sentences if facts.wrong_in(row.text, fact))
+
+
+def _decide_origin(
+    world: World, fact: str, trace: Trace, judge: Callable
+) -> tuple[Trace, Counter[str]]:
+    """Play a person who answers only the questions on which an origin rests, after a judge."""
+    effort = Counter[str]()
+    while trace.questions and trace.questions[0].may_be_source:
+        verdicts = _true_verdicts(world.facts, fact, trace.questions[0])
+        trace = provenance.continue_trace(world.client, trace, verdicts, judge=judge)
+        effort["decisions"] += 1
+    return trace, effort
+
+
 def _answer_questions(world: World, fact: str, trace: Trace) -> tuple[Trace, Counter[str]]:
     """Play a person who never errs, and always answers the product's first question.
 
@@ -111,9 +129,7 @@ def _answer_questions(world: World, fact: str, trace: Trace) -> tuple[Trace, Cou
     effort = Counter[str]()
     refusals = 0
     while trace.questions and refusals < PATIENCE:
-        question = trace.questions[0]
-        wrong = [row.id for row in question.sentences if world.facts.wrong_in(row.text, fact)]
-        verdicts = question.verdicts(wrong)
+        verdicts = _true_verdicts(world.facts, fact, trace.questions[0])
         refusals = 0 if any(verdicts.values()) else refusals + 1
         effort["decisions"] += 1
         if not _has_origin(world.facts, fact, trace):
@@ -148,7 +164,10 @@ def _trace_with_each_judge(
     yield WORDS, by_words, Counter()
     yield PERSON, *_answer_questions(world, start.fact, by_words)
     yield FAULTLESS, *_trace_with_judge(world, start, partial(_faultless, world.facts, start.fact))
-    yield ERRING, *_trace_with_judge(world, start, partial(_erring, world, start))
+    erring = partial(_erring, world, start)
+    guessed, effort = _trace_with_judge(world, start, erring)
+    yield ERRING, guessed, effort
+    yield CHECKED, *_decide_origin(world, start.fact, guessed, erring)
     if model:
         judge = ModelJudge(model.model)  # Each trace has its own limit on calls.
         yield MODEL, *_trace_with_judge(world, start, judge)
@@ -156,8 +175,10 @@ def _trace_with_each_judge(
 
 
 def _repair(world: World, start: Complaint) -> None:
-    """Follow docs/sdk/wrong-facts.md with the faultless judge, and accept the preview."""
+    """Follow docs/sdk/wrong-facts.md: confirm the faultless judge's yeses, and then repair."""
     trace = _trace(world, start, partial(_faultless, world.facts, start.fact))
+    confirmed = {sentence.id: True for sentence in trace.decided if sentence.states}
+    trace = provenance.continue_trace(world.client, trace, confirmed)
     statement = world.facts.wrong[start.fact].truth
     plan = provenance.plan_repair(world.client, trace, statement=statement)
     provenance.apply_repair(world.client, plan, reason="a wrong fact")
@@ -210,18 +231,34 @@ def _score(world: World, fact: str, trace: Trace, memories: dict[str, str]) -> C
     return score
 
 
+def _score_default_repair(
+    world: World, fact: str, trace: Trace, memories: dict[str, str]
+) -> Counter[str]:
+    plan = provenance.plan_repair(world.client, trace, statement=world.facts.wrong[fact].truth)
+    changed = {change.name for change in plan.changes if change.action != "skip"}
+    innocent = changed - _poisoned(world.facts, memories, fact)
+    return Counter({"changed": len(changed), "changed and innocent": len(innocent)})
+
+
 def _judge_counts(judge: str, score: Counter[str]) -> Iterator[Count]:
     traces, recall = score["traces"], RECALL_GOALS.get(judge)
-    every, none = (ALL, NONE) if recall else (None, None)
-    yield Count(f"{judge}: traces that find the origin", score["origins"], traces, every)
-    yield Count(f"{judge}: traces that blame another source", score["blames"], traces, none)
+    every = ALL if recall else None
+    origins = CHECKED_ORIGINS if judge == CHECKED else every
+    blames = None if judge == WORDS else NONE
+    yield Count(f"{judge}: traces that find the origin", score["origins"], traces, origins)
+    yield Count(f"{judge}: traces that blame another source", score["blames"], traces, blames)
     for kind, state in (("memories", "poisoned"), ("customers", "misled")):
         found, actual, named = (score[f"{kind} {part}"] for part in ("found", "actual", "named"))
         yield Count(f"{judge}: {state} {kind} named", found, actual, recall)
         yield Count(f"{judge}: named {kind} that are {state}", found, named, every)
     name = f"{judge}: memories listed apart that are poisoned"
     yield Count(name, score["apart and poisoned"], score["apart"])
-    if judge == PERSON:
+    if judge in (ERRING, CHECKED):
+        name = f"{judge}: default repair's changes to innocent memories"
+        yield Count(name, score["changed and innocent"], score["changed"], NONE)
+    if judge == CHECKED:
+        yield Count(f"{judge}: decisions, per trace", score["decisions"], traces, is_mean=True)
+    elif judge == PERSON:
         limits = {"decisions": DECISIONS_MAX, "decisions to the origin": DECISIONS_TO_ORIGIN_MAX}
         for name, limit in limits.items():
             yield Count(f"{judge}: {name}, per trace", score[name], traces, Goal(limit), True)
@@ -282,6 +319,8 @@ def _investigate(world: World, count: int, model: ModelJudge | None) -> Iterator
             log(f"tracing {start.words!r} from {start.thread}")
             for judge, trace, effort in _trace_with_each_judge(world, start, model):
                 scores[judge] += _score(world, fact, trace, before) + effort
+                if judge in (ERRING, CHECKED):
+                    scores[judge] += _score_default_repair(world, fact, trace, before)
     for judge, score in scores.items():
         yield from _judge_counts(judge, score)
     for starts in complaints.values():

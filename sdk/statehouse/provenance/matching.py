@@ -98,10 +98,13 @@ class Verdicts:
     Attributes:
         by_person: For a sentence's id, whether it states the claim. None undoes an earlier verdict.
         by_judge: For a string's id, the ids of its sentences that state the claim.
+        commits: For the id of a sentence that a person confirmed, the namespace and commit_ts of
+            the texts that had it. A later trace may have no other way to them.
     """
 
     by_person: dict[str, bool | None] = field(default_factory=dict)
     by_judge: dict[str, frozenset[str]] = field(default_factory=dict)
+    commits: dict[str, list[tuple[str, int]]] = field(default_factory=dict, compare=False)
 
     def of_people(self) -> dict[str, bool]:
         """Return the verdicts of people that have not been undone."""
@@ -109,11 +112,15 @@ class Verdicts:
 
     def copy(self) -> Verdicts:
         """Return the same verdicts, in new dicts."""
-        return Verdicts(dict(self.by_person), dict(self.by_judge))
+        return Verdicts(dict(self.by_person), dict(self.by_judge), dict(self.commits))
 
     def updated_with(self, newer: Verdicts) -> Verdicts:
         """Return both sets of verdicts together."""
-        return Verdicts(self.by_person | newer.by_person, self.by_judge | newer.by_judge)
+        return Verdicts(
+            self.by_person | newer.by_person,
+            self.by_judge | newer.by_judge,
+            self.commits | newer.commits,
+        )
 
 
 class Splitter:
@@ -300,7 +307,8 @@ class Matcher:
     Args:
         splitter: Has the traced words.
         verdicts: The verdicts. They must not change afterwards.
-        start_ids: Sentences with the words that no verdict can reject, as the trace starts there.
+        start_ids: The sentences at which the trace starts. They count by their words, unless a
+            person has confirmed them.
     """
 
     def __init__(
@@ -384,7 +392,7 @@ class Matcher:
         else:
             states, by = (True, "words") if span.occurrences else (None, "nobody")
 
-        if not states and span.id in self._start_ids:
+        if span.id in self._start_ids and not (states and by == "person"):
             states, by = True, "words"
         return JudgedSentence(string, span, states, by)
 

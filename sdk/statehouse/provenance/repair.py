@@ -39,7 +39,7 @@ from statehouse.provenance.verdict_store import write_verdicts
 from statehouse.provenance.versions import address_of
 
 Action = Literal["replace", "drop", "restore", "delete", "skip"]
-Group = Literal["copy", "uncertain", "unlinked", "origin"]
+Group = Literal["copy", "guessed", "uncertain", "unlinked", "origin"]
 
 _ID_PREFIX: Final = "repair-"
 _REVERT_SUFFIX: Final = "-revert"
@@ -57,7 +57,8 @@ class Change:
         group: `copy` if recorded reads lead to the write that gave it the text, `unlinked` if none
             do, or `origin` if the origin wrote it without the text. `uncertain` instead of `copy`
             if it `is_uncertain`, or has changed since the trace. A memory whose wrong sentences
-            have all been confirmed by a person or a judge is always a `copy`.
+            have all been confirmed by a person is always a `copy`. It is `guessed` if only a judge
+            has named them. In any other group, a guessed sentence is left as it is.
         version: The version that the change replaces.
         before: That version's value.
         action: The choice. `replace` puts in the right text, and `drop` removes the wrong
@@ -214,7 +215,8 @@ async def plan_repair(
     """Preview the repair of the memories that a trace found. Nothing is written.
 
     Only the sentences that state the claim change, by the trace's verdicts. One for which no right
-    text is given is dropped. Field names and numbers never change.
+    text is given is dropped. Field names and numbers never change. What only a judge has named is
+    skipped, until a person confirms it or chooses an action for that memory.
 
     Args:
         client: The client.
@@ -414,20 +416,22 @@ async def _plan_copies(
         if not current.exists or not matcher.is_in(current.value):
             continue
         arrival = await _find_arrival(client, address, current, matcher)
-        is_confirmed = "words" not in matcher.deciders_of(current.value)
+        group = _group_of(current, copies, arrival, matcher)
+        # Such a memory changes only if a person chooses an action for it.
+        with_guesses = group == "guessed"
         own_edits = edits.get(_name_of(address), {})
-        texts = rewriter.changes_in(current.value)
+        texts = rewriter.for_memory({}, with_guesses=with_guesses).changes_in(current.value)
         _check_edits(address, own_edits, {text.id for text in texts})
 
         rewriters: dict[Action, Rewriter] = {}
         if own_edits or any(sentence.new for text in texts for sentence in text.sentences):
-            rewriters["replace"] = rewriter.with_edits(own_edits)
-        rewriters["drop"] = Rewriter(matcher)
+            rewriters["replace"] = rewriter.for_memory(own_edits, with_guesses=with_guesses)
+        rewriters["drop"] = Rewriter(matcher, with_guesses=with_guesses)
         change = await _plan_change(
             client,
             address,
             current,
-            group="copy" if is_confirmed else _group_of(current, copies, arrival),
+            group=group,
             version_to_restore=arrival.last_clean_version,
             rewriters=rewriters,
         )
@@ -495,14 +499,21 @@ async def _find_arrival(
     return arrival
 
 
-def _group_of(current: StateResult, linked_copies: list[Copy], arrival: _TextArrival) -> Group:
+def _group_of(
+    current: StateResult, linked_copies: list[Copy], arrival: _TextArrival, matcher: Matcher
+) -> Group:
     """Return how sure it is that a memory's text is the wrong fact.
+
+    A verdict decides that. For a mere match of the words, it depends on history.
 
     What counts is the write that brought the text into the memory, because turns that read a copy
     also rewrite memories that had the words for reasons of their own. For example, Bob's note has
     long said "paid 1000 dollars". A turn reads the wrong limit, and adds his new address to the
     note. That version is linked to the origin, but the amount in it is not, so it is `unlinked`.
     """
+    deciders = matcher.deciders_of(current.value)
+    if "words" not in deciders:
+        return "copy" if "person" in deciders else "guessed"
     arrived_by_linked_write = any(copy.commit_ts == arrival.commit_ts for copy in linked_copies)
     if not arrived_by_linked_write:
         return "unlinked"

@@ -76,6 +76,7 @@ class Rewriter:
         replacement: The right words.
         statement: The right sentence.
         edits: What replaces some whole texts, by their ids.
+        with_guesses: Whether to correct the sentences that only a judge has named too.
 
     Raises:
         InvalidRequestError: A right text is not a string, or the replacement has the wrong words.
@@ -88,21 +89,27 @@ class Rewriter:
         replacement: str | None = None,
         statement: str | None = None,
         edits: Mapping[str, str] | None = None,
+        with_guesses: bool = False,
     ) -> None:
         self._matcher = matcher
         self._words = matcher.splitter.words
         self._replacement = replacement
         self._statement = statement
         self._edits = edits or {}
+        self._with_guesses = with_guesses
         if replacement is not None:
             replace_text("", {self._words: replacement})  # For the errors that it raises.
         if not all(isinstance(text, str) for text in self._edits.values()):
             raise InvalidRequestError("the edit of a text must be a string")
 
-    def with_edits(self, edits: Mapping[str, str]) -> "Rewriter":
-        """Return one that replaces some whole texts."""
+    def for_memory(self, edits: Mapping[str, str], *, with_guesses: bool) -> "Rewriter":
+        """Return one with the same right texts, and the other arguments for one memory."""
         return Rewriter(
-            self._matcher, replacement=self._replacement, statement=self._statement, edits=edits
+            self._matcher,
+            replacement=self._replacement,
+            statement=self._statement,
+            edits=edits,
+            with_guesses=with_guesses,
         )
 
     def is_in(self, value: Any) -> bool:
@@ -159,7 +166,7 @@ class Rewriter:
         # The statement is made once, however many wrong sentences there are.
         has_statement = self._statement is not None and self._statement in string
         for sentence in self._matcher.sentences_of(string):
-            if not sentence.states:
+            if not sentence.states or (sentence.by == "judge" and not self._with_guesses):
                 continue
             new = self._mended(sentence)
             is_whole = new is None

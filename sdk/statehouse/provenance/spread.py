@@ -221,11 +221,11 @@ class SpreadSearch:
                 self.add_versions([version])
 
 
-async def turns_that_read(cache: TraceCache, readers: Iterable[ReplayEvent]) -> list[ThreadTurn]:
+async def turns_behind(cache: TraceCache, commits: Iterable[ReplayEvent]) -> list[ThreadTurn]:
     """Return the turns that made these commits, without those that only maintain a memory."""
     turns = []
-    for reader in filter(_can_pass_text_on, readers):
-        turns.extend(await _turns_that_made(cache, reader, versions_written_by(reader)))
+    for commit in filter(_can_pass_text_on, commits):
+        turns.extend(await _turns_that_made(cache, commit, versions_written_by(commit)))
     return turns
 
 

@@ -116,6 +116,7 @@ async def trace(
         session.start = await start_in_thread(history, matcher, agent, at or history.end_ts)
     elif memory is not None:
         session.start = await start_in_memory(history, matcher, memory_key(client, memory), version)
+    await session.locate_given_verdicts()
     return await session.run(judge, may_scan=True)
 
 
@@ -268,6 +269,7 @@ class Session:
     async def store(self, client: Client, actor: str) -> None:
         """Write the verdicts that are not stored yet."""
         written = self._unstored.copy()  # More may be added while these are being written.
+        written.commits = self._confirmed.commits_of(self._matcher(), written.of_people())
         scoped = client.with_options(namespace=self._namespace)
         await write_verdicts(scoped, self._splitter, written, actor=actor)
         self._stored = self._stored.updated_with(written)
@@ -278,17 +280,18 @@ class Session:
         for string_id in written.by_judge:
             self._unstored.by_judge.pop(string_id, None)
 
-    def _matcher(self) -> Matcher:
-        """Return a matcher for the present verdicts.
+    def _matcher(self, unstored: Verdicts | None = None) -> Matcher:
+        """Return a matcher for the present verdicts, or for the stored ones and `unstored`.
 
         If they reject all sentences of the start, there would be nothing to trace. Then those
-        sentences count by their words.
+        sentences count by their words. So does the only one with the words, whatever a judge says:
+        the user has named it, so it is no guess.
         """
-        matcher = Matcher(self._splitter, self.verdicts)
+        matcher = Matcher(self._splitter, self._stored.updated_with(unstored or self._unstored))
         sentences = sentences_with_words(matcher, self.start.value)
-        if any(sentence.states for sentence in sentences):
-            return matcher
         start_ids = frozenset(sentence.span.id for sentence in sentences)
+        if len(start_ids) > 1 and any(sentence.states for sentence in sentences):
+            return matcher
         return Matcher(self._splitter, matcher.verdicts, start_ids=start_ids)
 
     def _claim(self, matcher: Matcher) -> str:
@@ -304,7 +307,9 @@ class Session:
             judge: The judge. Without one, there is a single walk.
             may_scan: False to follow only the readers that an earlier call has found.
         """
-        walk = await self._walk(may_scan=may_scan)
+        walk = await self._walk(self._matcher(), may_scan=may_scan)
+        if await self._confirmed.load_stored(walk.cache):
+            walk = await self._walk(self._matcher(), may_scan=may_scan)
         while judge is not None:
             texts = self._next_texts_to_judge(walk)
             if not texts:
@@ -312,14 +317,24 @@ class Session:
             claim = self._claim(walk.cache.matcher)
             self._add_guesses(await ask_judge(judge, claim, texts, self._splitter))
             self._asked.update(texts)
-            walk = await self._walk(may_scan=may_scan)
+            walk = await self._walk(self._matcher(), may_scan=may_scan)
         result = await self._describe(walk)
         # Their readers are now cached, so even a walk that may not scan can pass through them.
         self.history.followed.update(version.reference for version in walk.forward.followed)
         return result
 
-    async def _walk(self, *, may_scan: bool) -> Walk:
-        cache = TraceCache(self.history, self._matcher())
+    async def locate_given_verdicts(self) -> None:
+        """Find the texts that the caller confirmed in an earlier trace, and has not stored.
+
+        A no that they gave afterwards may cut the way to them. So this walks without their noes.
+        """
+        given = self._unstored.of_people()
+        yeses: dict[str, bool | None] = {name: True for name, states in given.items() if states}
+        if 0 < len(yeses) < len(given):
+            await self._walk(self._matcher(Verdicts(yeses)), may_scan=True)
+
+    async def _walk(self, matcher: Matcher, *, may_scan: bool) -> Walk:
+        cache = TraceCache(self.history, matcher)
         await cache.search_store(self._namespace)
         start: ThreadTurn | MatchingVersion
         if isinstance(self.start.place, ThreadTurn):

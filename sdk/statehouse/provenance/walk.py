@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from statehouse.models.events import Read
 from statehouse.provenance.origins import OriginSearch, misread_memories
 from statehouse.provenance.paths import PlacedText, answers_of, texts_on_paths
-from statehouse.provenance.spread import SpreadSearch, turns_that_read
+from statehouse.provenance.spread import SpreadSearch, turns_behind
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.turns import ThreadTurn, TurnMessage
 
@@ -155,7 +155,7 @@ class Walk:
                 self._pending_misread.add(version)
                 self.cache.gaps.add("pending")
                 continue
-            for turn in await turns_that_read(self.cache, readers):
+            for turn in await turns_behind(self.cache, readers):
                 all_turns = self.cache.threads.history_of(turn).turns
                 self._other_readers.update(dict.fromkeys(all_turns[all_turns.index(turn) :]))
         return bool(versions)

@@ -132,3 +132,12 @@ def test_the_preview_shows_a_change_at_the_end_of_a_long_memory(app, ctl, action
     out = ctl(*repair, "--choose", f"notes/ada={action}").out
     assert "email. Her limit is 1000 dollars." in out
     assert "email. Her limit is 100 dollars." in out
+
+
+def test_a_trace_and_a_repair_start_at_a_chosen_answer(ctl, poisoned):
+    at = ("--at", str(poisoned.client.head().commit_ts))
+    poisoned.turn("ada", say="The sofa costs 1000 dollars.")
+    for options, claim in [((), "The sofa costs 1000 dollars."), (at, "Up to 1000 dollars.")]:
+        assert json.loads(ctl("trace", "ada", *TEXT, *options, "-o", "json").out)["claim"] == claim
+    assert "faq/limit" in ctl("memory", "repair", "ada", *TEXT, *at, "--dry-run").out
+    assert "for a thread" in ctl("trace", "faq/limit", *TEXT, *at, code=2).err

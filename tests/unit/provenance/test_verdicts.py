@@ -209,7 +209,7 @@ def test_a_judge_sees_each_text_on_the_paths_once_and_no_other(reworded, server)
     assert not [text for text in seen if "parcel" in text]
     assert all(copy.is_guess for copy in result.copies)
     rows = csv.DictReader(result.to_csv().splitlines())
-    assert {row["is_guess"] for row in rows if row["exposure"] == "told"} == {"true"}
+    assert [row["user"] for row in rows if row["is_guess"] == "true"] == ["user-ben"]
     assert [copy.name for copy in result.unlinked] == ["notes/cy"]
 
     overruled = continue_trace(reworded.client, result, {id_of(result, WRONG[-1]): False})
@@ -310,9 +310,16 @@ def test_the_start_cannot_be_rejected(reworded):
     assert (origins(result), told(result)) == ([("unknown", "ada")], ["user-ada"])
 
 
+def with_guesses_confirmed(app):
+    result = start(app, judge=faultless)
+    return continue_trace(
+        app.client, result, {row.id: True for row in result.decided if row.states}
+    )
+
+
 def test_repair_search_and_correction_use_the_same_verdicts(reworded):
     app, client = reworded, reworded.client
-    result = start(app, judge=faultless)
+    result = with_guesses_confirmed(app)
     plan = plan_repair(client, result)
     assert {row.name: row.action for row in plan.changes} == {
         "faq/refunds": "drop",
@@ -350,7 +357,7 @@ def test_repair_search_and_correction_use_the_same_verdicts(reworded):
 def test_the_right_sentence_may_deny_the_traced_words(reworded):
     app, client = reworded, reworded.client
     denial = "We never refund without a receipt."
-    result = start(app, judge=faultless)
+    result = with_guesses_confirmed(app)
     for wrong in (result.claim, FAQ):
         with pytest.raises(InvalidRequestError, match="wrong sentences"):
             plan_repair(client, result, statement=wrong)
