@@ -139,11 +139,14 @@ class Walk:
 
     async def _find_other_readers(self) -> bool:
         """Note who else read the true memories behind an invention. Return whether any is new."""
-        versions = set()
+        versions: set[Read] = set()
         for point in self.backward.origins.values():
-            versions.update(await misread_memories(self.cache, point, self.start))
-        versions -= self._misread
-        self._misread |= versions
+            read = await misread_memories(self.cache, point, self.start)
+            # If two turns made up the same fact, a memory that both read explains that. Adding all
+            # else that the second read would lead from reader to reader through the whole store.
+            if self._misread.isdisjoint(read):
+                self._misread.update(read)
+                versions.update(read)
 
         history = self.cache.history
         in_order = sorted(versions, key=lambda version: (version.commit_ts, version.key))
