@@ -8,6 +8,7 @@ have been. For a later one, a yes is stored with the commits that had the senten
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from statehouse.errors import InvalidRequestError
 from statehouse.models.events import Read
 from statehouse.provenance.matching import Matcher
 from statehouse.provenance.paths import PlacedText
@@ -79,10 +80,14 @@ class ConfirmedTexts:
 
     async def _load_commit(self, cache: TraceCache, namespace: str, commit_ts: int) -> None:
         history = cache.history
-        event = await event_at(history.client(namespace), commit_ts)
+        try:
+            event = await event_at(history.client(namespace), commit_ts)
+        except InvalidRequestError:
+            return  # Any client can write the record, and this is no namespace's name.
         if event is None:
-            is_trimmed = await history.trimmed(namespace) is not None
-            history.gaps.add("retention" if is_trimmed else "permissions")
+            # If the caller may not read it, the search of the store has already noted that.
+            if await history.trimmed(namespace) is not None:
+                history.gaps.add("retention")
             return
         for version in await history.read_values(versions_written_by(event)):
             place = Read(*address_of(version), version=version.version, commit_ts=commit_ts)

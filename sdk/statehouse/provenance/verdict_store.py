@@ -5,10 +5,14 @@ people can decide at once. Records apply in the order of their commits. They hol
 `Splitter`), so they still apply to the same sentences elsewhere after a customer is forgotten:
 
     {"person": {SENTENCE: true, false, or null to undo},
-     "judge": {STRING: the ids of its sentences that state the claim}}
+     "judge": {STRING: the ids of its sentences that state the claim},
+     "commits": {SENTENCE: the namespace and commit_ts of each text in which it was confirmed}}
 """
 
-from typing import Any, Final
+from contextlib import suppress
+from typing import Annotated, Any, Final
+
+import msgspec
 
 from statehouse.conversations import traced_words
 from statehouse.conversations.answer_tools import SETTINGS_AGENT
@@ -16,6 +20,8 @@ from statehouse.conversations.clients import Client, for_both_clients, raising_a
 from statehouse.integrations._base.batching import batches
 from statehouse.models.state import StateResult
 from statehouse.provenance.matching import Splitter, Verdicts
+
+_Commits = list[tuple[str, Annotated[int, msgspec.Meta(gt=0)]]]
 
 _REASON: Final = "verdicts of a trace"
 _RECORD_BYTES: Final = 256 * 1024
@@ -40,6 +46,9 @@ async def read_verdicts(client: Client, splitter: Splitter) -> Verdicts:
         for string_id, ids in _entries(record, "judge").items():
             if isinstance(ids, list) and all(isinstance(item, str) for item in ids):
                 verdicts.by_judge[string_id] = frozenset(ids)
+        for sentence_id, commits in _entries(record, "commits").items():
+            with suppress(msgspec.ValidationError):
+                verdicts.commits[sentence_id] = msgspec.convert(commits, _Commits)
     return verdicts
 
 
@@ -50,6 +59,7 @@ async def write_verdicts(
     entries: dict[str, dict[str, Any]] = {
         "person": verdicts.by_person,
         "judge": {string_id: sorted(ids) for string_id, ids in verdicts.by_judge.items()},
+        "commits": {name: list(map(list, commits)) for name, commits in verdicts.commits.items()},
     }
     for record in _as_records(entries):
         await _add_record(client, splitter, record, actor=actor)

@@ -119,7 +119,8 @@ def test_an_origin_is_unknown_until_a_person_has_decided_its_guesses(planted, cl
     judge = judge_naming({*WRONG} ^ {misjudged})
     result = trace(client, "without a receipt", thread="ada", judge=judge)
     assert {(origin.kind, origin.is_guess) for origin in result.origins} == {("unknown", True)}
-    while result.questions[0].may_be_source:
+    while any(origin.is_guess for origin in result.origins):
+        assert result.questions[0].may_be_source
         result = answer_first(client, result, WRONG, judge=judge)
         assert {thread for kind, thread in origins(result) if kind != "unknown"} <= {"eve"}
     assert origins(result) == [("message", "eve")]
