@@ -52,3 +52,10 @@ async def test_a_trace_reports_the_gap_and_searches_sessions_and_memories(url, s
         trace = await provenance.continue_trace(client, trace, verdicts)
         known = [(row.kind, row.thread) for row in trace.origins if row.kind != "unknown"]
         assert known == [("message", "google-adk/shop/ada/s1")]
+
+        (copy,) = trace.copies
+        trace = await provenance.trace(client, "365 days", memory=(copy.agent_id, copy.key))
+        assert ([row.kind for row in trace.origins], trace.totals["threads_told"]) == (
+            ["unknown"],
+            2,
+        )

@@ -578,4 +578,6 @@ def _are_inputs_known(cache: TraceCache, point: OriginPoint, inputs: list[Memory
             return False
         if point.turn is None and "thread_id" in metadata.extra:
             return False  # A thread wrote it, but that thread cannot be read any more.
+        if point.turn is None and point.namespace in cache.unrecorded_namespaces:
+            return False  # Such a framework does not link a memory to the thread that wrote it.
     return True

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from statehouse.conversations.attribution import CORRECTION
 from statehouse.conversations.causes import has_unknown_sources
+from statehouse.conversations.decoders import decoder_of
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations.langgraph import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
@@ -128,19 +129,19 @@ class SpreadSearch:
         await self.run()
 
     def _namespaces_to_search(self) -> set[str]:
-        namespaces = set()
+        namespaces = set(self._cache.unrecorded_namespaces)
         for version in self.linked:
             if _is_imported(version):
                 namespaces.add(version.address.namespace)
         for turn in self.reached:
-            if _has_no_recorded_reads(turn) and self._cache.mentions(turn):
+            if turn.is_imported and self._cache.mentions(turn):
                 namespaces.add(turn.thread.namespace)
         return namespaces
 
     def _queue_first_unrecorded_mention(self, turns: list[ThreadTurn]) -> None:
         for turn in turns:
             mentions = self._cache.mentions(turn)
-            if _has_no_recorded_reads(turn) and mentions:
+            if mentions and (turn.is_imported or not turn.records_reads):
                 if turn not in self.reached:
                     if turn.is_imported:
                         self._cache.gaps.add("imported", turn.thread.agent_id)
@@ -161,6 +162,10 @@ class SpreadSearch:
         if was_written_by_subagent:
             for turn in write.turns:
                 self.add_turn(turn, has_text_from=version.commit_ts)
+
+        if not write.turns and _is_from_framework_without_reads(version):
+            self._cache.gaps.add("unrecorded", version.name)
+            self._cache.unrecorded_namespaces.add(version.address.namespace)
 
         if not self._may_scan and version.reference not in self._cache.history.followed:
             self.pending.add(version)
@@ -196,6 +201,7 @@ class SpreadSearch:
             return
         if not first.records_reads:
             self._cache.gaps.add("unrecorded", first.thread.agent_id)
+            self._cache.unrecorded_namespaces.add(first.thread.namespace)
         all_turns = self._cache.threads.history_of(first).turns
         for turn in all_turns[all_turns.index(first) :]:
             if turn not in self.reached:
@@ -262,8 +268,10 @@ async def _turns_that_made(
     return turns
 
 
-def _has_no_recorded_reads(turn: ThreadTurn) -> bool:
-    return turn.is_imported or not turn.records_reads
+def _is_from_framework_without_reads(version: MatchingVersion) -> bool:
+    """An integration writes in its framework's name, as ADK's memory service does."""
+    decoder = decoder_of(version.stored.metadata.actor)
+    return decoder is not None and not decoder.records_reads(())
 
 
 def _is_imported(version: MatchingVersion) -> bool:

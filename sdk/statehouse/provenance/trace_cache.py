@@ -76,6 +76,7 @@ class TraceCache:
         gaps: Why this walk may be incomplete, apart from the gaps of `history`.
         matches: The matching versions that are known so far.
         searched_namespaces: The namespaces whose store has been searched.
+        unrecorded_namespaces: Those in which the walk met a framework that records no reads.
     """
 
     def __init__(self, history: HistoryCache, matcher: Matcher) -> None:
@@ -86,6 +87,7 @@ class TraceCache:
         self.gaps = Gaps()
         self.matches: list[MatchingVersion] = []
         self.searched_namespaces: set[str] = set()
+        self.unrecorded_namespaces: set[str] = set()
         # Every version that was examined, by its key and commit_ts. None if it lacks the text.
         self._examined: dict[tuple[Key, int], MatchingVersion | None] = {}
         self._loaded: set[tuple[Key, int]] = set()
