@@ -2,51 +2,41 @@
 
 import os
 import signal
+import subprocess
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urlencode
 
 import psutil
 import pytest
-from langgraph.checkpoint.postgres import PostgresSaver
-from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.store.postgres import PostgresStore
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
+from tests.frameworks.checklist_bot import (
+    ANSWER_TOOLS,
+    CLOSED,
+    INDEX,
+    POLICY,
+    REFUSAL,
+    Bot,
+    add_policy,
+    memories_of,
+    on_postgres,
+)
 from tests.helpers import markdown
 from tests.helpers.gateway import Gateway
 from tests.helpers.waiting import eventually
 
 PAGE = Path(__file__).parents[2] / "docs/production.md"
-INDEX = {"dims": 2, "embed": lambda texts: [[1.0, float("Oslo" in text)] for text in texts]}
 NODES = ("n1", "n2", "n3")
+ADMIN = {"STATEHOUSE_CREDENTIALS": "certs/admin.toml"}
 
 
-def answer(state, config, store):
-    namespace = "memories", config["configurable"]["user_id"]
-    store.put(namespace, "home", {"text": state["messages"][0].text})
-    return {"messages": [("ai", "Noted.")]}
-
-
-GRAPH = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
-
-
-@contextmanager
-def bot_on_postgres(url):
-    with (
-        PostgresSaver.from_conn_string(url) as saver,
-        PostgresStore.from_conn_string(url, index=INDEX) as store,
-    ):
-        saver.setup()
-        store.setup()
-        yield GRAPH.compile(checkpointer=saver, store=store)
-
-
-def say(bot, thread, user, text):
-    """Take a turn, and return everything that the customer has said in the thread."""
-    config = {"configurable": {"thread_id": thread, "user_id": user}}
-    return [message.text for message in bot.invoke({"messages": [text]}, config)["messages"][::2]]
+def said_in(bot, thread):
+    """Return everything that the customer has said in a thread."""
+    messages, _ = bot.state(thread)
+    return [text for role, text, _ in messages if role == "human"]
 
 
 class Rehearsal:
@@ -75,13 +65,20 @@ class Rehearsal:
         return block
 
     def run(self, *words_of_each_block):
-        environment = os.environ | {"STATEHOUSE_CREDENTIALS": "certs/admin.toml"}
+        environment = os.environ | ADMIN
         markdown.run(
             [self.take(words) for words in words_of_each_block],
             directory=self.directory,
             environment=environment,
             replacements=self._replacements,
         )
+
+    def apply_preview(self, words):
+        """Run a block that shows a preview, and then its command without `--dry-run`."""
+        block = next(block for block in self.unused if words in block.code)
+        self.run(words)
+        command = block.code.splitlines()[0].removeprefix("$ ").replace("--dry-run", "--yes")
+        subprocess.run(command.split(), cwd=self.directory, env=os.environ | ADMIN, check=True)
 
     def wait_for_log(self, name, text):
         log = self.directory / f"{name}.log"
@@ -116,19 +113,37 @@ def log_in(console, credentials_file):
     return console.request("/login", form, origin=console.url).headers["set-cookie"].split(";")[0]
 
 
+def serve_customers(bot):
+    """Continue the imported threads, and leave a new one waiting for an approval."""
+    assert bot.approve("u218", "ticket-8") == "Done. 20 euros are refunded."
+    assert bot.say("u218", "ticket-10", "Any discount?") == REFUSAL
+    bot.say("u218", "ticket-10", "Where is my order?")
+    assert bot.say("u218", "ticket-10", "Another refund, please") is None
+    bot.clear_chat("ticket-9")
+    bot.say("u217", "ticket-7", "I want an email")
+    assert bot.emails == {"ticket-7": [POLICY]}
+    assert memories_of(bot.store, "u217") == ["I am ada@example.com", "I want an email"]
+    # These names are the examples of docs/concepts.md.
+    with Statehouse() as client:
+        assert len(client.list_keys("store/memories", prefix="u217/:")) == 2
+        assert client.list_keys("ticket-7", prefix="langgraph/")
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("commands")
 def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
     old_database, new_database = new_pgvector_database(), new_pgvector_database()
-    with bot_on_postgres(old_database) as bot:
-        say(bot, "ticket-7", "u217", "I am ada@example.com")
-        say(bot, "ticket-8", "u218", "I am Ben")
-        say(bot, "ticket-9", "u218", "I live in Oslo")
+    with on_postgres(old_database) as bot:
+        add_policy(bot.store)
+        bot.say("u217", "ticket-7", "I am ada@example.com")
+        bot.say("u218", "ticket-8", "I am Ben")
+        assert bot.say("u218", "ticket-8", "A refund, please") is None
+        bot.say("u218", "ticket-9", "I live in Oslo")
     replacements = {
         "postgresql://me@host/agents": f"'{old_database}'",
         "postgresql://me@host/exported": f"'{new_database}'",
         # These are the answers to its questions.
-        "statehousectl forget": "statehousectl forget --yes --accept lost-link=1",
+        "statehousectl forget": "statehousectl forget --yes --accept lost-link=3",
     }
 
     with rehearsal(tmp_path, replacements) as page:
@@ -146,16 +161,21 @@ def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
         )
 
         monkeypatch.setenv("STATEHOUSE_CREDENTIALS", str(tmp_path / "bot.toml"))
-        application = {"graph": GRAPH, "index": INDEX}
-        exec(page.take("StatehouseSaver").code, application)
-        with application["saver"] as saver, application["store"], Statehouse() as client:
-            say(application["app"], "ticket-8", "u218", "Hello")
-            # These names are the examples of docs/concepts.md.
-            assert client.get("store/memories", "u217/:home") == {"text": "I am ada@example.com"}
-            assert client.list_keys("ticket-7", prefix="langgraph/")
-            saver.delete_thread("ticket-9")
-            page.run("backup verify", "expire", "forget")
-            say(application["app"], "ticket-8", "u218", "This is after the backup")
+        with (
+            StatehouseStore(index=INDEX) as store,
+            StatehouseSaver(answer_tools=ANSWER_TOOLS) as saver,
+            Bot(saver, store) as bot,
+        ):
+            application = {"graph": bot.graph.builder, "index": INDEX}
+            exec(page.take("StatehouseSaver").code, application)
+            with application["saver"], application["store"]:
+                assert said_in(bot, "ticket-7") == ["I am ada@example.com", "Where is my order?"]
+            serve_customers(bot)
+            page.run("backup verify")
+            page.apply_preview("expire")
+            bot.forget = lambda _: page.run("forget")
+            assert bot.say("u217", "ticket-7", "I am ada@example.com, delete my data") == CLOSED
+            assert bot.say("u218", "ticket-8", "This is after the backup") == "Noted."
 
         page.run("kill")
         eventually(lambda: not page.processes(), description="the processes to exit")
@@ -166,9 +186,13 @@ def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
         page.run("cluster add", "-export")
         assert page.unused == []
 
-    with bot_on_postgres(new_database) as bot:
-        (memory,) = bot.store.search(("memories",), query="Who am I?")
-        assert (memory.namespace, memory.score) == (("memories", "u218"), pytest.approx(1))
-        assert say(bot, "ticket-8", "u218", "Bye") == ["I am Ben", "Hello", "Bye"]
-        assert say(bot, "ticket-7", "u217", "Who am I?") == ["Who am I?"]
-        assert say(bot, "ticket-9", "u218", "Where?") == ["Where?"]
+    with on_postgres(new_database) as bot:
+        best, other = bot.store.search(("memories",), query="Who am I?")
+        assert (best.value["content"], best.score) == ({"content": "I am Ben"}, pytest.approx(1))
+        assert best.namespace == other.namespace == ("memories", "u218")
+        assert bot.say("u218", "ticket-8", "Bye") == "Noted."
+        assert said_in(bot, "ticket-8") == ["I am Ben", "A refund, please", "Bye"]
+        assert bot.approve("u218", "ticket-10") == "Done. 20 euros are refunded."
+        assert bot.say("u218", "ticket-10", "My other order?") == "Done. Parcel 2 is on its way."
+        for thread in ("ticket-7", "ticket-7-orders", "ticket-9"):
+            assert said_in(bot, thread) == []

@@ -21,7 +21,7 @@ from statehouse.testing.processes import DAEMON
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 
 from scripts.bench import checkout
-from statehouse import Statehouse, StatehouseError, ThreadDeletedError, __version__
+from statehouse import StaleOwnerError, Statehouse, StatehouseError, ThreadDeletedError, __version__
 from tests.frameworks import upgrade_bot
 from tests.helpers import members
 from tests.helpers.embedded import is_open
@@ -30,7 +30,7 @@ from tests.helpers.waiting import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
-OLD_LEVEL = 2
+OLD_LEVEL = 3
 """The feature level of `checkout.RELEASE`."""
 
 
@@ -201,7 +201,7 @@ class MixedCluster:
         def forget_and_reply(state, config, store):
             with ThreadPoolExecutor(1) as pool:
                 forgetting = pool.submit(self.forget, release, customer)
-                # Feature level 3 accepts such a write between those entries, and level 2 does not.
+                # Both releases must treat a write between those entries alike.
                 while not forgetting.done():
                     self.client.increment("store/memories", "count")
                 forgetting.result()
@@ -227,6 +227,16 @@ class MixedCluster:
         members.remove(self.client, node.name)
         self.local.stop_node(number)
         shutil.rmtree(node.directory)
+
+    def try_to_go_back(self, old):
+        """The old release refuses to start after the level has risen, and does no harm."""
+        self.local.stop_node(1)
+        with old.for_new_nodes():
+            self.local.spawn(1)
+        assert self.local.node(1).wait_for_exit(60)
+        assert f"feature level {FEATURE_LEVEL}" in self.local.node(1).last_log_lines()
+        self.local.restart(1)
+        self.check_replicas()
 
     def check_replicas(self):
         """Every member's history is intact, and has the same hashes."""
@@ -271,18 +281,22 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
 
     # An old leader, with a follower of each release.
     mixed.install(NEW, 1)
-    assert "0.4.0" in NEW.statehousectl(url, "cluster", "status", exit_code=1)
-    mixed.forget_during_a_turn(NEW, "cleo")
+    mixed.wait_until_healthy(NEW)
+    mixed.forget_during_a_turn(old, "cleo")
     old.statehousectl(url, "erasures", erasures)
     mixed.send_snapshot(NEW, 4)
     mixed.make_leader(3)
     check = "--check", upgrade_bot.email_of("eve")
-    assert "needs a newer cluster" in mixed.forget(NEW, "eve", *check, "--dry-run", exit_code=1)
+    assert "older than this client" in mixed.forget(NEW, "eve", *check, exit_code=1)
+    check_turns(client, "eve", bots.turns_of("eve"))
 
     # A new leader, with a follower of each release.
     mixed.install(NEW, 2)
     mixed.make_leader(1)
-    mixed.forget_during_a_turn(old, "dan")
+    mixed.forget_during_a_turn(NEW, "dan")
+    # An old member would not let an erasure override a claim, so no member does yet.
+    with client.claim("thread-eve", ttl=600):
+        assert "not erased:\n  thread thread-eve" in mixed.forget(NEW, "eve", exit_code=1)
     NEW.statehousectl(url, "erasures", erasures)
     mixed.send_snapshot(old, 4)
     assert mixed.level() == OLD_LEVEL
@@ -298,7 +312,8 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
         mixed.install(NEW, number)
     mixed.wait_until_healthy(NEW)
     eventually(lambda: mixed.level() == FEATURE_LEVEL)
-    assert "not found" in mixed.forget(NEW, "eve", *check)
+    with pytest.raises(StaleOwnerError), client.claim("thread-eve", ttl=600):
+        assert "not found" in mixed.forget(NEW, "eve", *check)
     old.statehousectl(url, "erasures", erasures)
     bots.wait_for_turns()
 
@@ -313,14 +328,7 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     assert not any(page.matches for page in client.find_text(forgotten, history=True))
     mixed.check_replicas()
 
-    # It is too late to go back, and the attempt does no harm.
-    mixed.local.stop_node(1)
-    with old.for_new_nodes():
-        mixed.local.spawn(1)
-    assert mixed.local.node(1).wait_for_exit(60)
-    assert f"feature level {FEATURE_LEVEL}" in mixed.local.node(1).last_log_lines()
-    mixed.local.restart(1)
-    mixed.check_replicas()
+    mixed.try_to_go_back(old)
 
     # The old release's backup is restored with a log that both releases have written.
     with restored(tmp_path / "restored", backup, "--erased", erasures) as copy:
