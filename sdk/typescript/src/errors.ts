@@ -32,7 +32,7 @@ export class ConflictError extends StatehouseError {
   override name = "ConflictError";
 }
 
-/** A run's thread was deleted, erased or expired, or a memory that it used was erased. Do not retry. */
+/** A run's thread was deleted, erased or expired. Do not retry. */
 export class ThreadDeletedError extends StatehouseError {
   override name = "ThreadDeletedError";
 }

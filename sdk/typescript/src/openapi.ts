@@ -376,9 +376,8 @@ export interface paths {
         /**
          * Store a LangGraph.js checkpoint, in one commit with `tasks` if possible.
          * @description If the parent no longer has the values of `parent_etag`, the status is 409: repeat the call with
-         *     all channels in `values`. The reason `ThreadDeleted` means that the parent is gone, or the
-         *     thread was deleted after `position`: end the run. After any other error, send `tasks` to
-         *     `put_writes`.
+         *     all channels in `values`. The reason `ThreadDeleted` means that the thread was deleted after
+         *     `position`: end the run. After any other error, send `tasks` to `put_writes`.
          */
         post: operations["langgraph_checkpoints_put"];
         delete?: never;
@@ -1545,8 +1544,8 @@ export interface components {
          * @description Where a text came from and went. `unlinked` are copies that only a search found.
          *
          *     `answer_tools` reach a customer, and are null until they are named. `other_tools` were also
-         *     called with the text. `questions` are the sentences to decide, the likeliest first, and
-         *     `decided` those with a verdict.
+         *     called with the text. `questions` are the texts to decide, the likeliest first, and
+         *     `decided` the sentences with a verdict.
          */
         Trace: {
             answer_tools: string[] | null;
@@ -1560,7 +1559,7 @@ export interface components {
             origins: components["schemas"]["Origin"][];
             other_tools: string[];
             pending: number;
-            questions: components["schemas"]["Sentence"][];
+            questions: components["schemas"]["Question"][];
             scope: string;
             text: string;
             threads: components["schemas"]["AffectedThread"][];
@@ -1634,6 +1633,7 @@ export interface components {
             is_disputed: boolean;
             may_be_source: boolean;
             place: components["schemas"]["Place"];
+            replies_to: string;
             states: boolean | null;
             text: string;
         };
@@ -1666,12 +1666,14 @@ export interface components {
          * Origin
          * @description Where the text first appears, with what that turn read, and wrote without the text.
          *
-         *     `unchecked` counts the sentences before it that it may have reworded.
+         *     `unchecked` counts the sentences before it that it may have reworded. With `is_guess`, it rests
+         *     on a judge's verdicts, and is `unknown` until a person has decided those.
          */
         Origin: {
             actor: string;
             commit_ts: number;
             committed_at: string | null;
+            is_guess: boolean;
             /** @enum {unknown} */
             kind: "message" | "model" | "tool" | "unknown" | "write";
             message: components["schemas"]["Message"] | null;
@@ -1699,6 +1701,38 @@ export interface components {
             value?: unknown;
             value_base64?: string;
             version: number;
+        };
+        /**
+         * Question
+         * @description A whole message or memory to decide, with the message that it `replies_to`.
+         *
+         *     To answer, trace again with a verdict for the `id` of each of its open `sentences`.
+         */
+        Question: {
+            count: number;
+            id: string;
+            is_disputed: boolean;
+            may_be_source: boolean;
+            place: components["schemas"]["Place"];
+            replies_to: string;
+            sentences: components["schemas"]["QuestionSentence"][];
+            text: string;
+        };
+        /**
+         * QuestionSentence
+         * @description A sentence of a question's text, which begins after `start` code points.
+         *
+         *     It `is_open` until a person has decided it. After a yes, preselect it if it `is_suggested`.
+         */
+        QuestionSentence: {
+            /** @enum {unknown} */
+            by: "judge" | "nobody" | "person" | "words";
+            id: string;
+            is_open: boolean;
+            is_suggested: boolean;
+            start: number;
+            states: boolean | null;
+            text: string;
         };
         /**
          * AffectedThread
@@ -2229,8 +2263,8 @@ export interface components {
          * ThreadPosition
          * @description Where a run is in its thread. Pass the latest one unchanged to each write of that run.
          *
-         *     The write fails with the reason `ThreadDeleted` if the thread, or the key `parent` in it, was
-         *     deleted, erased or expired after the commit `since`.
+         *     A write to the thread fails with the reason `ThreadDeleted` if that was deleted, erased or
+         *     expired after the commit `since`. A write to the store fails only if the thread was erased.
          */
         ThreadPosition: {
             since: number;
@@ -2370,14 +2404,11 @@ export interface components {
          * RunSources
          * @description What a run holds besides its own thread. Pass it to each write of that run.
          *
-         *     The write fails with the reason `ThreadDeleted` if the thread of one of `callers` was deleted,
-         *     or one of `memories` was erased. Those come from `langgraph/store/batch`.
+         *     The write fails with the reason `ThreadDeleted` if the thread of one of `callers` was erased.
          */
         RunSources: {
             /** @default [] */
             callers?: components["schemas"]["CallerPosition"][];
-            /** @default [] */
-            memories?: components["schemas"]["UsedMemory"][];
         };
         /**
          * CallerPosition
@@ -2387,16 +2418,6 @@ export interface components {
             namespace: string;
             thread_id: string;
             position: components["schemas"]["ThreadPosition"];
-        };
-        /**
-         * UsedMemory
-         * @description An item of the store, and the commit at which a run has read or written it.
-         */
-        UsedMemory: {
-            namespace: string;
-            agent_id: string;
-            key: string;
-            used_at: number;
         };
         /**
          * CheckpointPutResponse
@@ -2557,6 +2578,10 @@ export interface components {
         /**
          * StoreStep
          * @description The step that calls the store. Its writes are named after it, and linked to its `task`.
+         *
+         *     It `is_job` if it runs without any checkpointer. Once the thread is erased, a job, or a task
+         *     that `has_returned`, cannot put items into a namespace of which one label is the `thread_id`, or
+         *     the user's id in `run_metadata`. A running task can put none at all.
          */
         StoreStep: {
             thread_id: string;
@@ -2566,6 +2591,12 @@ export interface components {
             step?: number | null;
             /** @default null */
             task?: components["schemas"]["StoreTask"] | null;
+            /** @default false */
+            is_job?: boolean;
+            /** @default {} */
+            run_metadata?: {
+                [key: string]: string | number | boolean;
+            };
         };
         /**
          * StoreTask
@@ -2624,16 +2655,12 @@ export interface components {
         /**
          * StoreBatchResponse
          * @description One result per operation. Pass `reads` and `store_writes` on in the task's `inputs`.
-         *
-         *     Add `memories` to the `sources` of the task's run.
          */
         StoreBatchResponse: {
             results: components["schemas"]["StoreResult"][];
             reads: components["schemas"]["Receipt"][];
             store_writes: number[];
             missing_vectors?: components["schemas"]["StoreTexts"];
-            /** @default [] */
-            memories?: components["schemas"]["UsedMemory"][];
         };
         /**
          * StoreResult

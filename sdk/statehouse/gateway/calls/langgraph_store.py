@@ -25,7 +25,7 @@ from statehouse.integrations.langgraph.layout import GraphKeys
 from statehouse.integrations.langgraph.step_inputs import Task
 
 if TYPE_CHECKING:
-    from statehouse.integrations.langgraph.remote_store import RemoteStore, RemoteTask
+    from statehouse.integrations.langgraph.remote_store import RemoteStep, RemoteStore, RemoteTask
 
 _STORES_MAX: Final = 16
 """Per caller: one for each combination of settings."""
@@ -120,12 +120,19 @@ class StoreTask(Body):
 
 
 class StoreStep(Body):
-    """The step that calls the store. Its writes are named after it, and linked to its `task`."""
+    """The step that calls the store. Its writes are named after it, and linked to its `task`.
+
+    It `is_job` if it runs without any checkpointer. Once the thread is erased, a job, or a task
+    that `has_returned`, cannot put items into a namespace of which one label is the `thread_id`, or
+    the user's id in `run_metadata`. A running task can put none at all.
+    """
 
     thread_id: Name
     node: str | None = None
     step: int | None = None
     task: StoreTask | None = None
+    is_job: bool = False
+    run_metadata: dict[str, str | int | float | bool] = msgspec.field(default_factory=dict)
 
 
 class StoreBatchRequest(Body):
@@ -187,20 +194,17 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
     with requires_extra("langgraph"):
         from langgraph.store.base import InvalidNamespaceError
 
-        from statehouse.integrations.langgraph.provenance import StepName
         from statehouse.integrations.langgraph.remote_store import MissingVectorsError, Vectors
         from statehouse.integrations.langgraph.store_writer import Attempt
 
     store = caller.cached(_stores)(
         json.dumps(msgspec.to_builtins(request.index)), request.erase_on_delete
     )
-    ops, step = list(map(_op, request.operations)), request.step
-    name = StepName() if step is None else StepName(step.thread_id, step.node, step.step)
-    task = None if step is None else _remote_task(step)
+    ops, step = list(map(_op, request.operations)), _remote_step(request.step)
     vectors = Vectors(dict(request.vectors.documents), dict(request.vectors.queries))
     attempt = Attempt(caller.idempotency_key)
     try:
-        results, inputs = await store.run(ops, name, task, vectors, attempt)
+        results, inputs = await store.run(ops, step, vectors, attempt)
     except MissingVectorsError as missing:
         return StoreBatchResponse([], [], [], StoreTexts(missing.documents, missing.queries))
     except InvalidNamespaceError as error:
@@ -251,6 +255,17 @@ def _object(text: str | None, name: str) -> dict[str, Any] | None:
     if not isinstance(value, dict):
         raise InvalidRequestError(f"{name} must be a JSON object; nothing was written")
     return value
+
+
+def _remote_step(step: StoreStep | None) -> "RemoteStep":
+    from statehouse.integrations.langgraph.provenance import StepName, users_in
+    from statehouse.integrations.langgraph.remote_store import RemoteStep
+
+    if step is None:
+        return RemoteStep()
+    name, task = StepName(step.thread_id, step.node, step.step), _remote_task(step)
+    users = users_in({"metadata": step.run_metadata})
+    return RemoteStep(name, task, step.is_job and task is None, users)
 
 
 def _remote_task(step: StoreStep) -> "RemoteTask | None":

@@ -9,27 +9,25 @@ import type { RunnableConfig } from "@langchain/core/runnables";
 import { AsyncLocalStorageProviderSingleton } from "@langchain/core/singletons";
 import { AsyncBatchedStore, type Operation } from "@langchain/langgraph-checkpoint";
 import type { Schemas } from "../transport.js";
-import { hasOurSaver, type Run, runOf, Task } from "./provenance.js";
+import { hasOurSaver, hasSaver, type Run, runOf, type Task, taskOf } from "./provenance.js";
+import { labelsOf } from "./saver.js";
 
 /** The step that is calling the store. Outside a graph, it records nothing. */
 export class CallingStep {
+  /** Equal for the steps of the same task. */
+  readonly id: string | undefined;
   readonly #config: RunnableConfig;
   readonly #recorder: [Run, Task] | undefined;
 
   constructor(config: RunnableConfig = {}) {
     this.#config = config;
-    const { __pregel_task_id: id, checkpoint_ns = "", checkpoint_map } = config.configurable ?? {};
-    const run = runOf(config);
-    if (run && id && checkpoint_map) {
-      this.#recorder = [run, new Task(id, checkpoint_ns, checkpoint_map)];
+    const [run, task] = [runOf(config), taskOf(config)];
+    this.id = task?.id;
+    if (run && task) {
+      this.#recorder = [run, task];
     } else if (hasOurSaver(config) && config.configurable?.thread_id !== undefined) {
       warn("this version of LangGraph.js does not pass a run's config on to its tasks as expected");
     }
-  }
-
-  /** Equal for the steps of the same task. */
-  get id(): string | undefined {
-    return this.#config.configurable?.__pregel_task_id;
   }
 
   /** Describe it for a call of the store. */
@@ -38,17 +36,21 @@ export class CallingStep {
     const thread_id = String(configurable?.thread_id ?? "").toWellFormed();
     if (!thread_id) return undefined;
     const { langgraph_node: node, langgraph_step: step } = metadata ?? {};
+    const task = this.#recorder?.[0].describe(this.#recorder[1]) ?? null;
+    const is_job = !hasSaver(this.#config);
+    // Outside a running task, the gateway needs the user to tell whose memories these are.
+    const needsUser = is_job || task?.has_returned;
     return {
       thread_id,
       node: typeof node === "string" ? node.toWellFormed() : null,
       step: Number.isSafeInteger(step) ? (step as number) : null,
-      task: this.#recorder?.[0].describe(this.#recorder[1]) ?? null,
+      task,
+      ...(needsUser && { is_job, run_metadata: labelsOf(this.#config).run_metadata }),
     };
   }
 
   /** Keep the receipts of a call for the saver. */
-  record({ reads, store_writes, memories = [] }: Schemas["StoreBatchResponse"]): void {
-    this.#recorder?.[0].use(memories);
+  record({ reads, store_writes }: Schemas["StoreBatchResponse"]): void {
     this.#recorder?.[0].add(this.#recorder[1], reads, store_writes);
   }
 }

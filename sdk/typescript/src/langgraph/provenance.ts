@@ -15,7 +15,6 @@ type Receipt = Schemas["Receipt"];
 type Link = Schemas["ThreadLink"];
 type Position = Schemas["ThreadPosition"];
 type Location = Schemas["SaverLocation"];
-type Memory = Schemas["UsedMemory"];
 
 /** The provenance of one commit of a thread. */
 export type Inputs = Required<Omit<Schemas["StepInputs"], "cluster_id">>;
@@ -23,7 +22,6 @@ export type Inputs = Required<Omit<Schemas["StepInputs"], "cluster_id">>;
 /** One more than a commit can hold, so that it is marked as truncated. */
 const ENTRIES_MAX = 1025;
 const WRITES_MAX = 100;
-const MEMORIES_MAX = 1000;
 
 /** A task that is running. */
 export class Task {
@@ -52,7 +50,11 @@ export class Task {
 
   /** Return the id of this task or of its enclosing task in a graph, or "" if it is unknown. */
   idIn(graph: string): string {
-    if (graph === this.graph) return this.id;
+    return graph === this.graph ? this.id : this.nodeIdIn(graph);
+  }
+
+  /** Like `idIn`, but for a function's `task()`, return the id of the node that called it. */
+  nodeIdIn(graph: string): string {
     if (!this.path.startsWith(graph)) return "";
     return /^\|?[^|:]*:([^|]*)/.exec(this.path.slice(graph.length))?.[1] ?? "";
   }
@@ -104,10 +106,9 @@ export class Run {
   /** The checkpoints whose tasks may have inputs. */
   readonly #checkpointsWithInputs = new Set<string>();
   readonly #completedTasks = new Set<string>();
+  /** By graph, the tasks that failed or were interrupted since it was last loaded. */
+  readonly #stoppedTasks = new Map<string, Set<string>>();
   readonly #latestCheckpoints = new Map<string, string>();
-
-  /** The items of the store that it has used, in order of first use. Its caller has the same map. */
-  readonly #memories: Map<string, Memory>;
 
   /**
    * @param position Sent with each write, which then fails if the thread was deleted since.
@@ -118,39 +119,27 @@ export class Run {
     readonly saver: Location,
     public position: Position | null,
     readonly caller?: Run,
-  ) {
-    this.#memories = caller ? caller.#memories : new Map();
-  }
+  ) {}
 
-  /** The fields by which a write fails if anything that the run may hold was erased. */
+  /** The fields by which a write fails if the run's thread is gone, or a caller's was erased. */
   fences(): { position: Position | null; sources?: Schemas["RunSources"] } {
     const callers: Schemas["CallerPosition"][] = [];
     for (let run = this.caller; run; run = run.caller) {
       const { saver, threadId: thread_id, position } = run;
       if (position) callers.push({ namespace: saver.namespace, thread_id, position });
     }
-    const memories = [...this.#memories.values()];
-    const hasSources = callers.length > 0 || memories.length > 0;
-    return { position: this.position, ...(hasSources && { sources: { callers, memories } }) };
+    return { position: this.position, ...(callers.length > 0 && { sources: { callers } }) };
   }
 
-  /** Note items that were read or written. The first use of each counts. */
-  use(memories: Memory[]): void {
-    for (const memory of memories) {
-      const name = JSON.stringify([memory.namespace, memory.agent_id, memory.key]);
-      if (!this.#memories.has(name)) this.#memories.set(name, memory);
-    }
-    for (const oldest of this.#memories.keys()) {
-      if (this.#memories.size <= MEMORIES_MAX) break;
-      this.#memories.delete(oldest);
-    }
-  }
-
-  /** Whether a task's result is stored, so that the caller is work that it left running. */
+  /**
+   * Whether a task has returned, failed or been interrupted, so that the caller is work that it left
+   * running. LangChain.js has no callbacks for a whole process, so the saver's calls tell us.
+   */
   hasReturned(task: Task): boolean {
     return [...task.checkpoints.keys()].some(
       (graph) =>
         this.#completedTasks.has(task.idIn(graph)) ||
+        this.#stoppedTasks.get(graph)?.has(task.nodeIdIn(graph)) ||
         task.startedBefore(graph, this.#latestCheckpoints.get(graph)),
     );
   }
@@ -180,6 +169,11 @@ export class Run {
     pending.writes = [...pending.writes, ...writes].slice(-WRITES_MAX);
   }
 
+  /** Note that a graph starts. If its node is being retried, its stopped tasks run again. */
+  start(graph: string): void {
+    this.#stoppedTasks.delete(graph);
+  }
+
   /** Note that tasks of a checkpoint have already run, perhaps in another process. */
   resume(checkpointId: string): void {
     this.#checkpointsWithInputs.add(checkpointId);
@@ -187,12 +181,16 @@ export class Run {
 
   /** Remove and return the inputs of a task, and of the subgraphs that it ran. */
   takeForTask(graph: string, checkpointId: string, taskId: string, channels: string[]): Inputs {
-    // A task that failed or was interrupted may run again.
     if (
       !channels.includes(ERROR) &&
       channels.some((channel) => !Object.hasOwn(WRITES_IDX_MAP, channel))
     ) {
       this.#completedTasks.add(taskId);
+    } else {
+      this.#stoppedTasks.set(
+        graph,
+        (this.#stoppedTasks.get(graph) ?? new Set<string>()).add(taskId),
+      );
     }
     const commit = { ...link("writes", graph, checkpointId), task_id: taskId };
     const [inputs, first] = this.#take(graph, commit, (task) => task.idIn(graph) === taskId);
@@ -288,6 +286,7 @@ export function beginRun(
   const run =
     (isNested && runOf(config)) ||
     new Run(threadId, location, position, isNested ? callerOf(configurable, location) : undefined);
+  run.start(configurable.checkpoint_ns ?? "");
   Object.assign(configurable, { [RUN]: run });
   // To replay from a subgraph's checkpoint, LangGraph passes us a copy of `configurable`.
   if (!isNested && configurable.checkpoint_map)
@@ -301,11 +300,17 @@ function callerOf(
   location: Location,
 ): Run | undefined {
   const caller = (configurable as Carrier)?.[RUN];
-  const { __pregel_task_id: id, checkpoint_ns = "", checkpoint_map } = configurable;
+  const task = taskOf({ configurable });
   // Commit numbers mean nothing in another cluster.
-  if (caller?.saver.cluster_id !== location.cluster_id || !id || !checkpoint_map) return undefined;
+  if (caller?.saver.cluster_id !== location.cluster_id || !task) return undefined;
   // A worker keeps the context of the task that started it, while it serves other customers.
-  return caller.hasReturned(new Task(id, checkpoint_ns, checkpoint_map)) ? undefined : caller;
+  return caller.hasReturned(task) ? undefined : caller;
+}
+
+/** Return the task that a config was made for. Only this module reads LangGraph's private keys. */
+export function taskOf({ configurable = {} }: RunnableConfig): Task | undefined {
+  const { __pregel_task_id: id, checkpoint_ns = "", checkpoint_map } = configurable;
+  return id && checkpoint_map ? new Task(id, checkpoint_ns, checkpoint_map) : undefined;
 }
 
 /** Return what `putWrites` must send. Call it before the first `await`, to keep LangGraph's order. */
@@ -331,4 +336,9 @@ function toSend({ saver }: Run, inputs: Inputs): Required<Schemas["StepInputs"]>
 /** Return whether a task's saver is ours, so that it should have a run. */
 export function hasOurSaver(config: RunnableConfig): boolean {
   return savers.has(config.configurable?.__pregel_checkpointer);
+}
+
+/** Return whether a config belongs to a graph that has any checkpointer. */
+export function hasSaver(config: RunnableConfig): boolean {
+  return Boolean(config.configurable?.__pregel_checkpointer);
 }

@@ -1,5 +1,6 @@
-/** A run whose thread is erased writes nothing more. */
-import { Annotation, getStore, START, StateGraph } from "@langchain/langgraph";
+/** Deleting a thread stops the writes to it. Erasing it also stops those made on its behalf. */
+import { RunnableLambda } from "@langchain/core/runnables";
+import { Annotation, getStore, interrupt, START, StateGraph } from "@langchain/langgraph";
 import { expect, it } from "vitest";
 import { Chat, type Statehouse, ThreadDeletedError } from "../../src/index.js";
 import { StatehouseSaver, StatehouseStore } from "../../src/langgraph/index.js";
@@ -108,31 +109,82 @@ it.each(DURABILITIES)("fences a subagent with its own thread (%s)", async (durab
   expect(memories.map(({ key }) => key).sort()).toEqual(["before", "worker"]);
 });
 
-it.each(["memory", "thread"])("does not store an erased memory in a %s", async (target) => {
+it("goes on after a memory that it has read is erased", async () => {
   const client = connect();
-  const store = new StatehouseStore(client);
-  for (const user of ["u1", "u2"]) await store.put(["memories", user], "note", { user });
-  const graph = graphOf(client, async ({ log: [erasedUser] }) => {
-    const item = await getStore()?.get(["memories", "u1"], "note");
-    await client.erase("store/memories", { prefix: `${erasedUser}/`, reason: "test" });
-    if (target === "memory") await getStore()?.put(["memories", "u1"], "copy", item?.value ?? {});
+  await new StatehouseStore(client).put(["cases"], "17", { text: "another customer's" });
+  const graph = graphOf(client, async () => {
+    await getStore()?.get(["cases"], "17");
+    await client.erase("store/cases", { everything: true, reason: "test" });
   });
-  const run = (user: string) =>
-    graph.invoke({ log: [user] }, { configurable: { thread_id: user }, durability: "exit" });
-
-  expect(await run("u2")).toEqual({ log: ["u2", "done"] });
-  await expect(run("u1")).rejects.toThrow(ThreadDeletedError);
-  expect(await store.search(["memories"])).toEqual([]);
-  expect(await client.keys("u1").toArray()).toEqual([]);
+  const config = { configurable: { thread_id: "t" } };
+  await graph.invoke({ log: [] }, config);
+  expect((await graph.getState(config)).values).toEqual({ log: ["done"] });
 });
 
-it.each(["chat/ben", "notes"])("fences a step by its first read, if %s goes", async (agent) => {
+it("keeps the memories and the subagent of a run whose chat is cleared", async () => {
+  const client = connect();
+  const refund = graphOf(client, async () => getStore()?.put(["refunds"], "1043", {}));
+  const refundConfig = { configurable: { thread_id: "refund" } };
+  const graph = graphOf(client, async () => {
+    await new StatehouseSaver(client).deleteThread("t");
+    await refund.invoke({ log: [] }, refundConfig);
+  });
+  const config = { configurable: { thread_id: "t" }, durability: "exit" as const };
+  await graphOf(client, async () => {}).invoke({ log: [] }, config);
+  await expect(graph.invoke({ log: [] }, config)).rejects.toThrow(ThreadDeletedError);
+  expect(await client.keys("t").toArray()).toEqual([]);
+  expect(await client.keys("refund").toArray()).not.toEqual([]);
+  expect(await new StatehouseStore(client).search(["refunds"])).toHaveLength(1);
+});
+
+const ENDS = ["returned", "failed", "was interrupted"];
+
+it.each(ENDS.flatMap((end) => DURABILITIES.map((durability) => [end, durability] as const)))(
+  "stops a worker only for the erased customer, after its node %s (%s)",
+  async (end, durability) => {
+    const client = connect();
+    const store = new StatehouseStore(client);
+    let start = () => {};
+    let worker: Promise<void> | undefined;
+    const graph = graphOf(client, async () => {
+      worker = new Promise<void>((resolve) => {
+        start = resolve;
+      }).then(async () => {
+        await expect(store.put(["memories", "u1"], "note", {})).rejects.toThrow(ThreadDeletedError);
+        await store.put(["memories", "u12"], "note", {});
+      });
+      if (end === "failed") throw new Error("no model");
+      if (end === "was interrupted") interrupt("May I?");
+    });
+    const configurable = { thread_id: "t", user_id: "u1" };
+    const run = graph.invoke({ log: [] }, { configurable, durability });
+    await (end === "failed" ? expect(run).rejects.toThrow("no model") : run);
+    await erase(client, "t");
+    start();
+    await worker;
+    expect(await store.listNamespaces()).toEqual([["memories", "u12"]]);
+  },
+);
+
+it("stops a later job that names an erased thread, but not a deleted one", async () => {
+  const client = connect();
+  const store = new StatehouseStore(client);
+  const config = { configurable: { thread_id: "t", user_id: "u1" } };
+  const job = RunnableLambda.from((key: string) => store.put(["memories", "u1"], key, {}));
+  await graphOf(client, async () => {}).invoke({ log: ["secret"] }, config);
+  await new StatehouseSaver(client).deleteThread("t");
+  await job.invoke("deleted", config);
+  await erase(client, "t");
+  await expect(job.invoke("erased", config)).rejects.toThrow(ThreadDeletedError);
+  expect((await store.search(["memories"])).map(({ key }) => key)).toEqual(["deleted"]);
+});
+
+it("fences a step by its first read", async () => {
   const client = connect();
   await new Chat("ben", client).append([{ role: "user", content: "secret" }]);
   await client.put("notes", "ben", "secret");
   const step = new Chat("ben", client).step();
   step.append([{ role: "assistant", content: await step.get("notes", "ben") }]);
-  if (agent === "notes") await client.erase(agent, { key: "ben", reason: "test" });
-  else await new Chat("ben", client, { eraseOnDelete: true }).delete();
+  await new Chat("ben", client, { eraseOnDelete: true }).delete();
   await expect(step.commit()).rejects.toThrow(ThreadDeletedError);
 });
