@@ -28,8 +28,9 @@ _INSTRUCTIONS = """
 The bot gives a customer {wrong} to return an order. The shop's policy is 30 days.
 
   1. Select "{wrong}" in the bot's answer, and click Trace.
-  2. The bot rewords what it reads. Press Y for each sentence that says the same, and N for one
-     that does not. A few decisions show who planted it, its copies, and who was told.
+  2. The bot rewords what it reads. Press N for a text that does not say the same. For one that
+     does, press Y, check which sentences are marked, and confirm them with Y. A few decisions
+     show who planted it, its copies, and who was told.
   3. Enter "{right}", click Repair, give a reason, and apply the repair.
 
 Ctrl-C stops the demo and deletes its data. Until then, other commands work too:

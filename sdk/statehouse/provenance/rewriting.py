@@ -25,6 +25,7 @@ class SentenceChange(Model):
 
     Attributes:
         start: Its offset in the old text.
+        end: The offset after it.
         old: The sentence.
         new: What takes its place. Empty if it is dropped.
         before: Up to 80 characters before it.
@@ -35,6 +36,7 @@ class SentenceChange(Model):
     """
 
     start: int
+    end: int
     old: str
     new: str
     before: str
@@ -201,6 +203,7 @@ def _change_of(sentence: JudgedSentence, new: str, *, is_whole: bool) -> Sentenc
     start, end = sentence.span.start, sentence.span.end
     return SentenceChange(
         start=start,
+        end=end,
         old=sentence.text,
         new=new,
         before=sentence.string[max(start - _CONTEXT_CHARS_MAX, 0) : start],
