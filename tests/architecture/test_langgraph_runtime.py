@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 SDK = Path(__file__).parents[2] / "sdk"
-PRIVATE = re.compile(r"__pregel_\w+|checkpoint_map|CONFIG_KEY_\w+|(?<![.\w])langgraph[.\w]*\._\w+")
+PRIVATE = re.compile(
+    r"__pregel_\w+|checkpoint_map|CONFIG_KEY_\w+|(?<![.\w])langgraph(?:\.\w+)*\._\w+"
+)
 IN_STORED_DATA = {"__pregel_pull", "__pregel_push", "__pregel_tasks"}
 
 

@@ -124,7 +124,7 @@ it("goes on after a memory that it has read is erased", async () => {
 it("keeps the memories and the subagent of a run whose chat is cleared", async () => {
   const client = connect();
   const refund = graphOf(client, async () => getStore()?.put(["refunds"], "1043", {}));
-  const refundConfig = { configurable: { thread_id: "refund" } };
+  const refundConfig = { configurable: { thread_id: "refund" }, durability: "sync" as const };
   const graph = graphOf(client, async () => {
     await new StatehouseSaver(client).deleteThread("t");
     await refund.invoke({ log: [] }, refundConfig);
