@@ -55,22 +55,24 @@ def targets(rows: Iterable[Row]) -> str:
     return _table(["", "Target", "Measured", "Result"], lines)
 
 
-def headline(rows: Iterable[tuple[Row, str]]) -> str:
-    """Return a table that compares each row with one peer. Losses are bold."""
+def headline(rows: Iterable[tuple[Row, str]], earlier_runs: Sequence[Mapping[str, str]]) -> str:
+    """Return a table that compares each row with one peer, as ranges over all runs.
+
+    `earlier_runs` are the lines of scripts/results/earlier_runs.csv. A loss in any run is bold.
+    """
     lines = []
     for row, peer in rows:
-        ratios = row.ratios(peer)
-        ratio = _quantity(median(ratios), "x")
-        lines.append(
-            [
-                row.name,
-                _quantity(median(row.values), row.unit),
-                f"{peer}: {_quantity(median(row.samples[peer]), row.unit)}",
-                ratio if row.reaches(ratios, 1) else f"**{ratio}**",
-                _difference(row, peer),
-            ]
-        )
-    return _table(["", "Statehouse", "Compared with", "Ratio", "Difference"], lines)
+        ratios, differences = [median(row.ratios(peer))], [_difference(row, peer)]
+        for run in earlier_runs:
+            if (run["row"], run["peer"]) == (row.name, peer):
+                ratios.append(float(run["ratio"]))
+                if run["difference"]:
+                    differences.append(float(run["difference"]))
+        ratio = _range(ratios, "x")
+        if not all(row.reaches([value], 1) for value in ratios):
+            ratio = f"**{ratio}**"
+        lines.append([row.name, peer, ratio, _range(differences, row.unit, plus="+")])
+    return _table(["", "Compared with", "Ratio", "Difference"], lines)
 
 
 def environment(reports: Mapping[str, Report], labels: Container[str] | None = None) -> str:
@@ -133,10 +135,17 @@ def _split_shared_title(names: list[str]) -> tuple[str, list[str]]:
     return "", names
 
 
-def _difference(row: Row, column: str) -> str:
-    """Format the median of the rounds' differences, with its sign."""
-    value = median(a - b for a, b in zip(row.values, row.samples[column], strict=True))
-    return ("+" if value > 0 else "") + _quantity(value, row.unit)
+def _difference(row: Row, column: str) -> float:
+    """Return the median of the rounds' differences."""
+    return median(a - b for a, b in zip(row.values, row.samples[column], strict=True))
+
+
+def _range(values: Sequence[float], unit: str, plus: str = "") -> str:
+    """Format the lowest and the highest value, with `plus` before a positive one."""
+    low, high = (
+        (plus if value > 0 else "") + _quantity(value, unit) for value in (min(values), max(values))
+    )
+    return low if low == high else f"{low} to {high}"
 
 
 def _target_cells(row: Row, target: Target) -> list[str]:

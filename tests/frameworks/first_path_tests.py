@@ -109,6 +109,32 @@ def test_the_langgraph_and_console_pages(tmp_path, monkeypatch, capsys):
             console.terminate()
 
 
+def test_the_readme_shows_a_copy_and_keeps_it_current(postgres_database, tmp_path, monkeypatch):
+    (block,) = [snippet for snippet in snippets("../README.md") if "./copy" in snippet.code]
+    read_only = f"'{postgres_database}&options=-cdefault_transaction_read_only%3Don'"
+    code = block.code.replace("postgresql://me@host/agents", read_only)
+    copy, show = map(shlex.split, code.replace("--open", "--listen 127.0.0.1:0").splitlines())
+    monkeypatch.chdir(tmp_path)
+    with PostgresSaver.from_conn_string(postgres_database) as saver:
+        saver.setup()
+        bot = graph_of(lambda _: {"messages": [("ai", "Noted.")]}).compile(checkpointer=saver)
+        say(bot, "ticket-7", "u217", "I live in Oslo.")
+        say(bot, "ticket-8", "u340", "Hello")
+        subprocess.run(copy, check=True)
+        with subprocess.Popen(show, stdout=subprocess.PIPE, text=True) as console:
+            try:
+                browser = Browser(console.stdout.readline().strip())
+                assert "I live in Oslo." in browser.get("/threads").text
+                saver.delete_thread("ticket-7")
+                say(bot, "ticket-9", "u340", "Where is my order?")
+                subprocess.run(copy, check=True)
+                threads = browser.get("/threads").text
+            finally:
+                console.terminate()
+    assert "Where is my order?" in threads
+    assert "I live in Oslo." not in threads
+
+
 def test_the_importing_page(new_pgvector_database, tmp_path):
     old, new = new_pgvector_database(), new_pgvector_database()
     index = {"dims": 2, "embed": lambda texts: [[1.0, float("Oslo" in text)] for text in texts]}

@@ -80,6 +80,11 @@ class Rehearsal:
         command = block.code.splitlines()[0].removeprefix("$ ").replace("--dry-run", "--yes")
         subprocess.run(command.split(), cwd=self.directory, env=os.environ | ADMIN, check=True)
 
+    def repeat(self, words):
+        """Run a block again, where the page's text says so."""
+        self.unused.append(next(block for block in self.blocks if words in block.code))
+        self.run(words)
+
     def wait_for_log(self, name, text):
         log = self.directory / f"{name}.log"
         eventually(lambda: log.exists() and text in log.read_text(), description=f"{text} in {log}")
@@ -138,7 +143,6 @@ def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
         bot.say("u217", "ticket-7", "I am ada@example.com")
         bot.say("u218", "ticket-8", "I am Ben")
         assert bot.say("u218", "ticket-8", "A refund, please") is None
-        bot.say("u218", "ticket-9", "I live in Oslo")
     replacements = {
         "postgresql://me@host/agents": f"'{old_database}'",
         "postgresql://me@host/exported": f"'{new_database}'",
@@ -150,7 +154,11 @@ def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
         page.run("cert init")
         for node in NODES:
             page.wait_for_log(node, "now=forming")
-        page.run("cluster init", "token create", "console --listen", "role set", "-import")
+        page.run("cluster init", "token create", "console --listen", "role set")
+        with on_postgres(old_database) as bot:
+            page.run("-import")
+            bot.say("u218", "ticket-9", "I live in Oslo")
+        page.repeat("-import")
         page.run("cluster status")
 
         page.wait_for_log("console", page.console_address)
@@ -170,8 +178,9 @@ def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
             exec(page.take("StatehouseSaver").code, application)
             with application["saver"], application["store"]:
                 assert said_in(bot, "ticket-7") == ["I am ada@example.com", "Where is my order?"]
+            page.run("backup full.backup")
             serve_customers(bot)
-            page.run("backup verify")
+            page.run("backup --since")
             page.apply_preview("expire")
             bot.forget = lambda _: page.run("forget")
             assert bot.say("u217", "ticket-7", "I am ada@example.com, delete my data") == CLOSED

@@ -164,11 +164,18 @@ def test_a_row_may_have_several_targets(tmp_path):
 
 
 def test_the_headline_has_the_differences():
-    table = tables.headline([(LATENCY_ROW, "SQLite"), (LATENCY_ROW, "etcd 3.4")])
+    table = tables.headline([(LATENCY_ROW, "SQLite"), (LATENCY_ROW, "etcd 3.4")], [])
     assert [cells[-2:] for cells in _table_cells(table)] == [
         ["**5x**", "+2 ms"],
         ["0.500x", "-2.50 ms"],
     ]
+
+
+def test_the_headline_has_the_range_of_all_runs():
+    run = {"row": "latency", "peer": "etcd 3.4", "ratio": "2", "difference": "3"}
+    earlier = [run, run | {"ratio": "3", "difference": ""}, run | {"peer": "SQLite", "ratio": "9"}]
+    (cells,) = _table_cells(tables.headline([(LATENCY_ROW, "etcd 3.4")], earlier))
+    assert cells[-2:] == ["**0.500x to 3x**", "-2.50 ms to +3 ms"]
 
 
 def test_environment_names_the_sections_that_differ():
