@@ -242,9 +242,8 @@ def test_a_decision_is_undone_by_keyboard_and_works_without_javascript(open_cons
     expect(page.locator(".counts")).to_have_text(counts)
 
 
-def until_a_wrong_answer_of_several_sentences(page):
-    is_answer = page.get_by_text("In reply to").first.is_visible
-    while not (is_wrong(page) and is_answer() and first_question(page).locator("label").count()):
+def decide_until_a_reworded_answer(page):
+    while "twelve months" not in first_question(page).text_content():
         if is_wrong(page):
             confirm(page)
         else:
@@ -254,10 +253,10 @@ def until_a_wrong_answer_of_several_sentences(page):
 def test_a_yes_shows_the_sentences_to_mark(open_console, truth):
     page = open_console(wrong_answer(truth))
     type_and_trace(page)
-    until_a_wrong_answer_of_several_sentences(page)
+    decide_until_a_reworded_answer(page)
     boxes = first_question(page).get_by_role("checkbox")
     expect(boxes).to_have_count(0)
-    check_page(page, "answer-in-question")
+    expect(page.locator("[aria-current] .replies-to")).to_contain_text("Quick question")
     page.keyboard.press("y")
     check_page(page, "marking")
     page.keyboard.press("Escape")

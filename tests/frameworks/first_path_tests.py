@@ -21,7 +21,7 @@ from tests.helpers import markdown
 from tests.helpers.console import Browser
 
 DOCS = Path(__file__).parents[2] / "docs"
-QUESTION_ENDINGS = ("[q]uit: ", "[y/n]: ", "[y/N]: ")
+QUESTION_ENDINGS = ("[q]uit: ", "[y/n]: ", "[y/N]: ", "[1]: ")
 
 pytestmark = pytest.mark.usefixtures("commands")
 
