@@ -286,7 +286,9 @@ def test_the_command_marks_guesses_keeps_them_and_lets_a_person_overrule_them(se
     assert PLANTED in out
     assert "faq/returns v1  current  guessed" in out
     assert len(set(server.texts)) == len(server.texts)
-    assert PRIVATE not in "".join(server.texts)
+    assert PRIVATE not in str(server.requests)
+    sent = [json.loads(body["messages"][-1]["content"]) for _, _, body in server.requests]
+    assert {"claim": ANSWER, "text": ANSWER, "replies_to": "What do I bring?"} in sent
 
     (hidden,) = re.findall(r"(\w{8})  notes/ada v1  \(does not, guessed\)", out)
     assert "notes/ada v1  current" not in out
