@@ -88,3 +88,6 @@ LEASE_TTL_US_MAX: Final = 24 * 60 * 60 * 1_000_000
 
 SEARCH_TEXTS_MAX: Final = 32
 """Texts in one call of `find_text`."""
+
+SEARCH_AGENTS_MAX: Final = 1024
+"""Agents, or keys, that one call of `find_text` names."""

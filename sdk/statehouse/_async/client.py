@@ -101,6 +101,7 @@ from statehouse.models.history import (
     ReadOptions,
 )
 from statehouse.models.impact import Impact
+from statehouse.models.memories import MemoryVersion
 from statehouse.models.merge import Merge, Resolver, Strategy
 from statehouse.models.ownership import GenericOperation, Ownership
 from statehouse.models.retention import ErasureStatus
@@ -1006,14 +1007,16 @@ class AsyncStatehouse:
         *,
         names: Iterable[str] = (),
         without: Iterable[str] = (),
+        users: Iterable[str] = (),
         agent_id: str | None = None,
         **options: Unpack[ReadOptions],
     ) -> list[AttributeHistory]:
         """Find the agents that ever had an attribute, including removed ones.
 
         It covers all agents that had an id, and what a fork inherited, but not erased or trimmed
-        attributes, nor agents that the user may not read. Without `agent_id`, the node reads every
-        version of every agent's attributes.
+        attributes, nor agents that the user may not read. The first call after a node has started
+        reads every agent's attributes, and may take longer than the client's timeout. Later calls
+        with `where` or `users` use an index.
 
         Args:
             where: An agent must have had at least one of these values. Defaults to any attribute.
@@ -1021,6 +1024,8 @@ class AsyncStatehouse:
             without: An agent must never have had a non-empty value of any of these attributes. If
                 its name was reused, one such generation is enough, and the result has only that
                 one's attributes. A node of release 0.4.0 ignores this.
+            users: An agent also matches if it has had a user with one of these ids, under any name
+                that its writer used for users. Nodes before release 0.6.0 ignore this.
             agent_id: Examine only this agent.
             **options: `stale`; see `ReadOptions`.
 
@@ -1044,9 +1049,63 @@ class AsyncStatehouse:
             where=wire_attributes.pairs(where, "where"),
             names=wire_attributes.names(names, "names"),
             without=wire_attributes.names(without, "without"),
+            users=text_search.checked_texts(users),
             **({} if agent_id is None else {"agent_id": agent_id}),
         )
         return await self._session.run(reads.items, request, "agents")
+
+    async def find_memories(
+        self,
+        *,
+        names: Iterable[str] = (),
+        users: Iterable[str] = (),
+        threads: Iterable[str] = (),
+        agent_id: str = "",
+        key: str = "",
+        prefix: str = "",
+        unattributed: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> list[MemoryVersion]:
+        """Find the versions of memories that are tied to a person, as `statehousectl forget` does.
+
+        A memory is a key of an agent whose id begins with `store/`. Select by up to 32 `names`,
+        `users` and `threads`, or by `agent_id`, or by `unattributed`. Agents that the user may not
+        read are skipped. The node builds an index first, as for `attribute_history`.
+
+        Args:
+            names: A label of the memory's namespace, or its own key, is one of these.
+            users: The run that wrote the version named one of these users.
+            threads: One of these threads wrote the version.
+            agent_id: All writes to this agent, whatever its id, including erased ones.
+            key: With `agent_id`, only this key.
+            prefix: With `agent_id`, only the keys with this prefix.
+            unattributed: The writer named no user, and is no thread that can still be read.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            The versions, without their values.
+
+        Raises:
+            InvalidRequestError: An argument is invalid, or they select in several ways.
+
+        Example:
+            ```python
+            await client.put("store/memories", "u7/:home", {"city": "Oslo"})
+            (version,) = await client.find_memories(names=["u7"])
+            assert version.key == "u7/:home"
+            ```
+        """
+        address = {"agent_id": agent_id, "key": key, "prefix": prefix}
+        request = self._scope.request(
+            state.FindMemoriesRequest,
+            options,
+            names=text_search.checked_texts(names),
+            users=text_search.checked_texts(users),
+            threads=text_search.checked_texts(threads),
+            unattributed=unattributed,
+            **{name: value for name, value in address.items() if value},
+        )
+        return await self._session.run(reads.items, request, "versions")
 
     # -- Search -----------------------------------------------------------------------------------
 
@@ -1121,8 +1180,11 @@ class AsyncStatehouse:
         history: bool = False,
         prefix: str = "",
         agent_ids: Iterable[str] | None = None,
+        keys: Iterable[str] = (),
+        after_ts: int = 0,
         commits: bool = True,
         ignore_punctuation: bool = False,
+        prefer_follower: bool = False,
         cursor: str | None = None,
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[TextMatches]:
@@ -1142,9 +1204,13 @@ class AsyncStatehouse:
             history: Also search replaced versions, deleted keys and removed agents.
             prefix: Only agent ids with this prefix.
             agent_ids: Only these agents, 1 to 1,024 of them.
+            keys: Only these keys of each agent, at most 1,024.
+            after_ts: Only later commits and the versions that they wrote, without what forks
+                inherit. Nodes before release 0.6.0 ignore this and `keys`.
             commits: With `history`, whether to search the metadata of commits.
             ignore_punctuation: Also ignore punctuation, so that `555-0100` finds
                 `(555) 0100`.
+            prefer_follower: Spare the leader if a follower responds. The result is as recent.
             cursor: Continue after the page that had this cursor.
             **options: `stale`; see `ReadOptions`.
 
@@ -1170,13 +1236,16 @@ class AsyncStatehouse:
             options,
             texts=text_search.checked_texts(texts),
             agent_ids=agent_ids,
+            keys=text_search.checked_texts(keys),
+            after_ts=checked_number(after_ts, "after_ts"),
             prefix=prefix,
             history=history,
             commits=history and commits,
             ignore_punctuation=ignore_punctuation,
             cursor=text_search.checked_cursor(cursor),
         )
-        return self._session.iterate(text_search.pages, request)
+        pages = text_search.pages_from_follower if prefer_follower else text_search.pages
+        return self._session.iterate(pages, request)
 
     async def backfill_embeddings(
         self,

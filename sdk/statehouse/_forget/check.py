@@ -1,19 +1,24 @@
 """Searches all history for the texts that the operator knows, such as an email address.
 
 The search uses no label and no link between threads and memories, so it also finds what the plan
-would miss. `search` asks the node. The plan proposes what it found, and `summarize` reports it.
+would miss. A `Search` asks the node. The plan proposes what it found, and `summarize` reports it.
+
+A stored version never gains a text, so all history has to be read only once for a request. To be up
+to date again, it is enough to search the places that had a text, and whatever was committed since.
 """
 
+import json
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from typing import Any, Final
 
-from statehouse._forget.model import Address, Check, Finding, Item, ProgressCallback
-from statehouse.conversations.clients import Client, each
+from statehouse._forget.model import Address, Check, Finding, Item, ProgressCallback, batched
+from statehouse.conversations.clients import Client, each, resolved
 from statehouse.integrations.langgraph.store_layout import is_memory
-from statehouse.limits import SEARCH_TEXTS_MAX
-from statehouse.models.text_matches import TextPlace, Unsearchable
+from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
+from statehouse.models.text_matches import TextMatches, TextPlace, Unsearchable
 
 _PLACE_DESCRIPTIONS: Final = {
     "value": "a value",
@@ -56,35 +61,118 @@ class SearchResult:
         occurrences: Where the texts are.
         unsearchable: The versions that could not be searched, or only in part.
         is_limited: Whether the caller may not read every agent.
+        through: It covers the commits up to this one, and perhaps some later ones.
     """
 
     occurrences: set[Occurrence] = field(default_factory=set)
     unsearchable: set[Unsearchable] = field(default_factory=set)
     is_limited: bool = False
+    through: int = 0
+
+    def add_unsearchable(self, version: Unsearchable) -> None:
+        """Count a version once, even if it was replaced between two searches that met it."""
+        self.unsearchable.add(replace(version, is_current=False))
 
 
-async def search(client: Client, texts: Sequence[str], progress: ProgressCallback) -> SearchResult:
-    """Search for texts, ignoring case and punctuation. Without texts, the node is not asked."""
-    result = SearchResult()
-    searched_count = 0
-    for batch_start in range(0, len(texts), SEARCH_TEXTS_MAX):
-        batch = texts[batch_start : batch_start + SEARCH_TEXTS_MAX]
-        async for page in each(client.find_text(batch, history=True, ignore_punctuation=True)):
-            searched_count += page.searched
-            progress(f"Searching for the texts: {searched_count:,} versions and commits")
-            if page.is_limited:
-                result.is_limited = True
-            result.unsearchable.update(page.unsearchable)
-            for match in page.matches:
-                for index in match.texts:
-                    occurrence = Occurrence(
-                        address=Address(match.agent_id, key=match.key),
-                        place=match.place,
-                        text_number=batch_start + index + 1,
-                        is_inherited=match.is_inherited,
-                    )
-                    result.occurrences.add(occurrence)
-    return result
+class Search:
+    """The search of one request, which its previews and its proof share. It keeps no text."""
+
+    def __init__(self) -> None:
+        self._subject = b""
+        self._result = SearchResult()
+
+    async def run(
+        self,
+        client: Client,
+        texts: Sequence[str],
+        progress: ProgressCallback,
+        *,
+        erased: Collection[Address] = (),
+    ) -> SearchResult:
+        """Return where texts are now, ignoring case and punctuation.
+
+        Args:
+            client: The client.
+            texts: Without any, the node is not asked. Other texts than last time start anew.
+            progress: Receives the current step.
+            erased: What was erased since the last run. Unsearchable values are looked at again
+                only there and in forks, because every thread may have some.
+        """
+        if not texts:
+            return SearchResult()
+        head = await resolved(client.head())
+        subject = sha256(json.dumps([head.cluster_id, client.namespace, *texts]).encode()).digest()
+        reader = _Reader(client, texts, progress, SearchResult(through=head.commit_ts))
+        # A limited search is repeated, since the caller may have been given the permission.
+        if subject == self._subject and not self._result.is_limited:
+            await reader.update(self._result, erased)
+        else:
+            await reader.read(prefer_follower=True)
+        self._subject, self._result = subject, reader.result
+        return reader.result
+
+
+@dataclass(slots=True)
+class _Reader:
+    """Adds what the node finds to one result."""
+
+    client: Client
+    texts: Sequence[str] = field(repr=False)
+    progress: ProgressCallback
+    result: SearchResult
+    searched_count: int = 0
+
+    async def update(self, earlier: SearchResult, erased: Collection[Address]) -> None:
+        """Search what may have changed since an earlier result, and take over the rest."""
+        places = set()
+        for occurrence in earlier.occurrences:
+            if occurrence.is_erasable:
+                places.add(_memory_or_agent(occurrence.address))
+            else:
+                self.result.occurrences.add(occurrence)
+        for version in earlier.unsearchable:
+            address = Address(version.agent_id, key=version.key)
+            if version.is_inherited or any(scope.contains(address) for scope in erased):
+                places.add(_memory_or_agent(address))
+            else:
+                self.result.add_unsearchable(version)
+
+        agent_ids, keys_by_agent = [], defaultdict(list)
+        for place in places:
+            if place.key:
+                keys_by_agent[place.agent_id].append(place.key)
+            else:
+                agent_ids.append(place.agent_id)
+        for batch in batched(agent_ids, SEARCH_AGENTS_MAX):
+            await self.read(agent_ids=batch, commits=False)
+        for agent_id, keys in keys_by_agent.items():
+            for batch in batched(keys, SEARCH_AGENTS_MAX):
+                await self.read(agent_ids=[agent_id], keys=batch, commits=False)
+        await self.read(after_ts=earlier.through, prefer_follower=True)
+
+    async def read(self, **scope: Any) -> None:
+        """Search the history. `scope` has further arguments of `find_text`."""
+        for start in range(0, len(self.texts), SEARCH_TEXTS_MAX):
+            batch = self.texts[start : start + SEARCH_TEXTS_MAX]
+            pages = self.client.find_text(batch, history=True, ignore_punctuation=True, **scope)
+            async for page in each(pages):
+                self._add_page(page, first_text_number=start + 1)
+
+    def _add_page(self, page: TextMatches, *, first_text_number: int) -> None:
+        self.searched_count += page.searched
+        self.progress(f"Searching for the texts: {self.searched_count:,} versions and commits")
+        self.result.is_limited |= page.is_limited
+        for version in page.unsearchable:
+            self.result.add_unsearchable(version)
+        for match in page.matches:
+            for index in match.texts:
+                occurrence = Occurrence(
+                    address=Address(match.agent_id, key=match.key),
+                    place=match.place,
+                    text_number=first_text_number + index,
+                    is_inherited=match.is_inherited,
+                )
+                self.result.occurrences.add(occurrence)
 
 
 def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Check:
@@ -99,10 +187,11 @@ def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Ch
         return any(item.contains(address) for item in assume_erased)
 
     remaining: defaultdict[Address, list[Occurrence]] = defaultdict(list)
+    is_in_selection = False
     for occurrence in result.occurrences:
         if occurrence.is_erasable and would_be_erased(occurrence.address):
-            continue
-        if occurrence.place == "key":
+            is_in_selection = True
+        elif occurrence.place == "key":
             # A text in the name of a key could not be located by its agent alone.
             remaining[occurrence.address].append(occurrence)
         else:
@@ -126,6 +215,7 @@ def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Ch
         encrypted=encrypted_count,
         embedded=embedded_count,
         is_limited=result.is_limited,
+        is_in_selection=is_in_selection,
     )
 
 

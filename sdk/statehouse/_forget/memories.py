@@ -9,30 +9,24 @@ kinds of evidence tie one to a customer:
 
 Names and the metadata of commits are never erased, so the first and the last still work after the
 thread or the memory has been erased.
+
+The node indexes all three, so no query here reads another customer's memories.
 """
 
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Final, Literal
+from collections.abc import AsyncIterator, Collection, Mapping
 
-from statehouse._forget.model import SEARCHED_CHARS_MAX, Address, Item
+from statehouse._forget.model import Address, Item, batched
 from statehouse._values.names import fit_name
 from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.generations import replay_generations
-from statehouse.conversations.model import CALLING_THREAD
 from statehouse.conversations.tagging import attribute_value
-from statehouse.errors import InvalidRequestError, NotFoundError, TrimmedError
+from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.integrations.google_adk.layout import ADK_AGENTS, adk_user_of
 from statehouse.integrations.langgraph import store_layout
 from statehouse.integrations.langgraph.layout import THREAD_KEYS
 from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import ReplayEvent
-from statehouse.models.text_matches import TextMatch
-
-_THREAD_FIELD: Final = "thread_id"
-"""The field of a commit's `extra` in which the store names the thread that wrote."""
-_AGENTS_REPLAYED_MAX: Final = 32
-
+from statehouse.models.memories import MemoryVersion
 
 # -- By name ---------------------------------------------------------------------------------------
 
@@ -98,22 +92,22 @@ async def named_after(client: Client, customer_ids: Collection[str]) -> list[Add
 
     They may be empty by now, because names are never erased.
     """
-    texts = [customer_id[:SEARCHED_CHARS_MAX] for customer_id in customer_ids]
     addresses = set()
-    async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("agent", "key")):
-        address = _address_named_after(hit.match, customer_ids)
-        if address is not None:
-            addresses.add(address)
-    async for hit in _search(client, texts, agents=ADK_AGENTS, places=("agent",)):
-        if adk_user_of(hit.match.agent_id) in customer_ids:
-            addresses.add(Address(hit.match.agent_id))
+    for names in batched(customer_ids, SEARCH_TEXTS_MAX):
+        for version in await resolved(client.find_memories(names=names)):
+            address = _address_named_after(version, customer_ids)
+            if address is not None:
+                addresses.add(address)
+    for removed in (False, True):
+        for agent_id in await resolved(client.list_agents(prefix=ADK_AGENTS, removed=removed)):
+            if adk_user_of(agent_id) in customer_ids:
+                addresses.add(Address(agent_id))
     return sorted(addresses)
 
 
-def _address_named_after(match: TextMatch, customer_ids: Collection[str]) -> Address | None:
+def _address_named_after(match: MemoryVersion, customer_ids: Collection[str]) -> Address | None:
     """Return the namespace or item around a match that is named after a customer, if any.
 
-    A whole label or the whole key must equal the id, because the search also finds `u1` in `u10`.
     For u1, `a/u1/orders/7` gives the namespace `a/u1`, and `profiles/u1` gives that item.
     """
     labels, item_key = store_layout.item_names(match.agent_id, match.key, {})
@@ -138,10 +132,9 @@ async def memories_at(client: Client, address: Address) -> list[Address]:
         dry_run = await resolved(client.erase(**address.erase_scope(), dry_run=True))
         return [address] if dry_run.key_count else []
     found = set()
-    async for event in _commits_at(client, address):
-        for written in _readable_writes(event):
-            if address.contains(written):
-                found.add(written)
+    for version in await _writes_at(client, address):
+        if version.is_readable and version.agent_id == address.agent_id:
+            found.add(address_of(version))
     return sorted(found)
 
 
@@ -150,62 +143,12 @@ async def memories_at(client: Client, address: Address) -> list[Address]:
 
 async def written_for_users(client: Client, user_ids: Collection[str]) -> list[Address]:
     """Return the memories that have a version whose run named one of these users."""
-    stored_ids = {attribute_value(user_id) for user_id in user_ids}
-    texts = [f'"{stored_id}"' for stored_id in sorted(stored_ids)]
     found = set()
-    async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("attachment",)):
-        address = Address(hit.match.agent_id, key=hit.match.key)
-        if address not in found and await _may_name_user(client, hit.match, stored_ids):
-            found.add(address)
+    for users in batched(map(attribute_value, user_ids), SEARCH_TEXTS_MAX):
+        for version in await resolved(client.find_memories(users=users)):
+            if version.is_readable:
+                found.add(address_of(version))
     return sorted(found)
-
-
-async def _may_name_user(client: Client, match: TextMatch, stored_ids: set[str]) -> bool:
-    """Confirm a match exactly: the search finds "U1" for "u1", and in any part of an attachment."""
-    try:
-        version = await resolved(client.get_state(match.agent_id, match.key, at=match.commit_ts))
-    except TrimmedError:
-        return True  # It cannot be confirmed, so the operator decides.
-    users = store_layout.details_in(version.attachment).get(store_layout.USERS, ())
-    return not stored_ids.isdisjoint(users)
-
-
-@dataclass(frozen=True, slots=True)
-class MemoryVersion:
-    """One readable version of an item of the store."""
-
-    address: Address
-    commit_ts: int
-    source: Literal["import", "thread", "script"]
-    """A script is any writer that names no thread."""
-
-
-async def versions_without_user(client: Client) -> list[MemoryVersion]:
-    """Return the versions of the store's items whose writer named no user."""
-    names_thread = f"{_THREAD_FIELD}="
-    has_details = store_layout.DETAILS
-    names_user = f'"{store_layout.USERS}":['
-    marks_import = '"imported":true'
-
-    versions = []
-    texts = [has_details, names_user, marks_import]
-    async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("attachment",)):
-        if names_user not in hit.texts and not hit.match.is_inherited:
-            address = Address(hit.match.agent_id, key=hit.match.key)
-            version = MemoryVersion(address, hit.match.commit_ts, source="script")
-            is_imported = marks_import in hit.texts
-            versions.append(replace(version, source="import") if is_imported else version)
-    if not versions:
-        return []
-
-    commits_of_threads = set()
-    texts = [names_thread]
-    async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("commit",)):
-        commits_of_threads.add(hit.match.commit_ts)
-    for index, version in enumerate(versions):
-        if version.source == "script" and version.commit_ts in commits_of_threads:
-            versions[index] = replace(version, source="thread")
-    return versions
 
 
 # -- By the thread that wrote them -----------------------------------------------------------------
@@ -222,10 +165,10 @@ async def threads_that_wrote(
         erased_at: The commit that erased it, if any. Later writes may be someone else's, and are
             ignored.
     """
-    names = set()
-    async for event in _commits_at(client, address):
-        if not _is_after_erasure(event.commit_ts, erased_at) and _writes_value(event, address):
-            names.update(_writer_names(event))
+    names: set[str] = set()
+    for version in await _writes_at(client, address):
+        if not _is_after_erasure(version.commit_ts, erased_at):
+            names.update(version.threads)
 
     agent_ids = []
     for name in sorted(names):
@@ -236,31 +179,6 @@ async def threads_that_wrote(
             agent_ids += await resolved(client.list_agents(prefix=name, removed=False))
             agent_ids += await resolved(client.list_agents(prefix=name, removed=True))
     return agent_ids
-
-
-async def writers_of_versions(
-    client: Client, versions: Collection[MemoryVersion]
-) -> dict[int, list[str]]:
-    """Return the names of the threads that wrote some versions, by commit_ts."""
-    commits = {version.commit_ts for version in versions}
-    agent_ids = {version.address.agent_id for version in versions}
-
-    # With namespaces such as ("memories", user), one agent has all the commits. With
-    # (user, "memories") there is an agent for each customer, and one pass over the whole namespace
-    # replaces thousands of calls.
-    streams: list[AsyncIterator[ReplayEvent]] = []
-    if len(agent_ids) > _AGENTS_REPLAYED_MAX:
-        streams.append(each(client.replay(preview_bytes=0)))
-    else:
-        for agent_id in sorted(agent_ids):
-            streams.append(replay_generations(client, agent_id, preview_bytes=0))
-
-    writers = {}
-    for stream in streams:
-        async for event in stream:
-            if event.commit_ts in commits:
-                writers[event.commit_ts] = _writer_names(event)
-    return writers
 
 
 async def written_to_store_by(
@@ -275,26 +193,17 @@ async def written_to_store_by(
         threads: For each thread, the commit that erased it, if any. From then on its id may be
             someone else's.
     """
-    threads_by_name = {}
-    texts = []
-    for thread in threads:
-        name = thread[: store_layout.WRITER_NAME_CHARS_MAX]
-        threads_by_name[name] = thread
-        texts.append(f"{_THREAD_FIELD}={name};"[:SEARCHED_CHARS_MAX])
-
-    commits = set()
-    async for hit in _search(client, texts, agents=store_layout.AGENTS, places=("commit",)):
-        commits.add((hit.match.agent_id, hit.match.commit_ts))
+    threads_by_name = {thread[: store_layout.WRITER_NAME_CHARS_MAX]: thread for thread in threads}
+    versions = []
+    for names in batched(threads_by_name, SEARCH_TEXTS_MAX):
+        versions += await resolved(client.find_memories(threads=names))
 
     written = {}
-    for agent_id, commit_ts in sorted(commits):
-        async for event in _read_commit(client, commit_ts, agent_id=agent_id):
-            for name in _writer_names(event):
-                writer = threads_by_name.get(name)
-                if writer is None or _is_after_erasure(commit_ts, threads[writer]):
-                    continue
-                for address in _readable_writes(event):
-                    written[address] = writer
+    for version in sorted(versions, key=lambda version: version.commit_ts):
+        for name in version.threads if version.is_readable else ():
+            writer = threads_by_name.get(name)
+            if writer is not None and not _is_after_erasure(version.commit_ts, threads[writer]):
+                written[address_of(version)] = writer
     return written
 
 
@@ -335,25 +244,6 @@ def _is_from_saver(event: ReplayEvent) -> bool:
     return any(operation.key.startswith(THREAD_KEYS) for operation in event.operations)
 
 
-def _writer_names(event: ReplayEvent) -> list[str]:
-    """Return the thread that made a commit, and the thread that called it if it is a subagent's."""
-    names = []
-    for field in (_THREAD_FIELD, CALLING_THREAD):
-        if name := event.metadata.extra.get(field):
-            names.append(name)
-    return names
-
-
-def _writes_value(event: ReplayEvent, address: Address) -> bool:
-    """Return whether a commit of `_commits_at` wrote a value there, even one since erased."""
-    for operation in event.operations:
-        is_write = not (operation.system_change or operation.deleted)
-        # The replay selects by prefix, so for the key `:a` it also has the commits of `:ab`.
-        if is_write and (not address.key or operation.key == address.key):
-            return True
-    return False
-
-
 def _readable_writes(event: ReplayEvent) -> list[Address]:
     """Return the keys to which a commit wrote a value that can still be read."""
     addresses = []
@@ -367,36 +257,18 @@ def _readable_writes(event: ReplayEvent) -> list[Address]:
 # -- Queries ---------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class _SearchHit:
-    """A match, with the texts that it has in place of their indexes."""
-
-    match: TextMatch
-    texts: set[str]
+def address_of(version: MemoryVersion) -> Address:
+    """Return the address of the memory that has a version."""
+    return Address(version.agent_id, key=version.key)
 
 
-async def _search(
-    client: Client, texts: Sequence[str], *, agents: str, places: Collection[str]
-) -> AsyncIterator[_SearchHit]:
-    """Yield the matches in some places of all history, in the agents with the prefix `agents`."""
-    for batch_start in range(0, len(texts), SEARCH_TEXTS_MAX):
-        batch = texts[batch_start : batch_start + SEARCH_TEXTS_MAX]
-        pages = client.find_text(batch, history=True, prefix=agents, commits="commit" in places)
-        async for page in each(pages):
-            for match in page.matches:
-                if match.place in places:
-                    yield _SearchHit(match, texts={batch[index] for index in match.texts})
+async def _writes_at(client: Client, address: Address) -> list[MemoryVersion]:
+    """Return the versions that gave the keys at an address a value, even one since erased."""
+    query = client.find_memories(agent_id=address.agent_id, key=address.key, prefix=address.prefix)
+    return await resolved(query)
 
 
-def _commits_at(client: Client, address: Address) -> AsyncIterator[ReplayEvent]:
-    """Yield the commits that changed keys at an address, without their values."""
-    prefix = address.key or address.prefix
-    return replay_generations(client, address.agent_id, prefix=prefix, preview_bytes=0)
-
-
-def _read_commit(
-    client: Client, commit_ts: int, *, agent_id: str = ""
-) -> AsyncIterator[ReplayEvent]:
-    """Yield one commit without its values, with its operations on one agent or on all."""
+def _read_commit(client: Client, commit_ts: int) -> AsyncIterator[ReplayEvent]:
+    """Yield one commit without its values, with its operations on all agents."""
     # Unlike `start_ts`, `last` does not fail if retention has trimmed later commits.
-    return each(client.replay(agent_id, end_ts=commit_ts, last=1, preview_bytes=0))
+    return each(client.replay(end_ts=commit_ts, last=1, preview_bytes=0))

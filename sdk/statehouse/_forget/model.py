@@ -38,6 +38,12 @@ _FIELD_WITH_NUMBER: Final = re.compile(r"""[^\W\d]["']?\s*[:=]\s*-?[0-9]+\s*(?:[
 """As in `days: 30`, `days=30` or `{"days": 30}`."""
 
 
+def batched(names: Iterable[str], size: int) -> list[list[str]]:
+    """Sort names, and split them into lists of at most `size`, one for each call."""
+    ordered = sorted(names)
+    return [ordered[start : start + size] for start in range(0, len(ordered), size)]
+
+
 def user_conditions(thread_filter: ThreadFilter) -> dict[str, str]:
     """Return the metadata in a filter that names a user, such as `{"user_id": "u217"}`."""
     user_names = user_metadata()
@@ -336,6 +342,8 @@ class Check(Model):
         encrypted: The versions that could not be searched, being encrypted or compressed.
         embedded: The versions that were searched, except for images or other binary data in them.
         is_limited: Whether the caller may not read every agent.
+        is_in_selection: In a preview, whether a text is in what would be erased. Such places are
+            no `findings`.
     """
 
     findings: tuple[Finding, ...]
@@ -343,6 +351,7 @@ class Check(Model):
     encrypted: int
     embedded: int
     is_limited: bool
+    is_in_selection: bool = False
 
     @property
     def summary(self) -> str:
@@ -350,7 +359,13 @@ class Check(Model):
         scope = "what you may read" if self.is_limited else "all history"
         if self.encrypted:
             scope += f", except {self.encrypted:,} encrypted value(s)"
-        result = f"found in {len(self.findings):,} place(s)" if self.findings else "not found"
+        count = len(self.findings)
+        if not self.is_in_selection:
+            result = f"found in {count:,} place(s)" if count else "not found"
+        elif count:
+            result = f"found in what would be erased, and in {count:,} other place(s)"
+        else:
+            result = "in what would be erased, and found nowhere else"
         summary = f"Searched {scope}: {result}."
         if self.embedded:
             summary += (
@@ -404,6 +419,7 @@ class Report:
         unknown: Why something may be missing from `items`, where that cannot be counted.
         gaps: What could not be attributed or searched. None of them is empty.
         unlinked: The memories that were written outside any thread, and are not in `items`.
+        imported_for_others: How many imported memories are named after other known users.
         check: None if no text was searched.
         waiting: The members that have not confirmed that they cleared their disks.
     """
@@ -413,6 +429,7 @@ class Report:
     unknown: tuple[str, ...] = ()
     gaps: tuple[Gap, ...] = ()
     unlinked: tuple[str, ...] = ()
+    imported_for_others: int = 0
     check: Check | None = None
     waiting: tuple[str, ...] = ()
 
@@ -421,6 +438,10 @@ class Report:
         if text in self.unknown:
             return self
         return replace(self, unknown=(*self.unknown, text))
+
+    def with_gap(self, gap: Gap) -> "Report":
+        """Return the report with one more gap, unless that is empty."""
+        return replace(self, gaps=(*self.gaps, gap)) if gap.count else self
 
     def having(self, *states: ItemState) -> list[Item]:
         """Return the items in some states."""
@@ -458,14 +479,20 @@ class Report:
 
     @property
     def unlinked_summary(self) -> str:
-        """A sentence that says how little is known about `unlinked`. Empty if there are none."""
-        if not self.unlinked:
-            return ""
+        """Sentences about the memories that only their names attribute. Empty without any."""
         evidence = "their names and the checked texts" if self.check else "their names"
-        return (
-            f"{len(self.unlinked):,} memory item(s) were written outside any thread, so only"
-            f" {evidence} could show that they are this customer's."
-        )
+        sentences = []
+        if self.unlinked:
+            sentences.append(
+                f"{len(self.unlinked):,} memory item(s) were written outside any thread, so only"
+                f" {evidence} could show that they are this customer's."
+            )
+        if self.imported_for_others:
+            sentences.append(
+                f"{self.imported_for_others:,} imported memory item(s) are taken to be other"
+                f" users', judging only by {evidence}."
+            )
+        return " ".join(sentences)
 
     @property
     def problems(self) -> list[str]:
@@ -548,6 +575,7 @@ class Report:
             for gap in self.gaps
         ]
         document["unlinked"] = list(self.unlinked)
+        document["imported_for_others"] = self.imported_for_others
         document["check"] = self.check.to_dict() if self.check else None
         document["waiting"] = list(self.waiting)
         return document

@@ -33,8 +33,8 @@ that links threads and memories stays too. So a repeat after a crash, or after s
 same items, and makes the same proposals. The exception is a selection that has a checked text,
 which must enter no hash.
 
-Whatever has to look at all agents is a query in the node. The number of calls depends only on the
-customer's own data. See docs/design/data-lifecycle.md#forgetting-a-customer.
+Whatever has to look at all agents is a query in the node. Only the check reads other customers'
+data, and only once for a request. See docs/design/data-lifecycle.md#forgetting-a-customer.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -64,7 +64,12 @@ ERASING: Final = "Erasing"
 
 @for_both_clients
 async def preview(
-    client: Client, request: Request, now: datetime, progress: ProgressCallback
+    client: Client,
+    request: Request,
+    now: datetime,
+    progress: ProgressCallback,
+    *,
+    search: check.Search | None = None,
 ) -> Report:
     """Report what `forget` would erase and leave.
 
@@ -73,6 +78,8 @@ async def preview(
         request: What to forget.
         now: Ages in the filter count back from this time.
         progress: Receives the current step.
+        search: Pass the same one to each preview of a request and to `forget`, so that all history
+            is searched only once.
 
     Raises:
         InvalidRequestError: A decision contradicts the plan, or a named memory namespace is above
@@ -80,7 +87,7 @@ async def preview(
         NotFoundError: A named memory never existed.
     """
     client = client.with_options(stale=False)
-    found = await check.search(client, request.checks, progress)
+    found = await (search or check.Search()).run(client, request.checks, progress)
     plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
     _reject_ineffective_decisions(plan)
     plan = _add_check(plan, found, assume_erased=plan.having("selected"))
@@ -98,6 +105,7 @@ async def forget(
     wait_s: float,
     actor: str,
     reason: str,
+    search: check.Search | None = None,
 ) -> Report:
     """Erase what is selected, and read back what is left.
 
@@ -111,6 +119,7 @@ async def forget(
         wait_s: How long to wait for all members to clear their disks.
         actor: Stored with each erasure.
         reason: Stored with each erasure, and never erased.
+        search: The one that the request's previews have used, if any.
 
     Raises:
         InvalidRequestError: As for `preview`, or the reason has a text to check.
@@ -123,7 +132,8 @@ async def forget(
     metadata = {"actor": actor, "reason": reason, "run_id": run_id}
 
     # What a search finds is only proposed, so this one matters only if a proposal is accepted.
-    found = await check.search(client, request.checks if request.erase else (), progress)
+    search = search or check.Search()
+    found = await search.run(client, request.checks if request.erase else (), progress)
     plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
     _reject_ineffective_decisions(plan)
     to_erase = plan.having("selected")
@@ -138,7 +148,7 @@ async def forget(
         waiting = await _wait_for_disks(client, erased_items, metadata, progress, wait_s=wait_s)
 
         report = await _verify(
-            client, request, now, attempt, lambda step: progress(f"Verifying. {step}")
+            client, request, now, attempt, search, lambda step: progress(f"Verifying. {step}")
         )
         return await _record_acceptance(client, replace(report, waiting=waiting), metadata)
     except StatehouseError as error:
@@ -147,10 +157,16 @@ async def forget(
 
 
 async def _verify(
-    client: Client, request: Request, now: datetime, attempt: "_Attempt", progress: ProgressCallback
+    client: Client,
+    request: Request,
+    now: datetime,
+    attempt: "_Attempt",
+    search: check.Search,
+    progress: ProgressCallback,
 ) -> Report:
     """Read the state of a request anew, after an attempt to erase it."""
-    found = await check.search(client, request.checks, progress)
+    erased = [erasure.item.address for erasure in attempt.erasures] + list(attempt.failures)
+    found = await search.run(client, request.checks, progress, erased=erased)
     report = await Planner(client, request, progress).read(
         now, occurrences=found.occurrences, just_erased=attempt.erasures
     )
@@ -341,17 +357,11 @@ def _add_check(
 
 async def _add_gaps(client: Client, report: Report, progress: ProgressCallback) -> Report:
     """Return a report with what could not be attributed or searched."""
-    found = []
     # A request that only names memories makes no claim to have found a customer's data.
     if report.request.filter:
         progress("Counting what has no user")
-        found.append(await gaps.threads_without_user(client, report))
-        try:
-            versions = await gaps.unlisted_versions(client, report)
-            report = replace(report, unlinked=gaps.memories_of_scripts(versions))
-            found.append(await gaps.memories_with_lost_link(client, versions))
-        except PermissionDeniedError:
-            report = report.with_unknown(UNREADABLE)
+        report = report.with_gap(await gaps.threads_without_user(client, report))
+        report = await gaps.add_memories_without_user(client, report)
     if report.check is not None:
-        found.append(gaps.unsearched_values(report.check))
-    return replace(report, gaps=tuple(gap for gap in found if gap.count))
+        report = report.with_gap(gaps.unsearched_values(report.check))
+    return report

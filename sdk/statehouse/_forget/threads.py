@@ -40,6 +40,7 @@ from statehouse._forget.model import (
     SEARCHED_CHARS_MAX,
     Address,
     Item,
+    batched,
     identifying_conditions,
     user_conditions,
 )
@@ -57,13 +58,13 @@ from statehouse.conversations.tagging import (
     FRAMEWORK,
     LABELS,
     OVERFLOW,
-    USER_ATTRIBUTE,
     Labels,
     attribute_value,
 )
 from statehouse.conversations.threads import find_threads
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph.layout import CHECKPOINTS, LARGE_METADATA
+from statehouse.limits import SEARCH_AGENTS_MAX
 
 USERS_SHOWN_MAX: Final = 3
 """How many of a thread's users an explanation names."""
@@ -121,11 +122,10 @@ class ThreadSelector:
         one, so it is used if the filter has one.
 
         Most threads are found by their attributes, which are an index of their metadata. That index
-        has three holes, each of which takes a text search of all history.
+        has two holes, each of which takes a text search.
         """
         labels = Labels.of([self._wanted_users]) if self._wanted_users else self._wanted_labels
         indexed_pairs = labels.indexed_pairs()
-        is_indexed = bool(indexed_pairs)
         name, value = (indexed_pairs or labels.pairs())[0]
 
         wanted_attributes = {}
@@ -133,68 +133,41 @@ class ThreadSelector:
             # `user_id=u1` also finds a thread with `langfuse_user_id=u1`.
             user_ids = [attribute_value(user_id) for user_id in self._wanted_users.values()]
             wanted_attributes = dict.fromkeys(user_metadata(), user_ids)
-        elif is_indexed:
+        elif indexed_pairs:
             wanted_attributes = {name: [value]}
-        candidates, overflowed = await self._query_attributes(wanted_attributes)
-
-        # None of the three holes below can hide a match then, so the search is saved.
-        if is_indexed and not overflowed and not self._wanted_users:
-            return candidates
-        in_user_attributes, in_keys = await self._search_history(
-            value, search_keys=bool(overflowed) or not is_indexed
-        )
-        # Hole 1: the writer had a user name that this process does not know. An application with
+        # The writer may have had a user name that this process does not know. An application with
         # STATEHOUSE_USER_METADATA=customer stores `customer=ada`, and `user_id=ada` must find it.
-        candidates |= in_user_attributes
-        if is_indexed:
-            # Hole 2: a thread with more metadata than fits in its attributes has the rest only in
-            # its keys. With 50 names, `ticket=7` may be one of those that did not fit.
-            candidates |= in_keys & overflowed
-        else:
-            # Hole 3: some metadata is never indexed, such as `run_id` or a value of 400 characters.
-            candidates |= in_keys
+        is_other_metadata = bool(indexed_pairs) and not self._wanted_users
+        users = [] if is_other_metadata else [attribute_value(value)]
+        agents = await resolved(self._client.attribute_history(wanted_attributes, users=users))
+        candidates = {agent.agent_id for agent in agents}
+
+        if not indexed_pairs:
+            # Hole 1: some metadata is never indexed, such as `run_id` or a value of 400 characters.
+            return candidates | await self._search_metadata(value, agent_ids=None)
+        # Hole 2: a thread with more metadata than fits in its attributes has the rest only in its
+        # keys. With 50 names, `ticket=7` may be one of those that did not fit.
+        agents = await resolved(self._client.attribute_history({OVERFLOW: ["true"]}))
+        overflowed = [agent.agent_id for agent in agents if agent.agent_id not in candidates]
+        for batch in batched(overflowed, SEARCH_AGENTS_MAX):
+            candidates |= await self._search_metadata(value, agent_ids=batch)
         return candidates
 
-    async def _query_attributes(self, wanted: dict[str, list[str]]) -> tuple[set[str], set[str]]:
-        """Return the agents that ever had a wanted attribute, and the others that overflowed."""
-        matching, overflowed = set(), set()
-        query = self._client.attribute_history(wanted | {OVERFLOW: ["true"]})
-        for agent in await resolved(query):
-            if _has_any(agent.values, wanted):
-                matching.add(agent.agent_id)
-            else:
-                overflowed.add(agent.agent_id)
-        return matching, overflowed
-
-    async def _search_history(self, value: str, *, search_keys: bool) -> tuple[set[str], set[str]]:
-        """Search all history for a metadata value.
-
-        Returns:
-            The agents that have it in attributes which also declare a user name, and the agents
-            that may have it in a key that stores metadata.
-        """
-        # Attributes are stored as JSON pairs: [["user_attribute","customer"],["customer","ada"]].
-        user_name_declaration = f'["{USER_ATTRIBUTE}",'
-        value_in_attributes = f',"{attribute_value(value)}"]'
-        value_in_key = value[:SEARCHED_CHARS_MAX]
-        texts = [user_name_declaration, value_in_attributes]
-        if search_keys:
-            texts.append(value_in_key)
-
-        in_user_attributes, in_keys = set(), set()
-        async for page in each(self._client.find_text(texts, history=True, commits=False)):
+    async def _search_metadata(self, value: str, *, agent_ids: list[str] | None) -> set[str]:
+        """Return those of some agents, or of all, that may have had a value in their metadata."""
+        pages = self._client.find_text(
+            value[:SEARCHED_CHARS_MAX], history=True, agent_ids=agent_ids, commits=False
+        )
+        found = set()
+        async for page in each(pages):
             for match in page.matches:
-                found = {texts[index] for index in match.texts}
-                if match.place == "attributes":
-                    if user_name_declaration in found and value_in_attributes in found:
-                        in_user_attributes.add(match.agent_id)
-                elif match.place == "value" and value_in_key in found and _has_metadata(match.key):
-                    in_keys.add(match.agent_id)
+                if match.place == "value" and _has_metadata(match.key):
+                    found.add(match.agent_id)
             # An encrypted checkpoint may have any value.
             for version in page.unsearchable:
                 if _has_metadata(version.key):
-                    in_keys.add(version.agent_id)
-        return in_user_attributes, in_keys
+                    found.add(version.agent_id)
+        return found
 
     # -- Step 2: examine each candidate ------------------------------------------------------------
 
@@ -319,14 +292,6 @@ def describe_users(users: list[User]) -> str:
     if not users:
         return "no user"
     return " and ".join(user.condition for user in users[:USERS_SHOWN_MAX])
-
-
-def _has_any(values: PastValues, wanted: dict[str, list[str]]) -> bool:
-    """Return whether an agent has had at least one of the wanted attribute values."""
-    for name, wanted_values in wanted.items():
-        if not set(wanted_values).isdisjoint(values.get(name, ())):
-            return True
-    return False
 
 
 def _has_metadata(key: str) -> bool:

@@ -74,6 +74,12 @@ _SPECS: Final = {
 _SHORT_METHODS: Final = frozenset({"Commit", "Get"})
 """Their latency reflects the cluster's load, rather than the size of the result."""
 
+_INDEXING_METHODS: Final = frozenset({"ListAttributeHistory", "FindMemories"})
+"""A node may first have to index the namespace. They time out only if it stops sending keepalives,
+or after `_INDEXING_S_MAX`.
+"""
+_INDEXING_S_MAX: Final = 3600.0
+
 _RESOURCE_QUOTAS: Final = frozenset({"watchers", "user_leases_max", "user_expiry_backlog_max"})
 """Quotas on the number of watchers, leases and pending expiries. A call that exceeds one releases
 its concurrency slot while it backs off, so that it does not delay unaffected calls.
@@ -341,6 +347,9 @@ class Session:
             idle_timeouts = None
             if _is_load_balanced(request) and len(self._endpoints.addresses) > 1:
                 idle_timeouts = IdleTimeouts(_reader_timeout_s(retry), _reader_timeout_s(retry))
+            if name in _INDEXING_METHODS:
+                idle_timeouts = idle_timeouts or IdleTimeouts(timeout_s, self.timeout_s)
+                timeout_s = max(timeout_s, _INDEXING_S_MAX)
             stream = self.stream(name, address, request, timeout_s, idle_timeouts)
             async with aclosing(stream):
                 return [counted(message) async for message in stream]

@@ -30,6 +30,7 @@ from statehouse.models.events import (
     ReplayEvent,
     SystemChange,
 )
+from statehouse.models.memories import MemoryVersion
 from statehouse.models.state import Model, StateResult, datetime_of_us
 
 _NO_METADATA = Metadata()
@@ -272,6 +273,7 @@ _MODELS: Final[dict[str, Callable[[Any], Any]]] = {
     "Agent": lambda message: message.agent_id,
     "Attribute": lambda message: (message.name, message.value),
     "AttributeHistory": attributes.history,
+    "MemoryVersion": partial(to_model, MemoryVersion),
     "FoundAgent": attributes.found_agent,
     "AccessRole": lambda message: to_model(auth.Role, message, message.role),
     "AccessUser": lambda message: to_model(auth.User, message, message.user),

@@ -85,6 +85,7 @@ OPEN_TO_ALL = {
     "Status",
     "FindAgents",
     "FindText",
+    "FindMemories",
     "ListAttributeHistory",
     "GetIdempotencyKey",
     "CheckAccess",
