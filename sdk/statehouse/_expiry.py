@@ -15,6 +15,7 @@ See docs/design/data-lifecycle.md#expiry-of-idle-threads.
 
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
@@ -37,9 +38,11 @@ from statehouse.errors import (
     AgentNotFoundError,
     ConflictError,
     PermissionDeniedError,
+    ProtocolError,
     StaleOwnerError,
     StatehouseError,
 )
+from statehouse.integrations.langgraph.decoder.summary import finished_threads
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
 
@@ -49,6 +52,8 @@ SpareReason = Literal[
 """Why a thread that is listed as idle stays. `cli/expire.py` has a sentence for each."""
 
 _PAGE_SIZE: Final = 500
+_BATCH_SIZE: Final = 200
+"""How many threads the preview asks about in one call."""
 _HISTORY_MIN: Final = timedelta(hours=1)
 """Retention never trims the last hour."""
 _IMPORT_PAUSE_MAX: Final = timedelta(minutes=1)
@@ -128,9 +133,16 @@ async def preview(
         client, plan, cutoff=cutoff, now=now or cutoff, include_waiting=include_waiting
     )
 
-    idle: list[Thread] = []
+    listed = []
     async for thread, doubt in _select_idle(client, thread_filter, cutoff, now=now or cutoff):
-        progress(f"Checking thread {len(idle) + len(plan.spared) + 1:,}")
+        listed.append((thread, doubt))
+        progress(f"Listing thread {len(listed):,}")
+
+    idle: list[Thread] = []
+    for index, (thread, doubt) in enumerate(listed):
+        progress(f"Checking thread {index + 1:,} of {len(listed):,}")
+        if index % _BATCH_SIZE == 0:
+            await examiner.read_batch([thread for thread, _ in listed[index : index + _BATCH_SIZE]])
         reason = doubt or await examiner.reason_to_spare(thread)
         if reason is None:
             idle.append(thread)
@@ -214,6 +226,25 @@ class _Examiner:
         self._now = now
         self._include_waiting = include_waiting
         self._namespace_permissions: dict[str, bool] = {}
+        self._idle_without_forks: set[str] = set()
+        self._finished: set[str] = set()
+
+    async def read_batch(self, threads: Sequence[Thread]) -> None:
+        """Settle the common case for the next threads at once. The others are read one by one."""
+        self._idle_without_forks, self._finished = set(), set()
+        # It needs to read the whole namespace, and a node of release 0.5.0 does not know the call.
+        with suppress(PermissionDeniedError, ProtocolError):
+            agent_ids = [thread.agent_id for thread in threads]
+            query = self._client.activity.idle_agents(agent_ids, self._cutoff)
+            self._idle_without_forks = set(await resolved(query))
+        if not self._include_waiting:
+            graphs = [
+                thread.agent_id
+                for thread in threads
+                if thread.framework == "langgraph" and thread.status is None
+            ]
+            with suppress(PermissionDeniedError, *UNREADABLE):
+                self._finished = await finished_threads(self._client, graphs)
 
     async def reason_to_spare(self, thread: Thread) -> SpareReason | None:
         """Return why a thread stays, or None if it expires once its forks have."""
@@ -229,7 +260,7 @@ class _Examiner:
             forks = await self._forks_of(thread.agent_id)
         except PermissionDeniedError:
             return "denied"
-        if not self._include_waiting:
+        if not self._include_waiting and thread.agent_id not in self._finished:
             wait = await self._unlisted_wait(thread)
             if wait is not None:
                 return wait
@@ -258,6 +289,8 @@ class _Examiner:
         The listing's last activity is not enough. A fork made today is listed with its parent's
         last activity, and a plain `put` does not update it.
         """
+        if agent_id in self._idle_without_forks:
+            return None
         latest_commits = await self._commits_since_cutoff(agent_id, last=1)
         if not latest_commits:
             return None
@@ -296,6 +329,8 @@ class _Examiner:
 
     async def _forks_of(self, agent_id: str) -> set[str] | None:
         """Return the agents that must expire before a thread. None if some cannot be listed."""
+        if agent_id in self._idle_without_forks:
+            return set()
         lineage = await resolved(self._client.lineage(agent_id))
         forks = {fork.agent_id for fork in lineage.forks}
         if not self._plan.erase and await self._may_in_namespace("read"):
@@ -403,6 +438,8 @@ async def expire(
 ) -> ExpiryOutcome:
     """Delete or erase the threads of a plan, with one conditional commit each.
 
+    The commits follow each other without a pause, so the nodes purge their disks once for many.
+
     Args:
         client: The client.
         plan: The result of `preview`.
@@ -434,7 +471,8 @@ class _Executor:
         self._client = client
         self._plan = plan
         self._metadata: dict[str, Any] = {"actor": actor, "reason": reason}
-        self._last_erasure: ErasureStatus | None = None
+        self._last_erasure: tuple[str, int] | None = None
+        """Its agent and its commit_ts."""
 
     async def expire_threads(self, outcome: ExpiryOutcome, progress: ProgressCallback) -> None:
         """Try to expire each thread of the plan, and add it to the outcome."""
@@ -471,28 +509,13 @@ class _Executor:
         return None
 
     async def _commit(self, agent_id: str) -> None:
-        with raising_abort_cause():
-            if self._plan.erase:
-                await self._erase(agent_id)
-            else:
-                await self._delete(agent_id)
-
-    async def _erase(self, agent_id: str) -> None:
-        erasure = self._client.erase(
-            agent_id,
-            everything=True,
-            remove=True,
-            if_unchanged_since=self._plan.since,
-            timeout=0,
-            **self._metadata,
-        )
-        self._last_erasure = await resolved(erasure)
-
-    async def _delete(self, agent_id: str) -> None:
         tx = self._client.begin_transaction(**self._metadata)
         tx.require(agent_id, unchanged_since=self._plan.since)
-        tx.remove_agent(agent_id)
-        await resolved(tx.commit())
+        tx.remove_agent(agent_id, erase=self._plan.erase)
+        with raising_abort_cause():
+            commit_ts = await resolved(tx.commit())
+        if self._plan.erase:
+            self._last_erasure = agent_id, commit_ts
 
     async def wait_for_disks(self, wait_s: float, progress: ProgressCallback) -> tuple[str, ...]:
         """Wait until all members have purged the erased values, and return those that have not.
@@ -506,10 +529,11 @@ class _Executor:
         def show(status: ErasureStatus) -> None:
             progress(f"Waiting for the disks of {', '.join(status.waiting)}")
 
+        agent_id, commit_ts = self._last_erasure
         repeat = self._client.erase(
-            self._last_erasure.agent,
+            agent_id,
             everything=True,
-            before=self._last_erasure.commit_ts,
+            before=commit_ts,
             timeout=wait_s,
             on_progress=show,
             **self._metadata,

@@ -438,7 +438,7 @@ def test_a_file_gives_no_user_to_a_thread_that_is_gone_after_the_preview(client)
     saver = StatehouseSaver(client)
     table = UserTable({"erased": ("ada",), "deleted": ("ada",)})
     previews = []
-    for thread_id in table.users_by_agent:
+    for thread_id in table.users_by_thread:
         talk(graph_of(saver), thread_id, {})
         previews.append(assignment.examine(client, thread_id, table))
     client.erase("erased", everything=True, reason="test")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from datetime import datetime
 from typing import Unpack
 
 from statehouse_proto.v2 import history_pb2
@@ -51,6 +53,26 @@ class AsyncActivityLog(AsyncGroup):
         fields = {"prefix": prefix, "delimiter": delimiter, "before": before, "limit": limit}
         request = self._scope.request(history_pb2.RecentAgentsRequest, options, **fields)
         return await self._session.run(history.recent, request, RecentAgents, "agents")
+
+    async def idle_agents(
+        self, agent_ids: Iterable[str], since: datetime, **options: Unpack[ReadOptions]
+    ) -> list[str]:
+        """Select the agents that have no commit since a time, are no forks and were never forked.
+
+        Args:
+            agent_ids: The agents to examine, 1 to 1,024 of them.
+            since: A timezone-aware time.
+            **options: `stale`; see `ReadOptions`.
+
+        Returns:
+            Those that exist and are idle, in the given order.
+
+        Raises:
+            PermissionDeniedError: The user may not read the whole namespace.
+        """
+        fields = {"agent_ids": agent_ids, "since": requests.point(since, "since")}
+        request = self._scope.request(history_pb2.IdleAgentsRequest, options, **fields)
+        return await self._session.run(reads.items, request, "agent_ids")
 
     async def recent_runs(
         self,

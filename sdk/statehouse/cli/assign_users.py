@@ -39,8 +39,9 @@ class _Report:
         unchanged: Those that have a user, and gain none.
         without_user: Those that have no user, and no id in the field or the table.
         unreadable: Those that have no user, and in which the field cannot always be read.
-        failed: Those that could not be written or that contradict the table, with the reason.
-        not_found: Those that the table lists, but that are not among the LangGraph threads.
+        failed: Those that could not be written or contradict the table, and the table's ambiguous
+            names, with the reason.
+        not_found: Those that the table lists, but that are not among the listed threads.
         partly_read: How many of the first two kinds may have further users that cannot be read.
     """
 
@@ -56,20 +57,28 @@ class _Report:
 def assign_users(
     settings: Settings, field_or_file: str, filters: dict[str, Any], *, dry_run: bool, yes: bool
 ) -> None:
-    """Preview and assign the users of the LangGraph threads that match the filters."""
+    """Preview and assign the users of the threads that match the filters."""
     try:
         is_file = field_or_file.lower().endswith(".csv")
         user_source = UserTable.read(Path(field_or_file)) if is_file else UserField(field_or_file)
     except InvalidRequestError as error:
         raise click.UsageError(str(error)) from None
-    if filters["framework"] not in (None, "langgraph"):
-        raise click.UsageError("--assign-users applies only to LangGraph threads")
+    if not is_file:
+        if filters["framework"] not in (None, "langgraph"):
+            raise click.UsageError("only LangGraph threads have fields; for others, pass FILE.csv")
+        filters = filters | {"framework": "langgraph"}
     if not (dry_run or yes or sys.stdin.isatty()):
         raise click.UsageError("pass --yes to assign users without a terminal, or --dry-run")
 
     client = settings.client.with_options(stale=False)
+    report, threads = _Report(), []
     with output.live_line() as show_progress:
-        report = _preview(client, user_source, filters, show_progress)
+        for thread in _threads(client, filters):
+            threads.append(thread)
+            show_progress(f"Listing thread {len(threads):,}")
+        if isinstance(user_source, UserTable):
+            user_source = _resolve_names(user_source, threads, report)
+        _preview(client, user_source, threads, report, show_progress)
     if report.assigned and not dry_run:
         if not yes:
             output.note(_text(report, user_source, is_preview=True))
@@ -88,17 +97,34 @@ def assign_users(
         raise click.exceptions.Exit(output.EXIT_FAILED)
 
 
+def _resolve_names(table: UserTable, threads: list[Thread], report: _Report) -> UserTable:
+    """Return a table by agent, and report its names that stand for no thread or for several."""
+    agents_by_name = table.agents_by_name(threads)
+    for name, agent_ids in sorted(agents_by_name.items()):
+        if not agent_ids:
+            report.not_found.append(name)
+        elif len(agent_ids) > 1:
+            # A wrong guess would let one customer's request erase another's thread.
+            examples = " or ".join(sorted(agent_ids)[:3])
+            report.failed[name] = f"it may be {examples}; use its full name, or pass --framework"
+    return table.resolved(agents_by_name)
+
+
 def _preview(
     client: Statehouse,
     user_source: UserSource,
-    filters: dict[str, Any],
+    threads: list[Thread],
+    report: _Report,
     show_progress: Callable[[str], None],
-) -> _Report:
-    report = _Report()
-    unseen = set(user_source.users_by_agent) if isinstance(user_source, UserTable) else set()
-    for number, thread in enumerate(_threads(client, filters), start=1):
-        show_progress(f"Reading thread {number:,}")
-        unseen.discard(thread.agent_id)
+) -> None:
+    for number, thread in enumerate(threads, start=1):
+        show_progress(f"Reading thread {number:,} of {len(threads):,}")
+        if (
+            isinstance(user_source, UserTable)
+            and thread.agent_id not in user_source.users_by_thread
+        ):
+            (report.unchanged if thread.users else report.without_user).append(thread.agent_id)
+            continue
         try:
             assignment = examine(client, thread.agent_id, user_source)
         except NotFoundError:
@@ -119,8 +145,6 @@ def _preview(
         has_a_user = bool(assignment.new_users or assignment.current_users)
         if has_a_user and not assignment.is_complete:
             report.partly_read += 1
-    report.not_found = sorted(unseen)
-    return report
 
 
 def _contradiction(assignment: Assignment) -> str:
@@ -129,7 +153,7 @@ def _contradiction(assignment: Assignment) -> str:
 
 def _threads(client: Statehouse, filters: dict[str, Any]) -> Iterator[Thread]:
     """Yield each matching thread once, including those that become active during the listing."""
-    query: dict[str, Any] = filters | {"framework": "langgraph", "limit": _PAGE_SIZE}
+    query: dict[str, Any] = filters | {"limit": _PAGE_SIZE}
     seen: set[str] = set()
     # A thread that becomes active moves ahead of the cursor. Listing is cheap beside reading a
     # thread, so the list is simply read a second time.

@@ -5,6 +5,8 @@ ranges that held the values, drops its snapshots, and truncates its journal. It 
 (`erased_through`) only once it has seen each of the old files disappear. Until then a restart
 repeats all of this.
 
+A purge rewrites whole files, so erasures that follow each other closely share one; see `Batch`.
+
 Long reads pin old files, as do backups and followers that are catching up, unless they stall. This
 only delays confirmation: the steps run in a separate task, and later erasures are still compacted.
 """
@@ -46,6 +48,28 @@ _WARN_INTERVAL_S: Final = 30.0
 _COLLECT_AFTER_S: Final = 2.0
 _COLLECT_INTERVAL_S: Final = 30.0
 """How often at most replaced files cause a full garbage collection, which pauses the node."""
+_QUIET_S_MIN: Final = 0.1
+_QUIET_S_MAX: Final = 1.0
+_BATCH_S_MAX: Final = 30.0
+
+
+class Batch:
+    """The erasures that wait for the next purge, which begins once no more seem to follow.
+
+    The pause that ends a batch grows with its length. So a single erasure is purged promptly, and
+    an expiry of thousands of threads is not split by each hiccup of its client.
+    """
+
+    def __init__(self, commit_ts: int, now_s: float) -> None:
+        self._commit_ts = commit_ts
+        self._first_s = self._latest_s = now_s
+
+    def is_due(self, commit_ts: int, now_s: float) -> bool:
+        """Note the commit_ts of the latest completed erasure, and return whether to purge now."""
+        if commit_ts != self._commit_ts:
+            self._commit_ts, self._latest_s = commit_ts, now_s
+        quiet_s = min(max((self._latest_s - self._first_s) / 2, _QUIET_S_MIN), _QUIET_S_MAX)
+        return now_s >= min(self._latest_s + quiet_s, self._first_s + _BATCH_S_MAX)
 
 
 class _Unconfirmed(NamedTuple):
@@ -76,6 +100,7 @@ class ErasureWorker:
         self._consensus = consensus
         self._unconfirmed: deque[_Unconfirmed] = deque()
         """In commit order, all of the same database."""
+        self._batch: Batch | None = None
         self._truncate_index = -1
         """The journal must be truncated up to and including this entry."""
         self._stepped_index = -1
@@ -123,7 +148,7 @@ class ErasureWorker:
             await next_tick(self._poll_s())
 
     def _poll_s(self) -> float:
-        return min(self.pause_s, _PAUSE_S) if self._unconfirmed else self.pause_s
+        return min(self.pause_s, _PAUSE_S) if self._unconfirmed or self._batch else self.pause_s
 
     def _advance(self) -> None:
         """Make as much progress as is possible now. Blocks."""
@@ -143,8 +168,11 @@ class ErasureWorker:
         after = self._unconfirmed[-1].commit_ts if self._unconfirmed else self._store.erased_through
         head = self._store.head
         commit_ts, index = head.erased
+        if commit_ts <= after:
+            return
+        self._batch = self._batch or Batch(commit_ts, time.monotonic())
         # Erasures complete in the order of their agents, so an earlier one may still be running.
-        if head.erasures or commit_ts <= after:
+        if not self._batch.is_due(commit_ts, time.monotonic()) or head.erasures:
             return
         try:
             files = self._store.compact_erased(after)
@@ -154,6 +182,7 @@ class ErasureWorker:
             if index > self._truncate_index:
                 self._erase_log(index)
             raise
+        self._batch = None
         checkpoints = list_checkpoints(self._settings)
         self._erase_log(index)
         self._unconfirmed.append(

@@ -290,6 +290,19 @@ class Activity:
             else:
                 yield (yield from self._agent(namespace, name, last))
 
+    def is_idle(self, namespace: str, agent_id: str, since_us: int) -> bool:
+        """Whether an agent exists, has no commit since a time, is no fork and was never forked."""
+        agent = agent_key(namespace, agent_id)
+        generation = self._lineage.generation_at(agent, self._last)
+        if generation is None or generation.parent_id is not None:
+            return False
+        if next(self._rows.forward(Table.FORKS, agent, agent), None) is not None:
+            return False
+        last = next(self._rows.backward(Table.AGENT_EVENTS, agent + u64(self._last), agent), None)
+        if last is None:
+            return False
+        return self._events.without_values(number_of(last[0])).committed_at_us < since_us
+
     def runs(
         self, namespace: str, agent_id: str, prefix: str, before: int, limit: int
     ) -> Iterator[ActiveRun | NextPage | None]:

@@ -1,9 +1,10 @@
 """`forget` and `expire` go on after a failed item, and say what they have done."""
 
 from datetime import timedelta
+from itertools import count
 
 import pytest
-from statehouse._calls import erasure
+from statehouse._calls.transaction import BaseTransaction
 from statehouse.cli import expire
 from statehouse.conversations import tag_thread
 from statehouse.errors import NoLeaderError, OutcomeUnknownError, OverloadedError
@@ -27,17 +28,17 @@ def idle_threads(client, monkeypatch):
 @pytest.fixture
 def fail_second_thread(monkeypatch):
     """Make the erasure of t2 raise what `make_error` returns, instead of or after its commit."""
-    commit = erasure._commit
+    commit, numbers = BaseTransaction._commit, count(1)
 
     def install(make_error, *, is_committed=False):
-        async def failing_commit(session, request, removes):
-            if request.agent_id != "t2":
-                return await commit(session, request, removes)
+        async def failing_commit(tx, session):
+            if next(numbers) != 2:
+                return await commit(tx, session)
             if is_committed:
-                await commit(session, request, removes)
+                await commit(tx, session)
             raise make_error()
 
-        monkeypatch.setattr(erasure, "_commit", failing_commit)
+        monkeypatch.setattr(BaseTransaction, "_commit", failing_commit)
 
     return install
 

@@ -4,7 +4,8 @@
 is changed, and no user is ever removed. See `user_field` for the rule about a field.
 
 A table cannot be checked against the thread, and may be older than it: the id may have been erased
-and then used by another customer. So a table adds users only to a thread that has none.
+and then used by another customer. So a table adds users only to a thread that has none. It needs
+nothing but attributes, and so applies to the threads of every framework.
 """
 
 from contextlib import suppress
@@ -64,7 +65,7 @@ async def examine(client: Client, agent_id: str, user_source: UserSource) -> Ass
 
     if isinstance(user_source, UserTable):
         is_listed = FRAMEWORK in attributes  # It no longer is after a deletion or an erasure.
-        named_ids = user_source.users_by_agent.get(agent_id, ()) if is_listed else ()
+        named_ids = user_source.users_by_thread.get(agent_id, ()) if is_listed else ()
         is_complete = True
     else:
         checkpoints = await _checkpoints_of(source)

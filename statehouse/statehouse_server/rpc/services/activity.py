@@ -63,6 +63,21 @@ class RecentActivity:
             async for message in self._reads.stream(rows, _agent_bytes, build):
                 yield message
 
+    async def idle_agents(
+        self, request: history_pb2.IdleAgentsRequest
+    ) -> AsyncGenerator[bytes, None]:
+        async with self._reads.view(request) as view:
+
+            def build(rows: list[str]) -> history_pb2.IdleAgentsResponse:
+                return history_pb2.IdleAgentsResponse(agent_ids=rows, served_at=view.commit_ts)
+
+            is_idle = partial(
+                view.activity.is_idle, request.namespace, since_us=request.since.time_us
+            )
+            rows = (agent_id if is_idle(agent_id) else None for agent_id in request.agent_ids)
+            async for message in self._reads.stream(rows, len, build):
+                yield message
+
     async def recent_runs(
         self, request: history_pb2.RecentRunsRequest, caller: Caller = UNRESTRICTED
     ) -> AsyncGenerator[bytes, None]:

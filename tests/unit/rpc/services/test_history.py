@@ -29,6 +29,7 @@ CALLS = {
     "ListCursors": {"namespace": "ns"},
     "Activity": {**AGENT, "columns": 1},
     "RecentAgents": {"namespace": "ns"},
+    "IdleAgents": {"namespace": "ns"},
     "RecentRuns": {"namespace": "ns"},
     "ListRules": {"namespace": "ns"},
     "PreviewRule": {"namespace": "ns", "rule": {"versions": 1}},

@@ -132,6 +132,15 @@ class Checkpoint:
         return bool(self.descriptors.get(channel, ("", ""))[1] == "90")
 
     @property
+    def may_start_tasks(self) -> bool:
+        """False if its record alone shows that no node follows it."""
+        if self.loss or self.has_node_channels or WHOLE_CHECKPOINT in self.descriptors:
+            return True
+        if SENDS in self.descriptors and not self.is_empty_list(SENDS):
+            return True
+        return any(_unseen_trigger_of(self, channel) for channel in self.descriptors)
+
+    @property
     def source(self) -> Any:
         """What created it: `input`, `loop`, `update` or `fork`."""
         return self.metadata.get("source")

@@ -1,9 +1,10 @@
 """Reads what `find_threads` needs to know about a thread beyond its attributes."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from statehouse._values.names import is_shortened
-from statehouse.conversations.clients import Client
+from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.content import as_dict
 from statehouse.conversations.generations import readable_versions
 from statehouse.conversations.model import Placeholder
@@ -17,6 +18,7 @@ from statehouse.integrations.langgraph.layout import (
     GraphKeys,
     stop_of,
 )
+from statehouse.models.state import Get, Scan
 
 
 async def thread_id(source: Source) -> str:
@@ -99,3 +101,25 @@ async def status(source: Source) -> ThreadStatus | None:
         if (channels := {name for name, _ in task.writes} - {RESUME})
     }
     return min(filter(None, last_stops.values()), default=None)
+
+
+async def finished_threads(client: Client, agent_ids: Sequence[str]) -> set[str]:
+    """Return those of up to 512 threads that certainly have nothing left to run, in two calls.
+
+    Their latest checkpoint starts no task, and has no pending write. The others may be finished
+    too, but only decoding them can tell.
+    """
+    graphs = [GraphKeys(agent_id, "") for agent_id in agent_ids]
+    queries: list[Get | Scan] = []
+    for graph in graphs:
+        queries.append(Get(graph.thread, graph.newest))
+        queries.append(Scan(graph.thread, graph.checkpoints, limit=1, reverse=True))
+    results = await resolved(client.read(*queries))
+
+    pending_writes = []
+    for graph, newest, rows in zip(graphs, results[::2], results[1::2], strict=True):
+        is_latest = bool(rows) and rows[0].key == graph.checkpoint(str(newest.value))
+        if is_latest and not checkpoint_of(newest.value, rows[0]).may_start_tasks:
+            pending_writes.append(Scan(graph.thread, graph.writes(newest.value), limit=1))
+    results = await resolved(client.read(*pending_writes, preview_bytes=0))
+    return {query.agent_id for query, rows in zip(pending_writes, results, strict=True) if not rows}
