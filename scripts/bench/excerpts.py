@@ -20,6 +20,8 @@ FIGURES: Final = {
     "chat_history": ".*",
     "importing": ".*",
     "totals": ".*",
+    "forget": ".*, node CPU: .*",
+    "expiry": "Expire --erase .*",
     "rewording": "Repair: .*|Wrong answers .*",
     "poisoning": "Attack.*: traces that find the origin|Repair: poisoned memories left",
     "capacity": ("(Restart after a crash|Full backup|Erasing one agent|Adding a member): time"),

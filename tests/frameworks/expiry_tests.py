@@ -16,7 +16,7 @@ from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
-from langgraph.graph import START, StateGraph
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import interrupt
@@ -24,6 +24,7 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from statehouse._forget import procedure
 from statehouse._forget.model import Request
+from statehouse._session.session import Session
 from statehouse.conversations import find_threads, read
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.integrations._base.database import open_sqlite
@@ -37,7 +38,7 @@ from statehouse.integrations.langgraph.importer.threads import ThreadImporter
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse_server.node import retention
 
-from statehouse import AsyncStatehouse, _expiry
+from statehouse import AsyncStatehouse, Statehouse, _expiry
 from tests.frameworks.importing_tests import ReversingCipher
 from tests.helpers.served_node import run, serving
 
@@ -448,3 +449,22 @@ async def test_an_adk_session_that_failed_with_a_pending_call_is_spared(url):
         plan = await _expiry.preview(client, datetime.now(UTC), ThreadFilter(), print)
     assert [thread.thread_id.endswith("failed") for thread in plan.threads] == [True]
     assert [(thread.status, why) for thread, why in plan.spared] == [("failed", "waiting")]
+
+
+def test_an_erasing_expiry_makes_one_call_for_each_thread(url, monkeypatch):
+    with Statehouse(url, namespace=uuid4().hex) as client:
+        builder = StateGraph(MessagesState).add_node("bot", lambda _: None).add_edge(START, "bot")
+        graph = builder.compile(StatehouseSaver(client))
+        for number in range(30):
+            graph.invoke({"messages": ["Hi"]}, {"configurable": {"thread_id": f"t{number}"}})
+        calls, retry_state = [], Session.retry_state
+
+        def counting(session, name, **options):
+            calls.append(name)
+            return retry_state(session, name, **options)
+
+        monkeypatch.setattr(Session, "retry_state", counting)
+        plan = _expiry.preview(client, datetime.now(UTC), ThreadFilter(), len, erase=True)
+        _expiry.expire(client, plan, len, wait_s=0, actor="test", reason="idle")
+        assert 30 < len(calls) < 60
+        assert client.list_agents() == []

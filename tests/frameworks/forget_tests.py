@@ -26,7 +26,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
-from statehouse._calls import erasure
+from statehouse._calls import erasure, text_search
 from statehouse._forget.model import Request
 from statehouse._forget.procedure import forget, preview
 from statehouse.cli.main import run
@@ -582,11 +582,7 @@ def test_a_terminal_asks_about_what_the_check_found_and_about_each_gap(ctl, clie
     assert acceptances_in(client) == ["request (accepted without examination: no-user=1)"]
 
 
-@pytest.mark.parametrize("agents_replayed_max", [0, 32])
-def test_memories_whose_thread_was_erased_are_counted(
-    ctl, client, monkeypatch, agents_replayed_max
-):
-    monkeypatch.setattr("statehouse._forget.memories._AGENTS_REPLAYED_MAX", agents_replayed_max)
+def test_memories_whose_thread_was_erased_are_counted(ctl, client):
     for thread, user in (("expired", "u1"), ("t", "u1"), ("other" * 100, "u2")):
         talk(client, thread, {"user_id": user})
         chat(client, thread, user, elsewhere=thread[:7], is_named=False)
@@ -641,12 +637,72 @@ def test_imported_memories_are_counted(ctl, client, url, tmp_path):
         official.setup()
         official.put(("cases",), "17", {"text": EMAIL})
         official.put(("memories", "u1"), "note", {"text": EMAIL})
+        official.put(("memories", "17"), "note", {"text": "of another customer"})
     environment = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": client.namespace}
     assert CliRunner(env=environment).invoke(import_command, [source]).exit_code == 0
     talk(client, "t", {"user_id": "u1"})
+    assert gaps_in(ctl(*BOTH, *JSON, code=1)) == {"lost-link": ["cases/17", "memories/17/note"]}
+    talk(client, "other", {"user_id": "17", "account": "7"})
     assert gaps_in(ctl(*BOTH, *JSON, code=1)) == {"lost-link": ["cases/17"]}
-    ctl(*BOTH, "--memories=cases/17", *JSON)
+    output = ctl(*BOTH, "--memories=cases/17", *CONFIRMED)
+    assert "1 imported memory item(s) are taken to be other users'" in output
     assert EMAIL not in history_of(client)
+    # This filter does not say that the user 17 is someone else.
+    assert gaps_in(ctl("account=7", "--dry-run", *JSON)) == {"lost-link": ["memories/17/note"]}
+
+
+@pytest.fixture
+def searched(client, monkeypatch):
+    """Store 1,000 memories of others, and collect how many versions each search examines."""
+    with client.begin_transaction() as tx:
+        for number in range(1000):
+            tx.write("store/memories", f"other{number}/:note", "hello")
+    counts, new_items = [], text_search._SearchPosition.new_items
+
+    def counting(position, response):
+        counts.append(response.searched)
+        return new_items(position, response)
+
+    monkeypatch.setattr(text_search._SearchPosition, "new_items", counting)
+    return counts
+
+
+def test_history_is_searched_only_for_a_check_and_only_once(ctl, client, searched, monkeypatch):
+    chat(client, "t", "u1", EMAIL)
+    ctl(*BOTH, "--dry-run")
+    assert not searched
+    answers = io.StringIO("y\ny\n")
+    answers.isatty = lambda: True
+    monkeypatch.setattr("sys.stdin", answers)
+    output = ctl("user_id=u1", f"--check={EMAIL}", "--reason=request")
+    assert "found nowhere else" in output
+    assert "Searched all history: not found." in output
+    assert 1000 < sum(searched) < 1500
+
+
+def test_the_console_reuses_its_search_and_finds_what_was_written_since(url, client, searched):
+    chat(client, "t", "u1", EMAIL)
+    client.put("before", "key", EMAIL)
+    form = f"/forget?ns={client.namespace}&where=user_id=u1&memories=memories/u1"
+    with running_console(url) as address:
+        browser = Browser(address)
+        page = submit(browser, form, checks=EMAIL, preview="1").text
+        client.put("store/memories", "other7/:note", EMAIL)
+        client.put("store/memories", "other7/:note", "replaced")
+        client.put("reason", "key", 1, reason=EMAIL)
+        fields = fields_in(page) | {"checks": EMAIL, "understood": "on"}
+        assert "found in 3 place(s)" in text_of(submit(browser, form, **fields).text)
+        assert 1000 < sum(searched) < 1500
+
+        submit(browser, form, checks="nowhere", preview="1")
+        assert "found in 3 place(s)" in text_of(submit(browser, form, **fields).text)
+
+
+def test_the_thread_is_erased_before_the_memories_that_its_run_could_write_again(client):
+    chat(client, "t", "u1")
+    forget_now(client)
+    kinds = [event.metadata.extra.get("forget") for event in client.replay(run_id=U1.run_id)]
+    assert kinds[:2] == ["thread", "memory"]
 
 
 def test_a_customer_whose_only_thread_is_shared_and_kept_was_found(ctl, client):
@@ -939,9 +995,6 @@ async def test_retention_limits_a_restore_but_not_the_report(tmp_path, monkeypat
         assert not await client.attribute_history(agent_id="expired")
         assert names(report, "proposed") == ["tips/old", "tips/tip"]
         assert [(gap.kind, gap.names) for gap in report.gaps] == [("lost-link", ("tips/unnamed",))]
-        with monkeypatch.context() as patch:
-            patch.setattr("statehouse._forget.memories._AGENTS_REPLAYED_MAX", 0)
-            assert (await preview(client, U1, NOW, ignore)).gaps == report.gaps
         await client.erase("store/tips", key=":unnamed", timeout=0)
         assert (await preview(client, U1, NOW, ignore)).gaps == ()
 

@@ -4,10 +4,11 @@ import asyncio
 import os
 
 import pytest
+from statehouse._session.session import Session
 from statehouse.limits import PART_BYTES_MAX
-from statehouse.testing import Server
+from statehouse.testing import LocalCluster, Server
 
-from statehouse import AsyncStatehouse, Attached, InvalidRequestError
+from statehouse import AsyncStatehouse, Attached, InvalidRequestError, Statehouse
 
 pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
@@ -156,3 +157,23 @@ def test_invalid_search_is_rejected_without_quoting_the_text(client, arguments):
     with pytest.raises(InvalidRequestError) as raised:
         list(client.find_text(**arguments))
     assert EMAIL not in str(raised.value)
+
+
+def test_a_follower_searches_even_for_a_client_that_knows_only_the_leader(monkeypatch):
+    addresses, stream = [], Session.stream
+
+    def recording(session, name, address, *arguments):
+        addresses.append(address)
+        return stream(session, name, address, *arguments)
+
+    monkeypatch.setattr(Session, "stream", recording)
+    with LocalCluster() as cluster:
+        leader = cluster.node(cluster.leader())
+        with Statehouse(leader.client_address) as client:
+            client.put("a", "k", EMAIL)
+            assert places(client, prefer_follower=True) == [("a", "k", "value")]
+            (asked,) = [node for node in cluster.nodes if node.client_address == addresses[-1]]
+            cluster.kill(asked.number)
+            client.put("b", "k", EMAIL)
+            assert len(places(client, prefer_follower=True)) == 2
+            assert leader.client_address not in addresses

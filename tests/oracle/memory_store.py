@@ -1,11 +1,13 @@
 """An in-memory store: the real engine and views on dictionaries instead of RocksDB."""
 
 from bisect import bisect_left, bisect_right
+from functools import cached_property
 from itertools import islice, takewhile
 
 from statehouse_server.core.apply.engine import Engine, batches
 from statehouse_server.core.codec import Head, decode_latest
 from statehouse_server.core.keys import Table
+from statehouse_server.storage.history_index import HistoryIndexes
 from statehouse_server.storage.views import StateView
 
 
@@ -80,8 +82,12 @@ class MemoryStore:
             self.rows.write(puts, deletes)
         return results
 
+    @cached_property
+    def _indexes(self):
+        return HistoryIndexes()
+
     def view(self):
-        return StateView(self.rows, self.head, lambda: None)
+        return StateView(self.rows, self.head, lambda: None, indexes=self._indexes)
 
     def count(self, table):
         return len(self.rows.tables[table])

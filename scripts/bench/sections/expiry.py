@@ -1,4 +1,4 @@
-"""The disk space that remains once idle LangGraph threads have expired and retention has run."""
+"""The time to erase idle LangGraph threads, and the disk space that deleted ones leave."""
 
 from __future__ import annotations
 
@@ -25,10 +25,13 @@ from statehouse_server.core.keys import Table
 from statehouse_server.storage import compaction
 from statehouse_server.storage.database import Database
 
-from scripts.bench.results import Row
+from scripts.bench import checkout
+from scripts.bench.loads import short_threads
+from scripts.bench.results import Row, Target
 from scripts.bench.run import Run, log
 from statehouse import AsyncStatehouse, Statehouse, TrimmedError, UnavailableError, _expiry
 
+ROUNDS: Final = 2
 TURNS: Final = 2
 CONCURRENT_RUNS: Final = 25
 MAX_AGE: Final = timedelta(days=30)
@@ -145,7 +148,23 @@ def _compacted_bytes(directory: Path) -> tuple[int, int]:
         database.release()
 
 
+def _measure_erasure(run: Run) -> Iterator[Row]:
+    count = 20 if run.quick else 1000
+    sources, directory = checkout.beside_release(run), run.directory / "threads"
+    short_threads.grow(directory, sources[checkout.RELEASE], range(count))
+
+    def sample(source: Path) -> dict[str, float]:
+        with short_threads.idle_copy(directory, source) as node:
+            return {"time": short_threads.run_step(source, "erase", node.url, count)}
+
+    samplers = {name: partial(sample, source) for name, source in sources.items()}
+    samples = run.paired(samplers, at_full_load=True)["time"]
+    name = f"Expire --erase of {count:,} threads: time, with the preview and the purge"
+    yield Row(name, "s", samples, Target(0.3, checkout.RELEASE))
+
+
 def measure(run: Run) -> Iterator[Row]:
+    yield from _measure_erasure(run)
     count = run.options.threads or (50 if run.quick else 10_000)
     directory = Path(run.enter(tempfile.TemporaryDirectory()))
     with _node(directory, is_in_the_past=True) as url:

@@ -1,4 +1,4 @@
-"""The calls that `statehousectl forget` costs, beside deleted threads and anonymous ones."""
+"""What `statehousectl forget` costs among other customers: its calls, and the node's CPU time."""
 
 from __future__ import annotations
 
@@ -6,14 +6,20 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from statistics import median
 from typing import Final
 
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import BaseStore
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from scripts.bench.results import Row, Target
-from scripts.bench.run import Run
+from scripts.bench import checkout, machine
+from scripts.bench.loads import short_threads
+from scripts.bench.results import STATEHOUSE, Row, Target
+from scripts.bench.run import ROOT, Run
+from scripts.bench.servers.base import copy_directory
 from scripts.bench.servers.statehouse import SingleNode
 from statehouse import AsyncStatehouse
 
@@ -52,7 +58,58 @@ def _calls_to_forget(node: SingleNode, user: str, *, anonymous: int = 0) -> floa
     return node.calls() - before
 
 
-def measure(run: Run) -> Iterator[Row]:
+def _cpu_to_forget(node: SingleNode, source: Path, user: str, *options: str) -> float:
+    command = [sys.executable, "-P", "-m", "statehouse.cli", "--url", node.url, "forget"]
+    command += [
+        f"user_id={user}",
+        f"--memories=memories/{user}",
+        "--yes",
+        "--reason=test",
+        *options,
+    ]
+    clock = machine.cpu_clock(node.pids)
+    before_s = clock()
+    subprocess.run(command, env=checkout.environment(source), check=True, capture_output=True)
+    return clock() - before_s
+
+
+def _sample_without_check(directory: Path) -> dict[str, float]:
+    with short_threads.idle_copy(directory, ROOT) as node:
+        forget = partial(_cpu_to_forget, node, ROOT)
+        return {
+            "the first after a start, which builds the index": forget("u1"),
+            "a later one": median(forget(user) for user in ("u2", "u3", "u4")),
+            "a later preview, which purges no files": forget("u5", "--dry-run"),
+        }
+
+
+def _sample_with_check(directory: Path, source: Path) -> dict[str, float]:
+    with short_threads.idle_copy(directory, source) as node:
+        return {"cpu": _cpu_to_forget(node, source, "u1", "--check=ada@example.com")}
+
+
+def _measure_cpu(run: Run) -> Iterator[Row]:
+    few, many = (20, 60) if run.quick else (2000, 20_000)
+    sources = checkout.beside_release(run)
+    small, large = run.directory / "small", run.directory / "large"
+    short_threads.grow(small, sources[checkout.RELEASE], range(few))
+    copy_directory(small, large)
+    short_threads.grow(large, sources[checkout.RELEASE], range(few, many))
+
+    baseline = f"{few:,} threads"
+    sizes = {STATEHOUSE: large, baseline: small}
+    samplers = {name: partial(_sample_without_check, path) for name, path in sizes.items()}
+    for case, samples in run.paired(samplers, at_full_load=True).items():
+        name = f"Forget among {many:,} threads, node CPU: {case}"
+        yield Row(name, "s", samples, Target(2, baseline))
+
+    samplers = {name: partial(_sample_with_check, small, path) for name, path in sources.items()}
+    samples = run.paired(samplers, at_full_load=True)["cpu"]
+    name = f"Forget with --check among {few:,} threads, node CPU: the first after a start"
+    yield Row(name, "s", samples, Target(0.4, checkout.RELEASE))
+
+
+def _measure_calls(run: Run) -> Iterator[Row]:
     count = 50 if run.quick else 1000
     node = run.enter(SingleNode(run.directory / "node"))
     alone = _calls_to_forget(node, "ada")
@@ -65,3 +122,8 @@ def measure(run: Run) -> Iterator[Row]:
     asyncio.run(_serve(node.url, visitors, delete=False, name_user=False))
     extra = (_calls_to_forget(node, "cyd", anonymous=count) - alone) * 1000 / count
     yield Row.single("Forget: extra calls for each 1,000 threads without a user", "calls", extra)
+
+
+def measure(run: Run) -> Iterator[Row]:
+    yield from _measure_cpu(run)
+    yield from _measure_calls(run)

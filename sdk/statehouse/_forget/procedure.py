@@ -136,7 +136,7 @@ async def forget(
     found = await search.run(client, request.checks if request.erase else (), progress)
     plan = await Planner(client, request, progress).read(now, occurrences=found.occurrences)
     _reject_ineffective_decisions(plan)
-    to_erase = plan.having("selected")
+    to_erase = _in_erasure_order(plan)
     if confirmed is not None:
         to_erase = [item for item in to_erase if item.name in confirmed]
     attempt = _Attempt()
@@ -259,6 +259,18 @@ class _Attempt:
         return [erasure.item for erasure in self.erasures]
 
 
+def _in_erasure_order(plan: Report) -> list[Item]:
+    """Return the selected items in the order in which to erase them."""
+    # The item that was found last goes first. After an interruption, whatever led to a remaining
+    # item is then still there, so that a repeat finds it again.
+    items = plan.having("selected")[::-1]
+    # A run can write memories until its thread is erased. So threads go first, provided that a
+    # repeat can read their erasures back, and follow those instead.
+    if plan.request.may_store_run_id and UNREADABLE not in plan.unknown:
+        items.sort(key=lambda item: item.kind != "thread")
+    return items
+
+
 async def _erase_items(
     client: Client,
     items: list[Item],
@@ -267,9 +279,7 @@ async def _erase_items(
     progress: ProgressCallback,
 ) -> None:
     """Erase items with their forks, without waiting for the disks, and note each result."""
-    # The item that was found last goes first. After an interruption, whatever led to a remaining
-    # item is then still there, so that a repeat finds it again.
-    for number, item in enumerate(reversed(items), start=1):
+    for number, item in enumerate(items, start=1):
         progress(f"{ERASING} {number:,} of {len(items):,}")
         arguments = item.erase_arguments() | metadata
         try:

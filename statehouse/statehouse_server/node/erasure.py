@@ -16,6 +16,7 @@ import contextlib
 import gc
 import time
 from collections import deque
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -138,25 +139,38 @@ class ErasureWorker:
     async def clear_disk(self) -> None:
         """Run until cancelled."""
         while True:
-            if self._unconfirmed or self._store.head.erased[0] > self._store.erased_through:
+            is_due = self._is_batch_due()
+            if is_due or self._unconfirmed:
                 try:
-                    await call_in_thread(self._advance, "erasure")
+                    await call_in_thread(partial(self._advance, compacts=is_due), "erasure")
                 except (CompactionError, OSError) as error:
                     self._warn(reason=error)
                     await asyncio.sleep(_RETRY_S)
                     continue
             await next_tick(self._poll_s())
 
+    def _is_batch_due(self) -> bool:
+        commit_ts, now_s = self._store.head.erased[0], time.monotonic()
+        if commit_ts <= self._compacted_through():
+            self._batch = None
+            return False
+        self._batch = self._batch or Batch(commit_ts, now_s)
+        return self._batch.is_due(commit_ts, now_s)
+
+    def _compacted_through(self) -> int:
+        return self._unconfirmed[-1].commit_ts if self._unconfirmed else self._store.erased_through
+
     def _poll_s(self) -> float:
         return min(self.pause_s, _PAUSE_S) if self._unconfirmed or self._batch else self.pause_s
 
-    def _advance(self) -> None:
+    def _advance(self, *, compacts: bool = True) -> None:
         """Make as much progress as is possible now. Blocks."""
         if self._unconfirmed and self._unconfirmed[0].database != self._store.database_path:
             # A snapshot has replaced the database, and may have brought the values back.
             self._unconfirmed.clear()
         try:
-            self._compact()
+            if compacts:
+                self._compact()
         finally:
             while self._unconfirmed and self._confirm(self._unconfirmed[0]):
                 self._unconfirmed.popleft()
@@ -165,14 +179,11 @@ class ErasureWorker:
         """Compact the ranges of the erasures that have completed since the last call."""
         # In this order: if a snapshot arrives in between, `mark_erased` rejects the old path.
         database = self._store.database_path
-        after = self._unconfirmed[-1].commit_ts if self._unconfirmed else self._store.erased_through
+        after = self._compacted_through()
         head = self._store.head
         commit_ts, index = head.erased
-        if commit_ts <= after:
-            return
-        self._batch = self._batch or Batch(commit_ts, time.monotonic())
         # Erasures complete in the order of their agents, so an earlier one may still be running.
-        if not self._batch.is_due(commit_ts, time.monotonic()) or head.erasures:
+        if head.erasures or commit_ts <= after:
             return
         try:
             files = self._store.compact_erased(after)

@@ -15,7 +15,7 @@ from statehouse_server.core.keys import Table
 from statehouse_server.core.system_records import Erasure
 from statehouse_server.node.async_bridge import start_work
 from statehouse_server.node.checkpoint import copy_state
-from statehouse_server.node.erasure import ErasureWorker
+from statehouse_server.node.erasure import Batch, ErasureWorker
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
 from statehouse_server.storage.database import Database
 from statehouse_server.storage.state_store import StateStore
@@ -331,3 +331,13 @@ async def _wait_until_purged(store, faults):
         while store.erased_through < store.head.erased[0] and not faults:
             await asyncio.sleep(0.01)
     assert not faults
+
+
+def test_a_purge_waits_for_a_pause_in_the_erasures_but_not_forever():
+    assert Batch(1, 0.0).is_due(1, 0.125)
+    batch = Batch(0, 0.0)
+    assert not any(batch.is_due(tenth, tenth / 10) for tenth in range(101))
+    assert not batch.is_due(100, 10.5)
+    assert batch.is_due(100, 11.0)
+    assert not batch.is_due(101, 29.9)
+    assert batch.is_due(102, 30.0)
