@@ -26,10 +26,13 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
+from starlette.requests import Request as HttpRequest
 from statehouse._calls import erasure, text_search
 from statehouse._forget.model import Request
 from statehouse._forget.procedure import forget, preview
 from statehouse.cli.main import run
+from statehouse.console.pages import forget as forget_page
+from statehouse.console.request_context import Console, RequestContext
 from statehouse.conversations import find_threads
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.model import CALLING_THREAD
@@ -680,7 +683,17 @@ def test_history_is_searched_only_for_a_check_and_only_once(ctl, client, searche
     assert 1000 < sum(searched) < 1500
 
 
-def test_the_console_reuses_its_search_and_finds_what_was_written_since(url, client, searched):
+async def test_the_consoles_previews_share_a_search(url, client, searched):
+    request = Request(U1.filter, checks=(EMAIL,))
+    async with AsyncStatehouse(url, namespace=client.namespace) as connected:
+        console = Console(client=connected, nodes=None, feeds={}, now=lambda: NOW)
+        for _ in range(2):
+            page = HttpRequest({"type": "http", "query_string": b""})
+            await forget_page._preview(RequestContext(console, page), request)
+    assert 1000 < sum(searched) < 1500
+
+
+def test_the_console_finds_what_was_written_since_its_preview(url, client):
     chat(client, "t", "u1", EMAIL)
     client.put("before", "key", EMAIL)
     form = f"/forget?ns={client.namespace}&where=user_id=u1&memories=memories/u1"
@@ -692,7 +705,6 @@ def test_the_console_reuses_its_search_and_finds_what_was_written_since(url, cli
         client.put("reason", "key", 1, reason=EMAIL)
         fields = fields_in(page) | {"checks": EMAIL, "understood": "on"}
         assert "found in 3 place(s)" in text_of(submit(browser, form, **fields).text)
-        assert 1000 < sum(searched) < 1500
 
         submit(browser, form, checks="nowhere", preview="1")
         assert "found in 3 place(s)" in text_of(submit(browser, form, **fields).text)
