@@ -181,6 +181,29 @@ def text_of(content: Any) -> str:
     return join_lines(_block_text(block) for block in content)
 
 
+def shown_text_of(content: Any, separator: str = "") -> str | None:
+    """Return only the text blocks of a list of blocks, or None for content of another form.
+
+    Adjacent ones are parts of one text, as around a citation. `separator` goes between the others.
+    """
+    if not isinstance(content, list):
+        return None
+    texts = [""]
+    for block in content:
+        match block:
+            case {"thought": True}:
+                texts.append("")
+            case str(text) | {"type": "text" | "output_text", "text": str(text)}:
+                texts[-1] += text
+            case {"type": "refusal", "refusal": str(text)}:
+                texts[-1] += text
+            case {"text": str(text)} if "type" not in block:  # Google and Bedrock
+                texts[-1] += text
+            case _:
+                texts.append("")
+    return separator.join(text for text in texts if text)
+
+
 def join_lines(texts: Iterable[str]) -> str:
     """Join the texts that are not empty, each on a line of its own."""
     return "\n".join(text for text in texts if text)

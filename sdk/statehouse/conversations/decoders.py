@@ -94,16 +94,13 @@ class Decoder(ABC):
     ) -> Conversation:
         """Read a page of the main conversation for `chat_history`, which uses only its steps.
 
-        They must have every message that was added, and may lack those that were removed. The cost
-        should not depend on the conversation's length. Subgraphs are needed only `with_subgraphs`.
+        They must have every message that was added, and may lack removals from earlier turns.
+        They must set `has_input` and `ends_run`. The cost should not depend on the conversation's
+        length. Subgraphs are needed only `with_subgraphs`.
         """
         if with_abandoned:
             return await self.read_with_abandoned(source, [""], "", limit, before)
         return await self.read(source, [""], "", limit, before)
-
-    def carries_input(self, step: Step) -> bool:
-        """Return whether a step's messages in the user's role are known to come from outside."""
-        return True
 
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return, by name, the values that the framework would load but `read` leaves out."""

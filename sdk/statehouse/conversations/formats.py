@@ -17,6 +17,7 @@ from statehouse.conversations.content import (
     as_text,
     reasoning_of,
     role_of,
+    shown_text_of,
     summary_of,
     text_of,
     tool_call,
@@ -104,7 +105,9 @@ def _messages(item: dict[str, Any], blocks: Any) -> list[Message]:
         return content.results
     if message.role == "assistant":
         # Results in the assistant's message answer its own calls, so they follow it.
-        return [message, *content.results]
+        results = [replace(result, is_internal=True) for result in content.results]
+        shown_text = shown_text_of(blocks, "\n\n") if content.texts else None
+        return [replace(message, shown_text=shown_text), *results]
     has_unknown_fields = not _BASIC_FIELDS.issuperset(item)
     if is_empty and blocks is None and has_unknown_fields:
         # Its content is in a field that we do not know, so show all of it.

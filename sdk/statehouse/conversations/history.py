@@ -1,7 +1,7 @@
 """Reads a thread's chat history: what its user wrote and was shown, one page at a time.
 
 The history is derived from the steps, not from the state, because a step keeps the messages that
-it added after a later one has summarized or trimmed them. `history_entries.py` decides which of a
+it added after a later one has summarized or trimmed them. `answers.py` decides which of a
 step's messages belong to it. This module does the paging.
 
 A page has a number of messages, but a decoder reads a number of steps. So we read batches of steps
@@ -14,16 +14,22 @@ browser, and a commit could lead to a deleted thread of another user that had th
 
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from statehouse.conversations.answer_tools import read_answer_tools
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.decoders import Decoder, decoder_of
 from statehouse.conversations.detection import detect
 from statehouse.conversations.history_entries import EntryRules, HistoryEntry, entries_of
-from statehouse.conversations.model import ChatHistory, HistoryGap, HistoryMessage, Step
+from statehouse.conversations.model import (
+    ChatHistory,
+    HistoryExtra,
+    HistoryGap,
+    HistoryMessage,
+    Step,
+)
 from statehouse.conversations.reading import check_positive
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import framework_in
@@ -40,43 +46,44 @@ async def chat_history(
     *,
     limit: int = 50,
     before: str | None = None,
-    with_abandoned: bool = False,
+    include: Collection[HistoryExtra] = (),
 ) -> ChatHistory:
-    """Read the latest messages that a thread's user wrote and was shown.
+    """Read a thread's latest turns: what its user sent, and what each run returned.
 
-    These include the messages that summarization or trimming has since removed from the state.
-    System prompts, summaries, reasoning and tool use are left out, except for the calls of the
-    application's answer tools. A message that only may be a summary has `is_uncertain` set.
+    An answer is the last message of the state when its run has finished, or a call of an answer
+    tool that ran. Drafts, blocked answers and the notes of other agents are left out. Turns stay
+    after summarization has removed them from the state. Wherever the user may have seen more, as
+    with structured output, the page has a gap.
 
     This does not check whose thread it is.
 
     Args:
         client: The client.
         agent_id: The thread's agent. For LangGraph, that is its `thread_id`.
-        limit: The most messages to return. Each message that cannot be read counts too.
+        limit: The most messages to return. Each gap counts too.
         before: The `earlier` of a page, to read the one before it.
-        with_abandoned: Whether to include the turns that an edit, a regeneration or a concurrent
-            run has left behind.
+        include: What to add, although the user may not have seen it: `interrupt` for the questions
+            and replies of interrupts, `intermediate` for the assistant's other messages,
+            `abandoned` for the turns that an edit, a regeneration or a concurrent run has left
+            behind, and `trimmed` for the likely turns among messages whose runs are gone.
 
     Returns:
         One page, oldest message first.
 
     Raises:
         NotFoundError: There is no such thread.
-        InvalidRequestError: `limit` is less than 1, or `before` is not a page's `earlier`.
+        InvalidRequestError: `limit` is less than 1, `before` is not a page's `earlier`, or
+            `include` has an unknown value.
     """
     if limit is None:
         raise InvalidRequestError("limit must be at least 1, got None")
     check_positive(limit=limit)
+    extras = _checked_extras(include)
     cursor = None if before is None else _Cursor.decode(before)
     latest: Any = await resolved(client.as_of(None, agent_id))
     source = Source(client=client, agent_id=agent_id, commit_ts=latest.commit_ts)
     decoder = await _decoder_of(source)
-    rules = EntryRules(
-        decoder=decoder,
-        answer_tools=await _answer_tools(client, decoder),
-        with_abandoned=with_abandoned,
-    )
+    rules = EntryRules(answer_tools=await _answer_tools(client, decoder), include=extras)
 
     steps: list[Step] = []
     batches_by_step: dict[str, str | None] = {}
@@ -88,8 +95,8 @@ async def chat_history(
             source,
             batch_size,
             batch,
-            with_abandoned=with_abandoned,
-            with_subgraphs=bool(rules.answer_tools),
+            with_abandoned="abandoned" in extras,
+            with_subgraphs=bool(rules.answer_tools or extras & {"interrupt", "intermediate"}),
         )
         batch_steps = page.all_steps
         steps[:0] = batch_steps
@@ -107,11 +114,19 @@ async def chat_history(
         entries = entries[-limit:]
         first = entries[0]
         earlier = _Cursor(
-            batch=batches_by_step[first.turn.last_step_id],
+            batch=batches_by_step[first.turn.steps[-1].id],
             position=first.position,
             commit_ts=first.commit_ts,
         ).encode()
     return _page_of(entries, earlier)
+
+
+def _checked_extras(include: Collection[HistoryExtra]) -> frozenset[HistoryExtra]:
+    known = get_args(HistoryExtra)
+    is_list = isinstance(include, Collection) and not isinstance(include, str)
+    if not is_list or any(name not in known for name in include):
+        raise InvalidRequestError(f"include is {include!r}; pass a list with any of {known}")
+    return frozenset(include)
 
 
 async def _decoder_of(source: Source) -> Decoder:

@@ -398,13 +398,39 @@ async def _erased_rows(
 
 
 def _mark_runs(steps: list[Step]) -> list[Step]:
-    """Return the steps with `starts_run` set."""
+    """Return the steps with `starts_run`, `has_input` and `ends_run` set."""
     marked = []
     previous = None
     for step in steps:
-        marked.append(replace(step, starts_run=_starts_run(step, previous)))
+        has_question = any(item.role == "user" and not item.is_internal for item in step.messages)
+        step = replace(
+            step,
+            starts_run=_starts_run(step, previous),
+            has_input=step.has_input or has_question,
+            ends_run=False if step.ends_run is None and _awaits_reply(step) else step.ends_run,
+        )
+        marked.append(step)
         previous = step
     return marked
+
+
+def _awaits_reply(step: Step) -> bool:
+    """Return whether a model or a tool has yet to respond to a step's last message.
+
+    A run can also end with a tool's result. But unless the decoder knows that, it looks just like
+    one that failed or is still running, whose result was only for the model.
+    """
+    if step.output is not None:
+        return False
+    hosted_call_ids = set()
+    for message in reversed(step.messages):
+        if message.role == "tool" and message.is_internal:
+            hosted_call_ids.add(message.tool_call_id)
+        elif message.role == "assistant":
+            return any(call.id not in hosted_call_ids for call in message.tool_calls)
+        elif message.role in ("user", "tool") or message.is_error:
+            return True
+    return False
 
 
 def _starts_run(step: Step, previous: Step | None) -> bool:

@@ -1,8 +1,9 @@
 """Decides whether the user of a thread was told a text.
 
-The text reaches a user in an answer of the assistant, or in the arguments of an answer tool's call
-that ran. Both count on every branch, because an answer that was later regenerated was still given.
-Where history cannot show whether the user saw something, the result is `unknown`.
+The text reaches a user in an answer, as `conversations/answers.py` defines it, or in the arguments
+of an answer tool's call that ran. Both count on every branch, because an answer that was later
+regenerated was still given. Where history cannot show whether the user saw something, as with a
+draft that may have been streamed, the result is `unknown`.
 """
 
 from dataclasses import dataclass, field
@@ -87,9 +88,9 @@ class _Examination:
         self.result = ThreadExposure(may_have_been_shown=bool(history.losses))
 
     async def add_messages(self, turn: ThreadTurn, outcomes: list[CallOutcome]) -> None:
-        # An application shows its user something in every turn. If that is neither a final message
-        # of the assistant nor a call of an answer tool, it may be anything that the turn produced.
-        # Example: a graph ends by setting state["reply"], or with a tool that returns directly.
+        # An application shows its user something in every turn. If that is neither an answer
+        # nor a call of an answer tool, it may be anything that the turn produced.
+        # Example: a graph ends by setting state["reply"], or with structured output.
         calls_answer_tool = any(self._is_answer_tool(outcome) for outcome in outcomes)
         is_output_known = turn.ends_with_answer or calls_answer_tool or turn.is_subagent
 
@@ -97,10 +98,12 @@ class _Examination:
             if self._history.is_inherited(mention.commit_ts):
                 continue  # It is counted in the thread in which it was said.
             # A mention may have the text only in its reasoning or its tool calls.
-            if mention.is_answer and self._cache.has_text(mention.message.text):
+            is_in_text = mention.value is not None or self._cache.has_text(mention.message.text)
+            may_be_output = not is_output_known and not mention.is_input
+            if mention.is_answer and is_in_text:
                 answer = await self._answer(turn, mention.step, mention.message.text)
                 self.result.answers.append(answer)
-            elif mention.may_be_shown or (not is_output_known and not mention.is_input):
+            elif (mention.may_be_shown and is_in_text) or may_be_output:
                 self.result.may_have_been_shown = True
 
     async def add_call(self, turn: ThreadTurn, outcome: CallOutcome) -> None:

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from statehouse._search.text import text_of
+from statehouse.conversations.answers import answers_in
 from statehouse.conversations.attribution import starts_turn
 from statehouse.conversations.causes import has_unknown_sources
 from statehouse.conversations.content import as_list
@@ -71,8 +72,7 @@ class TurnMessage:
         committed_at: When that step was committed.
         is_input: Whether the caller supplied it.
         is_reply: Whether it is the kind of input that answers an interrupt.
-        is_answer: Whether the assistant said it to the user. What it says inside a subgraph is no
-            answer, and neither is an old answer that the caller sends again as input.
+        is_answer: Whether the user got it, by the rule in `conversations/answers.py`.
         may_be_shown: Whether the user may have seen it although it is no answer. Only the
             application knows.
         value: If it stands for other state or an interrupt, the value that its text shows.
@@ -155,16 +155,8 @@ class ThreadTurn:
 
     @property
     def ends_with_answer(self) -> bool:
-        """Whether the last thing that a model or a tool produced is a text for the user."""
-        for item in reversed(self.messages):
-            is_from_main_run = not item.step.path and not item.is_input and item.step.name != UPDATE
-            if not is_from_main_run:
-                continue
-            if item.message.role == "tool":
-                return False
-            if item.message.role == "assistant":
-                return bool(item.message.text) and not item.message.tool_calls
-        return False
+        """Whether its run returned an answer."""
+        return any(item.is_answer and item.step.name != UPDATE for item in self.messages)
 
     def mark_as_subagent(self) -> None:
         """Note that another thread called this one, so that no user wrote or saw its messages."""
@@ -239,6 +231,7 @@ def split_into_turns(
         turns.append(turn)
         previous = turn
     _link_replies(turns)
+    _mark_answers(turns)
 
     # A commit belongs to the turn of its last step. One without steps, which is bookkeeping,
     # belongs to the same turn as the commit before it.
@@ -375,9 +368,6 @@ class _MessageIdentity(NamedTuple):
 def _add_messages(turn: ThreadTurn, seen: set[_MessageIdentity]) -> None:
     """Fill in a turn's messages. `seen` has those of earlier turns, and gets this turn's."""
     for step in _in_message_order(turn):
-        edits_own_run = bool(step.removed) and not step.starts_run and not step.path
-        if edits_own_run:
-            _withdraw_rewritten_answers(turn, step)
         committed_at = turn.commit_times.get(step.commit_ts)
         turn.messages.extend(_replies(step, committed_at))
         turn.messages.extend(_new_messages(step, committed_at, seen))
@@ -398,8 +388,6 @@ def _new_messages(
 ) -> list[TurnMessage]:
     """Return the messages that a step adds, without those that it only stores again."""
     is_input_step = _is_callers_input(step)
-    # An operator's later edit of an answer reaches the user only if the chat is loaded again.
-    is_edit_from_outside = step.name == UPDATE and bool(step.removed)
     added = []
     for message in step.messages:
         identity = _MessageIdentity(
@@ -413,11 +401,8 @@ def _new_messages(
         item = TurnMessage(message, step, committed_at)
         if is_input_step or (message.role == "user" and _begins_turn(step)):
             item.is_input = True
-        elif message.role == "assistant" and not step.path:
-            if is_edit_from_outside:
-                item.may_be_shown = True
-            else:
-                item.is_answer = True
+        elif message.role == "assistant" and step.name != INPUT:
+            item.may_be_shown = True  # It may have been streamed, even from a subgraph.
         added.append(item)
     return added
 
@@ -467,20 +452,16 @@ def _is_callers_input(step: Step) -> bool:
     return step.name == INPUT and not step.path
 
 
-def _withdraw_rewritten_answers(turn: ThreadTurn, step: Step) -> None:
-    """Stop counting the answers that a later step of the same run rewrites.
-
-    The caller of a run gets only the final text, so the user saw the first one only if it was
-    streamed. For example, the model says "Up to 1000 dollars", and a guardrail replaces that
-    message with "Please ask our staff". Whether the user was told the amount is unknown.
-    """
-    for item in turn.messages:
-        if not item.is_answer or not item.message.id:
-            continue
-        for new in step.messages:
-            if new.id == item.message.id and new.text != item.message.text:
-                item.is_answer = False
-                item.may_be_shown = True
+def _mark_answers(turns: list[ThreadTurn]) -> None:
+    """Set `is_answer` on the messages that a chat history has as answers, on any branch."""
+    steps = [step for turn in turns for step in turn.steps if not step.path]
+    answers = {(item.writer.id, item.message.text) for item in answers_in(steps)}
+    for turn in turns:
+        for item in turn.messages:
+            is_reply = item.message.role in ("assistant", "tool")
+            if is_reply and (item.step.id, item.message.text) in answers:
+                item.is_answer = True
+                item.may_be_shown = False
 
 
 # -- The reads and writes of a turn

@@ -12,6 +12,7 @@ from statehouse.conversations.content import (
     count_of,
     reasoning_of,
     role_of,
+    shown_text_of,
     text_of,
     tool_calls_of,
     tool_results_of,
@@ -38,6 +39,9 @@ from statehouse.integrations.claude.layout import claude_subpath, claude_subpath
 
 _AGENT_PREFIX: Final = "claude/"
 _SUBPATH_PREFIX: Final = "subpath/"
+_STOP_HOOK_FEEDBACK: Final = "Stop hook feedback:"
+_NOTICES: Final = ("<task-notification>", "<local-command-", "<command-", "[Request interrupted by")
+"""How the messages begin that Claude Code itself writes in the user's role."""
 _LOOKBACK_ENTRIES: Final = 16
 """How far to look for a prompt's parent. Bookkeeping entries can lie between the two."""
 
@@ -108,6 +112,8 @@ class ClaudeDecoder(SessionDecoder):
             ended_at=time,
             messages=tuple(messages),
             error=error if has_failed else "",
+            has_input=any(message.role == "user" for message in messages),
+            ends_run=False if _continues_run(item) else None,
         )
 
     async def page(
@@ -173,6 +179,13 @@ class ClaudeDecoder(SessionDecoder):
         return replace(conversation, steps=tuple(steps))
 
 
+def _continues_run(entry: dict[str, Any]) -> bool:
+    """Return whether an entry announces a tool call, or is a hook's rejection of an answer."""
+    body = as_dict(entry.get("message"))
+    is_rejection = text_of(body.get("content")).startswith(_STOP_HOOK_FEEDBACK)
+    return body.get("stop_reason") == "tool_use" or (entry["type"] == "user" and is_rejection)
+
+
 def _messages_of(entry: dict[str, Any]) -> list[Message]:
     body = as_dict(entry.get("message"))
     content, usage = body.get("content"), as_dict(body.get("usage"))
@@ -189,6 +202,8 @@ def _messages_of(entry: dict[str, Any]) -> list[Message]:
         is_error=bool(entry.get("isApiErrorMessage")),
         reasoning=reasoning_of(content),
         images=images_of(content),
+        is_internal=entry["type"] == "user" and text_of(content).startswith(_NOTICES),
+        shown_text=shown_text_of(content) if entry["type"] == "assistant" else None,
         model=as_text(body.get("model")),
         usage=usage_of(
             input_tokens=count_of(usage.get("input_tokens")) + cache_read + cache_write,

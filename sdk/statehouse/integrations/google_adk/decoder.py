@@ -13,6 +13,7 @@ from statehouse.conversations.content import (
     as_text,
     as_time,
     count_of,
+    shown_text_of,
     tool_call,
     usage_of,
 )
@@ -123,6 +124,8 @@ class GoogleAdkDecoder(SessionDecoder):
             error=error,
             interrupts=tuple(Interrupt(call.id, call.to_dict()) for call in calls),
             run_id=as_text(item.get("invocation_id")),
+            ends_run=False if _is_inner_result(item) else None,
+            output=messages[-1] if messages and actions.get("skip_summarization") else None,
         )
 
     async def page(
@@ -200,6 +203,7 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
             name=as_text(result.get("name")),
             tool_call_id=as_text(result.get("id")),
             is_error=bool(as_dict(result.get("response")).get("error")),
+            shown_text=_returned_text(result.get("response")),
         )
         for part in parts
         if (result := as_dict(part.get("function_response")))
@@ -223,6 +227,7 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
         tool_calls=tuple(tool_call(*map(call.get, ("id", "name", "args"))) for call in calls),
         reasoning=reasoning,
         images=images_of(parts),
+        shown_text=None if author == "user" or not _parts_text(parts) else shown_text_of(parts),
         model=as_text(event.get("model_version")),
         usage=usage_of(
             input_tokens=usage.get("prompt_token_count"),
@@ -231,6 +236,20 @@ def _messages_of(event: dict[str, Any]) -> list[Message]:
         ),
     )
     return [*messages, message]
+
+
+def _is_inner_result(event: dict[str, Any]) -> bool:
+    """Return whether an event is the output of a workflow's node, but not of the whole workflow."""
+    paths = as_list(as_dict(event.get("node_info")).get("output_for"))
+    return bool(paths) and all("/" in as_text(path) for path in paths)
+
+
+def _returned_text(response: Any) -> str | None:
+    """Return the string that a tool returned, which ADK wraps in a dict."""
+    match response:
+        case {"result": str(text)} if len(response) == 1:
+            return text
+    return None
 
 
 def _parts_of(content: Any) -> list[dict[str, Any]]:

@@ -6,7 +6,7 @@ transcript; or, for a `DeltaChannel`, as periodic snapshots plus the writes afte
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from typing import Any, Final
 
 from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, unreadable
@@ -24,13 +24,12 @@ from statehouse.integrations.langgraph.decoder.serialization import (
     split_items,
     written_items,
 )
-from statehouse.integrations.langgraph.layout import MSGPACK_KINDS, WHOLE_CHECKPOINT, unpack_records
+from statehouse.integrations.langgraph.layout import WHOLE_CHECKPOINT, unpack_records
 from statehouse.models.state import Preview
 
 _REMOVE_ALL: Final = "__remove_all__"
-_ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
-"""How the header of a msgpack array begins, in hex."""
 _OPENING_CHUNKS: Final = 4
+_END_MESSAGES: Final = 16
 _FIRST_LOOKBACK: Final = 64
 """How many checkpoints to search at first for the start of a delta channel's value."""
 
@@ -51,7 +50,7 @@ class Change:
 class MessageChannel:
     """The channel that holds a graph's messages. `decode` converts each one.
 
-    With `additions_only`, a change of a `DeltaChannel` may lack the messages that it removed, and
+    With `additions_only`, a change of a `DeltaChannel` may lack old messages that it removed, and
     the ids that a snapshot gave to the others. Finding those takes the whole list.
     """
 
@@ -72,9 +71,14 @@ class MessageChannel:
         """The ids of the messages seen so far. A later write with such an id is an edit."""
         self._tail: list[Message] = []
         """The end of the list, as far as the changes so far show it."""
+        self._edited_in_place: set[str] = set()
+        """The checkpoints whose list differs from their parent's, under the same version."""
+        self._ends: dict[str, list[Message]] = {}
+        """By checkpoint, its last few messages, as far as the changes so far show them."""
 
     async def changes(self, edges: Sequence[Edge]) -> list[Change]:
         """Return the change between each checkpoint and its parent."""
+        await self._find_edits_in_place(edges)
         changed_checkpoints = []
         for parent, child in edges:
             if self._has_changed(parent, child) and not await self._skips_snapshots(parent, child):
@@ -98,10 +102,47 @@ class MessageChannel:
                 change = await self._change(*edge) if self._has_changed(*edge) else Change()
                 is_lost = is_lost or any(map(_is_trimmed, change.new))
             changes.append(change)
+            self._note_end(*edge, change)
             self._known_ids.update(message.id for message in change.new)
             kept_count = 0 if change.is_reset else max(len(self._tail) - len(change.old), 0)
             self._tail[kept_count:] = change.new
         return changes
+
+    async def last_message(self, checkpoint: Checkpoint) -> Message | None:
+        """Return the last message of a checkpoint, if `changes` has come across it.
+
+        With `additions_only` it is read otherwise, because the steps may then lack a removal.
+        """
+        messages = self._ends.get(checkpoint.id)
+        if not messages and self._additions_only:
+            messages = self._ends[checkpoint.id] = await self.messages(checkpoint)
+        return messages[-1] if messages else None
+
+    def _note_end(self, parent: Checkpoint | None, child: Checkpoint, change: Change) -> None:
+        before = self._ends.get(parent.id, []) if parent and not change.is_reset else []
+        kept = before[: max(len(before) - len(change.old), 0)]
+        self._ends[child.id] = (kept + change.new)[-_END_MESSAGES:]
+
+    async def _find_edits_in_place(self, edges: Sequence[Edge]) -> None:
+        """Find the nodes that assigned to a message, as the guardrail in LangChain's guide does.
+
+        The channel keeps its version then, but any change rewrites the list's last chunk.
+        """
+        children, keys = [], []
+        for parent, child in edges:
+            if parent is None or child.source != "loop" or self._has_changed(parent, child):
+                continue
+            if all(self._is_array(item) and self._chunk_count(item) for item in (parent, child)):
+                children.append(child)
+                for item in (parent, child):
+                    (key,) = self._reader.chunk_keys(item, self.name, self._chunk_count(item) - 1)
+                    keys.append((key, item.commit_ts))
+        chunks = await self._reader.chunk_previews(keys)
+        for child, old, new in zip(children, chunks[::2], chunks[1::2], strict=True):
+            if isinstance(new, Placeholder):
+                continue
+            if isinstance(old, Placeholder) or (old.key, old.commit_ts) != (new.key, new.commit_ts):
+                self._edited_in_place.add(child.id)
 
     async def pending_change(self, checkpoint: Checkpoint, task: Task) -> Change:
         """Return the change that a task's writes will make once a checkpoint applies them."""
@@ -125,6 +166,8 @@ class MessageChannel:
         return self._items(chunks, checkpoint)
 
     def _has_changed(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
+        if child.id in self._edited_in_place:
+            return True
         version = child.versions.get(self.name)
         return parent is None or version is None or version != parent.versions.get(self.name)
 
@@ -183,8 +226,7 @@ class MessageChannel:
     # -- Chunks
 
     def _is_array(self, checkpoint: Checkpoint) -> bool:
-        kind, header, _ = checkpoint.descriptors.get(self.name, ("", "", ()))
-        return bool(kind in MSGPACK_KINDS and header.startswith(_ARRAY_HEADER_PREFIXES))
+        return checkpoint.is_array(self.name)
 
     def _chunk_count(self, checkpoint: Checkpoint) -> int:
         return chunk_count(checkpoint.descriptors[self.name])
@@ -295,7 +337,12 @@ class MessageChannel:
         ids = [message.id for message in messages if message.id]
         is_new = self._known_ids.isdisjoint(ids) and len(set(ids)) == len(ids)
         if is_new:
-            return Change([], messages)
+            # A guardrail removes a recent message, which then must not count as the answer.
+            removed_ids = {self._decode(item).id for item in items if is_removal(item)}
+            if not removed_ids:
+                return Change([], messages)
+            old = list(dropwhile(lambda message: message.id not in removed_ids, self._tail))
+            return Change(old, [item for item in (*old, *messages) if item.id not in removed_ids])
         if self._additions_only and not any(map(is_removal, items)):
             return self._edit_of_tail(messages)
         return None

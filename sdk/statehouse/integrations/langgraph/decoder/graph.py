@@ -21,6 +21,7 @@ from statehouse.integrations.langgraph.layout import (
     BRANCH,
     IMPORTED_NODE,
     LARGE_METADATA,
+    MSGPACK_KINDS,
     RESUME,
     SENDS,
     START,
@@ -47,6 +48,9 @@ _OUTLINE_BYTES: Final = 1024
 
 _CHUNK_PREVIEW_BYTES: Final = 8192
 """Enough for the chunk of a typical step, which then needs no second request."""
+
+_ARRAY_HEADER_PREFIXES: Final = ("9", "dc", "dd")
+"""How the header of a msgpack array begins, in hex."""
 
 _RESUME_KEY_SUFFIX: Final = "/-4"
 
@@ -125,6 +129,11 @@ class Checkpoint:
             return False
         is_old_trigger = channel in self.versions_seen or channel.startswith(("branch:", "start:"))
         return not (join_of(channel) or (self.has_node_channels and is_old_trigger))
+
+    def is_array(self, channel: str) -> bool:
+        """Return whether a channel's value is stored as a list, whose items can be read singly."""
+        kind, header, _ = self.descriptors.get(channel, ("", "", ()))
+        return bool(kind in MSGPACK_KINDS and header.startswith(_ARRAY_HEADER_PREFIXES))
 
     def is_empty_list(self, channel: str) -> bool:
         """Return whether a channel's value is known to be `[]` without reading it."""

@@ -21,13 +21,14 @@ from statehouse.conversations.content import (
     plain,
     reasoning_of,
     role_of,
+    shown_text_of,
     text_of,
     tool_call,
     unreadable,
     usage_of,
 )
 from statehouse.conversations.images import images_of
-from statehouse.conversations.model import Message, Placeholder
+from statehouse.conversations.model import Message, Placeholder, Role
 from statehouse.integrations.langgraph.layout import PLAIN_JSON, SERIALIZED_LIST, Serialized
 
 TRANSCRIPT: Final = "__transcript__"
@@ -192,7 +193,7 @@ def message_of(value: Any) -> Message:
         case str():
             return Message("user", value)
         case [str(role), content] if role_of(role) != "unknown":
-            return Message(role_of(role), text_of(content), images=images_of(content))
+            return _message_of_fields({"role": role}, content)
         case {"content": content}:
             return _message_of_fields(value, content)
     return Message("unknown", as_text(value))
@@ -207,8 +208,10 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
     )
     cache = as_dict(usage.get("input_token_details"))
     extras = as_dict(fields.get("additional_kwargs"))
+    role = role_of(kind.removesuffix("MessageChunk").lower())
     return Message(
-        role=role_of(kind.removesuffix("MessageChunk").lower()),
+        role=role,
+        shown_text=_shown_text(role, content),
         text=text_of(content) or as_text(extras.get("refusal")),
         images=images_of(content),
         artifact=as_text(fields.get("artifact")),
@@ -228,6 +231,15 @@ def _message_of_fields(fields: dict[str, Any], content: Any) -> Message:
             cache_write_tokens=cache.get("cache_creation"),
         ),
     )
+
+
+def _shown_text(role: Role, content: Any) -> str | None:
+    """Return what `message.text` does, but nothing for LangChain's note on structured output."""
+    if role == "user":
+        return None
+    if isinstance(content, str) and content.startswith("Returning structured response:"):
+        return ""
+    return shown_text_of(content)
 
 
 def _tool_call(call: dict[str, Any]) -> Any:

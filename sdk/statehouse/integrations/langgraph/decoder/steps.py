@@ -11,6 +11,7 @@ from typing import Any, Final
 from statehouse.conversations.content import as_dict, as_list, as_text, unreadable
 from statehouse.conversations.model import (
     EARLIER,
+    FORK,
     IMPORTED_ANSWERS,
     INPUT,
     UPDATE,
@@ -24,6 +25,7 @@ from statehouse.conversations.model import (
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph.decoder.changes import Change, Edge, MessageChannel
 from statehouse.integrations.langgraph.decoder.functional import (
+    END,
     PREVIOUS,
     content_of,
     shown_values,
@@ -48,7 +50,7 @@ INPUT_STEP_SUFFIX: Final = "/input"
 _NULL_TASK_ID: Final = "00000000-0000-0000-0000-000000000000"
 _SEND_PATH: Final = re.compile(r"~__pregel_push, (\d{10})")
 _CALL_PATH_PREFIX: Final = "~__pregel_push, ~"
-_STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": UPDATE, "fork": "fork"}
+_STEP_NAMES_BY_SOURCE: Final = {"input": INPUT, "update": UPDATE, "fork": FORK}
 _NO_EDITS: Final[tuple[str, object]] = ("hitl_edited_tool_calls", {})
 """What `HumanInTheLoopMiddleware` writes after an answer that edits no call."""
 
@@ -73,6 +75,10 @@ class Transition:
     """At the start of a subgraph, the fingerprints of the messages of the graph that called it."""
     state_before_input: list[Message] = field(default_factory=list)
     """The thread's messages, if an input has an answer and so may repeat some of them."""
+    ends_run: bool | None = False
+    """Whether the child leaves nothing to run. None for old formats, which do not show that."""
+    output: Message | None = None
+    """The child's last message, if the run may have ended with it."""
 
     @property
     def is_functional(self) -> bool:
@@ -121,8 +127,20 @@ async def read_transitions(
         if not transition.has_all_results:
             transition.updates = await _changed_state(reader, transition, child, channel.name)
         await _read_run_start(reader, channel, transition)
+        if child.source == "loop" and not await _has_work(reader, child):
+            transition.ends_run = None if child.has_node_channels else True
+            if not reader.keys.ns:
+                transition.output = await channel.last_message(child)
         transitions.append(transition)
     return transitions
+
+
+async def _has_work(reader: GraphReader, checkpoint: Checkpoint) -> bool:
+    """Return whether a checkpoint starts any task."""
+    if any(node != END for node in checkpoint.next_nodes):
+        return True
+    (sends,) = await reader.values([(checkpoint, SENDS)])
+    return bool(as_list(sends))
 
 
 async def read_pending(
@@ -173,6 +191,7 @@ async def _input_step(reader: GraphReader, channel: MessageChannel, checkpoint: 
         updates={} if rest is None else {INPUT: rest},
         path=reader.keys.ns,
         starts_run=True,
+        has_input=True,
         run_id=as_text(checkpoint.metadata.get("run_id")),
     )
 
@@ -233,9 +252,13 @@ async def _changed_state(
 
 
 class StepBuilder:
-    """Builds the steps of consecutive transitions, and tracks which step added each message."""
+    """Builds the steps of consecutive transitions, and tracks which step added each message.
 
-    def __init__(self, path: str, channel: str) -> None:
+    Parallel steps are in the order in which they ran, or else `in_state_order` of their messages.
+    """
+
+    def __init__(self, path: str, channel: str, *, in_state_order: bool = False) -> None:
+        self._in_state_order = in_state_order
         self._path = path
         self._channel = channel
         self._tail: list[Message | None] = []
@@ -252,6 +275,7 @@ class StepBuilder:
         """Return the steps of the next transition."""
         steps = self._with_input(transition, self._steps(transition))
         steps = [_mark_resent(step, transition, self._channel) for step in steps]
+        steps = _with_end_of_run(list(map(_hide_structured_output, steps)), transition)
         shown = [message for step in steps for message in step.messages]
         return [
             replace(
@@ -289,7 +313,12 @@ class StepBuilder:
             earlier = replace(earlier, messages=(unreadable(parent.loss),))
         final = self._checkpoint_step(transition, child)
         earlier, *steps, final = self._attribute(transition, child, [earlier, *steps, final])
-        if child.source in ("update", "fork") or final.messages or final.removed or final.updates:
+        if self._in_state_order:
+            steps = _in_state_order(steps, transition.change.new)
+        has_changes = final.messages or final.removed or final.updates
+        # With `durability="exit"`, a run that only approves a draft changes nothing, but ends.
+        is_only_end = transition.ends_run and not transition.has_all_results
+        if child.source in ("update", "fork") or has_changes or is_only_end:
             steps.append(replace(final, starts_run=final.starts_run or self._starts_run))
             self._starts_run = child.source == "update"
         elif child.source == "input":
@@ -352,6 +381,7 @@ class StepBuilder:
                 item for value in task.values(INTERRUPT) for item in _interrupts(value)
             ),
             answers=answers,
+            has_input=_is_input(task, transition),
             path=self._path,
             run_id=as_text((child or parent).metadata.get("run_id")),
             resume=resume,
@@ -380,6 +410,7 @@ class StepBuilder:
             updates=transition.updates,
             path=self._path,
             starts_run=starts_run,
+            has_input=is_whole_run and source == "loop" and transition.input is None,
             run_id=as_text(child.metadata.get("run_id")),
             resume=self._resume_point(child.commit_ts, child, reruns=True),
         )
@@ -403,15 +434,12 @@ class StepBuilder:
         del self._tail[start:]
         authors = _Authors(transition.tasks, self._channel)
         is_parent_unreadable = transition.change.is_reset or any(map(_is_unreadable, old))
-        writer = authors.sole_writer or steps[-1].id
+        # A node that edits a message in place writes nothing.
+        has_sole_task = transition.has_all_results and len(transition.tasks) == 1
+        writer = authors.sole_writer or steps[-2 if has_sole_task else -1].id
         added, removed = defaultdict(list), defaultdict(list)
         inputs = list(transition.input.messages if transition.input else ())
-        is_whole_run = child.source == "loop" and not transition.tasks
-        if is_parent_unreadable or (is_whole_run and _replaces_all(old, new)):
-            possible_summaries = _leading_position(new)
-        else:
-            possible_summaries = _summary_positions(old, new)
-        for position, message in enumerate(new):
+        for message in new:
             # A message that was written without an id gets one in a DeltaChannel's next snapshot.
             matches = old_by_fingerprint.get(_fingerprint(message)) or old_by_fingerprint.get(
                 _fingerprint(message, "")
@@ -424,14 +452,10 @@ class StepBuilder:
                     replace(message, commit_ts=source.commit_ts, step_id=source.step_id)
                 )
                 continue
-            if position in possible_summaries:
-                message = replace(message, is_uncertain=True)
             is_earlier = is_parent_unreadable and not _is_unreadable(message)
             step_id = authors.of(message) or (steps[0].id if is_earlier else writer)
             added[step_id].append(replace(message, commit_ts=child.commit_ts, step_id=step_id))
             self._tail.append(added[step_id][-1])
-        if is_whole_run:
-            added[steps[-1].id] = _mark_ambiguous_questions(added[steps[-1].id])
         for message, attributed in (
             match for matches in old_by_fingerprint.values() for match in matches
         ):
@@ -451,12 +475,9 @@ class StepBuilder:
         inputs = list(transition.input.messages if transition.input else ())
         for index, step in enumerate(steps):
             change = transition.pending[step.id]
-            new = list(change.new)
-            for position in _summary_positions(change.old, new):
-                new[position] = replace(new[position], is_uncertain=True)
             added = [
                 replace(message, commit_ts=step.commit_ts, step_id=step.id)
-                for message in _difference(new, change.old)
+                for message in _difference(change.new, change.old)
                 if not _pop_same(inputs, message)
             ]
             removed = _difference(change.old, change.new)
@@ -484,6 +505,7 @@ class StepBuilder:
                 started_at=steps[-1].started_at if steps else parent.created_at,
                 path=self._path,
                 starts_run=name == INPUT,
+                has_input=name == INPUT,
                 resume=self._resume_point(parent.commit_ts, parent),
             )
             for index, name in enumerate(names)
@@ -555,57 +577,44 @@ def pending_messages(
     return tuple(result)
 
 
-def _summary_positions(old: Sequence[Message], new: Sequence[Message]) -> set[int]:
-    """Return which messages of a new list may stand in for removed ones.
+def _is_input(task: Task, transition: Transition) -> bool:
+    """Return whether a task writes a turn's input. An update that comes with a reply does not."""
+    is_resuming = any(_status(other) == "interrupted" for other in transition.tasks)
+    return _name_of(task, transition) == INPUT and not is_resuming
 
-    The rule: the change removes messages, and puts a new one before one that it keeps. Whatever
-    is really said usually goes to the end of the list. For example, if q1 a1 q2 becomes S q2 a2,
-    then S may be a summary and a2 is not.
+
+def _with_end_of_run(steps: list[Step], transition: Transition) -> list[Step]:
+    """Set `ends_run` and `output`. Only the last step of a transition can end its run."""
+    if transition.child is not None and transition.child.loss:
+        return steps
+    marked = [replace(step, ends_run=False) for step in steps[:-1]]
+    for last in steps[-1:]:
+        marked.append(replace(last, ends_run=transition.ends_run, output=transition.output))
+    return marked
+
+
+def _hide_structured_output(step: Step) -> Step:
+    """Mark the message with which an agent only confirms its structured response.
+
+    The application can choose its text. It is a tool's result, or in LangChain.js any message.
     """
-    old_ids = {message.id for message in old if message.id}
-    new_ids = {message.id for message in new}
-    if old_ids.issubset(new_ids):
-        return set()
-    positions: set[int] = set()
-    candidates: list[int] = []
-    for position, message in enumerate(new):
-        if message.id in old_ids:
-            positions.update(candidates)
-            candidates.clear()
-        else:
-            candidates.append(position)
-    return positions
+    if not step.messages:
+        return step
+    *others, last = step.messages
+    is_python = last.role == "tool" and step.updates.get("structured_response") is not None
+    is_typescript = last.role != "user" and step.updates.get("structuredResponse") is not None
+    if is_python or is_typescript:
+        return replace(step, messages=(*others, replace(last, shown_text="")))
+    return step
 
 
-def _replaces_all(old: Sequence[Message], new: Sequence[Message]) -> bool:
-    old_ids = {message.id for message in old if message.id}
-    return bool(old_ids) and old_ids.isdisjoint(message.id for message in new)
-
-
-def _leading_position(messages: Sequence[Message]) -> set[int]:
-    """Return where a summary would be in a list that has no older one to compare with.
-
-    That is so if retention has removed the older list, or if a run with `durability="exit"` has
-    replaced all of it. A summary comes first, but so does a greeting or a first question.
-    """
-    for position, message in enumerate(messages):
-        if message.role != "system":
-            return {position}
-    return set()
-
-
-def _mark_ambiguous_questions(messages: list[Message]) -> list[Message]:
-    """Mark the user's messages of a run that stored only its end, if there are several.
-
-    Any of them may be the input, and a node may have written the others.
-    """
-
-    def is_question(message: Message) -> bool:
-        return message.role == "user" and not (message.is_internal or message.is_uncertain)
-
-    if sum(map(is_question, messages)) <= 1:
-        return messages
-    return [replace(item, is_uncertain=True) if is_question(item) else item for item in messages]
+def _in_state_order(steps: list[Step], state: Sequence[Message]) -> list[Step]:
+    """Sort the steps that added messages by where the state has those. The others stay."""
+    writers = [step for step in steps if step.messages]
+    if len(writers) < 2:
+        return steps
+    in_order = iter(sorted(writers, key=lambda step: state.index(step.messages[-1])))
+    return [next(in_order) if step.messages else step for step in steps]
 
 
 def _input_messages(transition: Transition, channel: str) -> list[Message]:
@@ -641,11 +650,8 @@ def _mark_resent(step: Step, transition: Transition, channel: str) -> Step:
         message.role == "assistant" and message.text and message.text in answers
         for message in _input_messages(transition, channel)
     )
-    count = _resent_count(step.messages)
-    marked = [
-        replace(message, is_internal=True) if repeats_state else replace(message, is_uncertain=True)
-        for message in step.messages[:count]
-    ]
+    count = _resent_count(step.messages) if repeats_state else 0
+    marked = [replace(message, is_internal=True) for message in step.messages[:count]]
     return replace(step, messages=(*marked, *step.messages[count:]))
 
 
