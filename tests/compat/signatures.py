@@ -12,10 +12,7 @@ from typing import Unpack, get_args, get_origin
 
 MODULES = ("statehouse", "statehouse.integrations.chat", "statehouse.integrations.langgraph")
 
-STABLE_CONVERSATIONS = (
-    *("ChatHistory", "HistoryGap", "HistoryMessage", "ToolCall", "chat_history"),
-    *("Thread", "User", "find_threads"),
-)
+STABLE_CONVERSATIONS = ("Thread", "User", "find_threads")
 """The stable names in `statehouse.conversations`, which is otherwise provisional."""
 
 _PROVISIONAL_FEATURES = {

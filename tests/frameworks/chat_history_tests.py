@@ -107,15 +107,16 @@ def test_summarized_messages_stay_and_summaries_do_not_appear(
 @pytest.mark.parametrize(
     ("summary_type", "durability"), [(AIMessage, "async"), (HumanMessage, "exit")]
 )
-def test_an_unmarked_summary_is_uncertain(statehouse, summary_type, durability):
+def test_an_unmarked_summary_is_left_out(statehouse, summary_type, durability):
     graph = summarizing_bot(StatehouseSaver(statehouse), summary_type=summary_type)
     texts = talk(graph, 3, durability=durability)
-    texts.insert(4 if durability == "exit" else 5, "summary?")
+    if durability == "exit":  # Either of the run's two user messages may be its input.
+        texts[4] = "<input>"
     assert history_of(statehouse, "t") == " ".join(texts)
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
-def test_an_answer_that_stands_where_a_summary_would_is_kept(statehouse, durability):
+def test_a_text_that_is_not_the_last_message_is_a_gap(statehouse, durability):
     def reply(state):
         question = state["messages"][-1]
         answer = AIMessage(f"re:{question.text}")
@@ -124,26 +125,29 @@ def test_an_answer_that_stands_where_a_summary_would_is_kept(statehouse, durabil
 
     builder = StateGraph(MessagesState).add_node(reply).add_edge(START, "reply")
     talk(builder.compile(checkpointer=StatehouseSaver(statehouse)), 2, durability=durability)
-    assert history_of(statehouse, "t").replace("?", "") == "q0 re:q0 q1 re:q1"
+    assert history_of(statehouse, "t") == "q0 <no_answer> q1 <no_answer>"
 
 
-def test_a_greeting_at_a_cut_is_kept(statehouse):
+def test_messages_whose_runs_are_gone_come_on_request(statehouse):
     graph = summarizing_bot(StatehouseSaver(statehouse))
     graph.invoke({"messages": [AIMessage("Welcome!"), HumanMessage("q0")]}, THREAD)
-    assert history_of(statehouse, "t") == "Welcome! q0 re:q0"
+    assert history_of(statehouse, "t") == "<input> q0 re:q0"
     graph.checkpointer.prune(["t"], strategy="keep_latest")
-    assert history_of(statehouse, "t") == "<trimmed> Welcome!? q0 re:q0"
+    assert history_of(statehouse, "t") == "<trimmed> re:q0"
+    assert history_of(statehouse, "t", include=["trimmed"]) == "<trimmed> Welcome! q0 re:q0"
 
 
-def test_a_new_answer_in_an_input_is_kept(statehouse):
+def test_the_other_messages_of_an_input_are_a_gap(statehouse):
     graph = numbering_bot(StatehouseSaver(statehouse))
     ask(graph, "q1")
     graph.invoke({"messages": ["status", AIMessage("shipped"), "thanks"]}, THREAD)
-    assert history_of(statehouse, "t") == "q1 a1 status? shipped? thanks a2"
+    assert history_of(statehouse, "t") == "q1 a1 <input> thanks a2"
+    whole = history_of(statehouse, "t", include=["intermediate"])
+    assert whole == "q1 a1 <input> status shipped thanks a2"
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
-def test_an_input_that_a_node_rewords_is_kept(statehouse, durability):
+def test_an_input_that_a_node_rewords_is_a_gap(statehouse, durability):
     class State(MessagesState):
         email: str
 
@@ -154,8 +158,10 @@ def test_an_input_that_a_node_rewords_is_kept(statehouse, durability):
     builder = StateGraph(State).add_node(reply).add_edge(START, "reply")
     graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
     graph.invoke({"email": "q"}, THREAD, durability=durability)
-    expected = "Answer:q? Politely.? a" if durability == "exit" else "Answer:q? a"
-    assert history_of(statehouse, "t") == expected
+    assert history_of(statehouse, "t") == "<input> a"
+    (gap,) = conversations.chat_history(statehouse, "t").gaps
+    point = {"configurable": {"thread_id": "t", "checkpoint_id": gap.checkpoint_id}}
+    assert graph.get_state(point).values["email"] == "q"
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
@@ -204,7 +210,7 @@ def test_abandoned_turns_appear_only_on_request(statehouse, channel):
     ask(graph, "q3", first)
     graph.invoke(None, before_last_answer(graph))
     assert history_of(statehouse, "t") == "q1 a1 q3 a4"
-    assert history_of(statehouse, "t", with_abandoned=True) == "q1 a1 (q2) (a2) q3 (a3) a4"
+    assert history_of(statehouse, "t", include=["abandoned"]) == "q1 a1 (q2) (a2) q3 (a3) a4"
 
 
 def test_an_edited_question_replaces_its_original_but_a_later_repair_changes_nothing(statehouse):
@@ -216,7 +222,7 @@ def test_an_edited_question_replaces_its_original_but_a_later_repair_changes_not
     graph.update_state(THREAD, {"messages": [AIMessage("operator")]})
     ask(graph, "q2")
     assert history_of(statehouse, "t") == "q1 a2 operator q2 a3"
-    assert history_of(statehouse, "t", with_abandoned=True) == "(typo) (a1) q1 a2 operator q2 a3"
+    assert history_of(statehouse, "t", include=["abandoned"]) == "(typo) (a1) q1 a2 operator q2 a3"
 
 
 def test_what_nodes_write_for_the_model_is_left_out(statehouse):
@@ -236,7 +242,7 @@ def test_what_nodes_write_for_the_model_is_left_out(statehouse):
     assert history_of(statehouse, "t") == "card-4242 polite"
 
 
-def test_a_node_may_turn_the_input_or_an_answer_into_the_users_message(statehouse):
+def test_a_chat_that_is_one_endless_run_comes_on_request(statehouse):
     class State(MessagesState):
         question: str
 
@@ -249,11 +255,12 @@ def test_a_node_may_turn_the_input_or_an_answer_into_the_users_message(statehous
     builder.add_edge(START, "begin").add_edge("begin", "reply")
     builder.add_edge("reply", "listen").add_edge("listen", "reply")
     graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
-    texts = ["q0", graph.invoke({"question": "q0"}, THREAD)["messages"][-1].text]
+    texts = ["<input>", graph.invoke({"question": "q0"}, THREAD)["messages"][-1].text]
     for number in range(1, 12):
         state = graph.invoke(Command(resume=f"q{number}"), THREAD)
-        texts += [f"q{number}", state["messages"][-1].text]
-    assert history_of(statehouse, "t") == " ".join(texts)
+        texts += ["more?", f"q{number}", state["messages"][-1].text]
+    assert history_of(statehouse, "t") == "<input>" + " <interrupt>" * 12
+    assert history_of(statehouse, "t", include=["interrupt"]) == " ".join([*texts, "more?"])
 
 
 def test_a_client_that_resends_trimmed_messages_does_not_repeat_them(statehouse):
@@ -305,10 +312,13 @@ def test_the_calls_of_an_answer_tool_appear_once_they_ran(statehouse, is_subgrap
         if decision:
             graph.invoke(Command(resume={"decisions": [decision]}), THREAD)
     assert sent == ["draft0", "edited"]
-    assert history_of(statehouse, "t") == "q0 q1 q2 q3"
+    history = history_of(statehouse, "t").replace(" <interrupt>", "")
+    assert history == "q0 <no_answer> q1 <no_answer> q2 <no_answer> q3"
     set_answer_tools(statehouse, ["send_email"])
-    assert history_of(statehouse, "t") == 'q0 {"body": "draft0"} q1 q2 {"body": "edited"} q3'
-    assert conversations.chat_history(statehouse, "t").messages[1].tool_call.name == "send_email"
+    history = history_of(statehouse, "t").replace(" <interrupt>", "")
+    assert history == 'q0 {"body": "draft0"} q1 <no_answer> q2 {"body": "edited"} q3'
+    call = conversations.chat_history(statehouse, "t").messages[1]
+    assert (call.tool_call.name, call.text) == ("send_email", "")
 
 
 def test_a_caller_who_may_not_read_the_answer_tools_gets_a_gap(tmp_path):
@@ -334,7 +344,7 @@ def test_a_pruned_thread_says_where_it_was_cut(statehouse, channel, erases):
     texts = talk(graph, 8)
     saver.prune(["t"], strategy="keep_latest")
     texts += talk(graph, 2, first=8)
-    gap, *kept = history_of(statehouse, "t").replace("?", "").split()
+    gap, *kept = history_of(statehouse, "t", include=["trimmed"]).split()
     assert gap == ("<erased>" if erases else "<trimmed>")
     assert 6 <= len(kept) < len(texts)
     assert kept == texts[-len(kept) :]
@@ -356,11 +366,13 @@ def test_retention_leaves_the_state_and_a_gap(tmp_path):
             state = [message.text for message in graph.get_state(THREAD).values["messages"]]
             assert state[0] == "summary"
             later = talk(graph, 3, first=8)
-            gap, *kept = history_of(client, "t").split()
+            gap, *kept = history_of(client, "t", include=["trimmed"]).split()
             assert (gap, kept[-len(later) :]) == ("<trimmed>", later)
             assert kept == state[1:] + later
             assert texts[0] not in kept
-            assert conversations.chat_history(client, "t").messages[0].created_at is None
+            first = conversations.chat_history(client, "t", include=["trimmed"]).messages[0]
+            assert (first.kind, first.created_at) == ("trimmed", None)
+            assert history_of(client, "t").split() == ["<trimmed>", texts[-1], *later]
 
 
 def test_an_encrypted_thread_is_a_gap_and_not_an_empty_history(statehouse):
@@ -388,7 +400,7 @@ async def test_an_openai_session_keeps_what_was_compacted(url, statehouse):
             seen, before = [], None
             while not seen or before:
                 page = await conversations.chat_history(
-                    client, "openai-agents/s", limit=limit, before=before, with_abandoned=True
+                    client, "openai-agents/s", limit=limit, before=before, include=["abandoned"]
                 )
                 seen, before = [page, *seen], page.earlier
             assert shown(seen) == " ".join(texts)
@@ -487,7 +499,7 @@ def test_a_page_does_not_read_an_earlier_message(statehouse, kind):
         if "approval" in kind:
             decision = {"type": "reject" if number == 7 else "approve"}
             state = graph.invoke(Command(resume={"decisions": [decision]}), THREAD)
-            expected += [f'{{"body": "d{number}"}}'] * (f"d{number}" in sent)
+            expected += ["<interrupt>"] + [f'{{"body":"d{number}"}}'] * (f"d{number}" in sent)
         elif number >= 7:
             state = graph.invoke(None, before_last_answer(graph))
         expected.append(state["messages"][-1].text)
@@ -495,8 +507,8 @@ def test_a_page_does_not_read_an_earlier_message(statehouse, kind):
     for with_abandoned in (False, True):
         with read_limit.limited_reads(large_bytes, ""):
             page = conversations.chat_history(
-                statehouse, "t", limit=6, with_abandoned=with_abandoned
+                statehouse, "t", limit=6, include=["abandoned"] if with_abandoned else []
             )
-        texts = [message.text for message in page.messages if not message.is_abandoned]
+        texts = [text for text in shown([page]).replace(": ", ":").split() if text[0] != "("]
         assert len(texts) == (4 if with_abandoned and kind == "regeneration" else 6)
         assert texts == expected[-len(texts) :]

@@ -1,5 +1,7 @@
 """Reads a whole chat history as one line of text."""
 
+import json
+
 from statehouse import conversations
 
 
@@ -13,12 +15,12 @@ def all_pages(client, agent_id, **options):
 
 
 def shown(pages):
-    """Return the texts: `(abandoned)`, `uncertain?`, and each gap as `<reason>`."""
+    """Return the texts: `(abandoned)`, a call's arguments, and each gap as `<reason>`."""
     texts = []
     for page in pages:
         for message in page.messages:
             texts += [f"<{gap.reason}>" for gap in page.gaps if gap.before == message.id]
-            text = f"{message.text}?" if message.is_uncertain else message.text
+            text = json.dumps(message.tool_call.arguments) if message.tool_call else message.text
             texts.append(f"({text})" if message.is_abandoned else text)
         texts += [f"<{gap.reason}>" for gap in page.gaps if gap.before is None]
     return " ".join(texts)

@@ -15,6 +15,8 @@ from statehouse.errors import InvalidRequestError
 from statehouse.integrations.langgraph import store_layout
 from statehouse.models.state import Model
 
+RUN_ID_PREFIX: Final = "forget-"
+
 ProgressCallback = Callable[[str], object]
 """Receives a line of text that describes the current step, and replaces the previous line."""
 
@@ -122,7 +124,7 @@ class Request:
         metadata = sorted(conditions.pop("where", ()))
         tags = sorted(conditions.pop("tag", ()))
         selection = json.dumps([metadata, tags, *conditions.items()])
-        return f"forget-{sha256(selection.encode()).hexdigest()[:16]}"
+        return f"{RUN_ID_PREFIX}{sha256(selection.encode()).hexdigest()[:16]}"
 
     @property
     def may_store_run_id(self) -> bool:

@@ -220,7 +220,7 @@ class _OpenTurn:
         if self._last_step is not None and _is_another_run(self._last_step, step):
             self._finish_run(self._last_step)
         self._apply_edited_question()
-        if self._written and self._written[-1].kind == "trimmed" and not self._has_finished:
+        if self._written and self._written[-1].kind == "trimmed" and step.name != INPUT:
             self._reopen_cut(self._written[-1])
 
         inner_steps = list(_dialogue_in_subgraphs(step))
@@ -398,7 +398,7 @@ class _OpenTurn:
         for item in reversed(self._written):
             if _is_same(item.message, message):
                 self._written.remove(item)
-                if item.kind == "intermediate":
+                if item.kind != "answer" and item.message.role == "assistant":
                     item.kind = None
                 return
 

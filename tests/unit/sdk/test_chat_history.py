@@ -34,7 +34,41 @@ def test_only_what_the_user_wrote_and_saw_is_listed(statehouse):
     chat.pop()
     chat.append(message("a0"))
     assert history_of(statehouse, chat.agent_id) == "q0 a0"
-    assert history_of(statehouse, chat.agent_id, with_abandoned=True) == "q0 (wrong) a0"
+    assert history_of(statehouse, chat.agent_id, include=["abandoned"]) == "q0 (wrong) a0"
+
+
+def test_a_text_beside_a_tool_call_is_no_answer_but_a_second_reply_is(
+    statehouse, statehouse_server
+):
+    chat = Chat("c", statehouse)
+    call = {"id": "1", "function": {"name": "look_up", "arguments": "{}"}}
+    chat.append(message("q0"))
+    chat.append(message("looking") | {"tool_calls": [call]})
+    chat.append({"role": "tool", "tool_call_id": "1", "content": "secret"})
+    assert history_of(statehouse, chat.agent_id) == "q0 <unfinished>"
+    assert conversations.read(statehouse, chat.agent_id).runs[-1].status == "pending"
+    chat.append(message("a0"))
+    chat.append(message("colleague"))
+    assert history_of(statehouse, chat.agent_id) == "q0 a0 colleague"
+    with running_gateway(statehouse_server.url) as server:
+        gateway = server._replace(namespace=statehouse.namespace)
+        page = gateway.call("history/chat", agent_id=chat.agent_id, include=["intermediate"])
+    kinds = [item["kind"] for item in page["messages"]]
+    assert kinds == ["question", "intermediate", "answer", "answer"]
+
+
+def test_an_answer_with_a_hosted_tool_has_only_its_text(statehouse):
+    chat = Chat("c", statehouse)
+    blocks = [
+        {"type": "compaction", "content": "secret"},
+        {"type": "server_tool_use", "id": "s", "name": "web_search", "input": {}},
+        {"type": "web_search_tool_result", "tool_use_id": "s", "content": "secret"},
+        {"type": "text", "text": "30 days", "citations": [{}]},
+        {"type": "text", "text": "."},
+    ]
+    chat.append(message("q0"))
+    chat.append({"role": "assistant", "content": blocks})
+    assert history_of(statehouse, chat.agent_id) == "q0 30 days."
 
 
 def test_the_http_api_pages_a_chat_whose_start_was_dropped(statehouse, statehouse_server):
@@ -92,7 +126,17 @@ def test_no_cursor_leads_to_a_deleted_chat_with_the_same_id(statehouse):
 
 
 @pytest.mark.parametrize(
-    "options", [{"limit": 0}, {"limit": None}, {"before": "x"}, {"before": ""}, {"before": 7}]
+    "options",
+    [
+        {"limit": 0},
+        {"limit": None},
+        {"before": "x"},
+        {"before": ""},
+        {"before": 7},
+        {"include": "abandoned"},
+        {"include": ["drafts"]},
+        {"include": None},
+    ],
 )
 def test_bad_arguments_are_rejected(statehouse, options):
     with pytest.raises(InvalidRequestError):

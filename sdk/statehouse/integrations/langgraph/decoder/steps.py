@@ -36,6 +36,7 @@ from statehouse.integrations.langgraph.decoder.resume_code import code_of_fork
 from statehouse.integrations.langgraph.decoder.serialization import error_text, message_of
 from statehouse.integrations.langgraph.decoder.state import message_channel, read_state
 from statehouse.integrations.langgraph.layout import (
+    BRANCH,
     ERROR,
     INTERRUPT,
     RESUME,
@@ -127,7 +128,7 @@ async def read_transitions(
         if not transition.has_all_results:
             transition.updates = await _changed_state(reader, transition, child, channel.name)
         await _read_run_start(reader, channel, transition)
-        if child.source == "loop" and not await _has_work(reader, child):
+        if child.source == "loop" and not await _has_work(reader, parent, child):
             transition.ends_run = None if child.has_node_channels else True
             if not reader.keys.ns:
                 transition.output = await channel.last_message(child)
@@ -135,11 +136,16 @@ async def read_transitions(
     return transitions
 
 
-async def _has_work(reader: GraphReader, checkpoint: Checkpoint) -> bool:
+async def _has_work(reader: GraphReader, parent: Checkpoint | None, child: Checkpoint) -> bool:
     """Return whether a checkpoint starts any task."""
-    if any(node != END for node in checkpoint.next_nodes):
-        return True
-    (sends,) = await reader.values([(checkpoint, SENDS)])
+    for node in child.next_nodes:
+        # A trigger lasts one step, but stays forever if its node has been removed from the graph.
+        old_version = parent.versions.get(BRANCH + node) if parent else None
+        is_unchanged = old_version is not None and old_version == child.versions.get(BRANCH + node)
+        is_stale = is_unchanged and parent is not None and node in parent.next_nodes
+        if node != END and not is_stale:
+            return True
+    (sends,) = await reader.values([(child, SENDS)])
     return bool(as_list(sends))
 
 
@@ -399,6 +405,9 @@ class StepBuilder:
         is_whole_run = (
             parent is None or START in nodes or bool(nodes and PREVIOUS in child.versions)
         )
+        # After a cut, the input is among the earlier messages.
+        is_after_cut = transition.change.is_reset or bool(parent and parent.loss)
+        is_input_elsewhere = transition.input is not None or is_after_cut
         name = ", ".join(node for node in nodes if node != START) or (INPUT if nodes else "")
         starts_run = is_whole_run or transition.has_stopped_task or source in _STEP_NAMES_BY_SOURCE
         return Step(
@@ -410,7 +419,7 @@ class StepBuilder:
             updates=transition.updates,
             path=self._path,
             starts_run=starts_run,
-            has_input=is_whole_run and source == "loop" and transition.input is None,
+            has_input=is_whole_run and source == "loop" and not is_input_elsewhere,
             run_id=as_text(child.metadata.get("run_id")),
             resume=self._resume_point(child.commit_ts, child, reruns=True),
         )
