@@ -318,7 +318,7 @@ def test_a_run_that_stores_only_its_end(statehouse):
     ask(graph, config("bob"), "Thanks", durability="exit")
     assert thread_of(statehouse, "bob").exposure == "unknown"
     history = conversations.chat_history(statehouse, "bob")
-    assert [gap.reason for gap in history.gaps] == ["unconfirmed"]
+    assert [gap.reason for gap in history.gaps] == ["unconfirmed", "interrupt"]
 
 
 def test_a_rejected_call_that_is_approved_on_another_branch(statehouse):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from statehouse import provenance
+from statehouse import conversations, provenance
 from tests.frameworks.checklist_bot import CLOSED, POLICY, REFUSAL, deployed, memories_of
 
 
@@ -51,3 +51,20 @@ def test_a_trace_has_no_gap_under_the_retention_rule(site):
         trace = provenance.trace(site.admin, words, thread=thread)
         assert ([row.kind for row in trace.origins], trace.gaps) == ([origin], ())
         assert [row.user for row in trace.customers if row.exposure == "told"] == told
+
+
+def test_the_chat_history_is_the_customers_window(site):
+    bot = site.bot
+
+    def check_history():
+        page = conversations.chat_history(site.admin, "t1")
+        texts = [(item.role, item.text) for item in page.messages if not item.tool_call]
+        emails = [item.tool_call.arguments["body"] for item in page.messages if item.tool_call]
+        assert (texts, emails) == (bot.windows["t1"], bot.emails["t1"])
+        assert [gap.reason for gap in page.gaps] == ["interrupt"]
+
+    for text in ("I live in Oslo", "Any discount?", "My order?", "Send an email", "A refund!"):
+        bot.say("u1", "t1", text)
+    check_history()
+    bot.approve("u1", "t1")
+    check_history()

@@ -39,6 +39,7 @@ from statehouse.integrations.claude.layout import claude_subpath, claude_subpath
 
 _AGENT_PREFIX: Final = "claude/"
 _SUBPATH_PREFIX: Final = "subpath/"
+_OUTPUT_ACCEPTED: Final = "Structured output provided successfully"
 _STOP_HOOK_FEEDBACK: Final = "Stop hook feedback:"
 _NOTICES: Final = ("<task-notification>", "<local-command-", "<command-", "[Request interrupted by")
 """How the messages begin that Claude Code itself writes in the user's role."""
@@ -103,6 +104,9 @@ class ClaudeDecoder(SessionDecoder):
             return None
         messages, time = _messages_of(item), as_time(item.get("timestamp")) or base_step.ended_at
         error = text_of(as_dict(item.get("message")).get("content"))
+        is_structured = (messages[-1].role, messages[-1].text) == ("tool", _OUTPUT_ACCEPTED)
+        if is_structured:
+            messages[-1] = replace(messages[-1], shown_text="")
         has_failed = bool(item.get("isApiErrorMessage"))
         return replace(
             base_step,
@@ -114,6 +118,7 @@ class ClaudeDecoder(SessionDecoder):
             error=error if has_failed else "",
             has_input=any(message.role == "user" for message in messages),
             ends_run=False if _continues_run(item) else None,
+            output=messages[-1] if is_structured else None,
         )
 
     async def page(
