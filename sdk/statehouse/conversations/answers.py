@@ -398,7 +398,7 @@ class _OpenTurn:
         for item in reversed(self._written):
             if _is_same(item.message, message):
                 self._written.remove(item)
-                if item.kind != "answer" and item.message.role == "assistant":
+                if item.kind in ("intermediate", "interrupt") and item.message.role == "assistant":
                     item.kind = None
                 return
 
