@@ -317,6 +317,8 @@ class _OpenTurn:
             ends_turn = following is None or following.message.role == "user"
             is_likely = item.message.role == "user" or ends_turn
             item.kind = "trimmed" if is_likely and _is_speech(item.message) else None
+        if step.ends_run:
+            self._finish_run(step)
 
     def _reopen_cut(self, last: Item) -> None:
         """Note that the cut is inside a run, whose end decides about the last message before it."""
