@@ -226,7 +226,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Read what a thread's user wrote and was shown, including what was summarized since. */
+        /** Read what a thread's user sent and what its runs returned, even if summarized since. */
         post: operations["history_chat"];
         delete?: never;
         options?: never;
@@ -1277,7 +1277,8 @@ export interface components {
          *             unless the tool returned a string.
          *         is_internal: Whether it is known not to be something new that the user wrote or saw: a
          *             marked summary, a hosted tool's result, or an old message that a caller sent again.
-         *         is_uncertain: Whether its position suggests that, but nothing that is stored proves it.
+         *         shown_text: The text as the framework gives it to the application, if that is not `text`.
+         *             It lacks the names in brackets, and is empty for structured output.
          */
         Message: {
             /** @enum {unknown} */
@@ -1310,8 +1311,8 @@ export interface components {
             artifact?: string;
             /** @default false */
             is_internal?: boolean;
-            /** @default false */
-            is_uncertain?: boolean;
+            /** @default null */
+            shown_text?: string | null;
         };
         /**
          * ToolCall
@@ -1371,6 +1372,11 @@ export interface components {
          *         resume: Where to fork in order to continue after it.
          *         answers: What a human answered to the interrupts of its previous attempt.
          *         is_abandoned: Whether it is on a branch that the conversation has left. Only `read` sets it.
+         *         has_input: Whether it has the input of a new turn, as opposed to the reply to an interrupt.
+         *         ends_run: Whether its run had finished after it. None if the framework does not record
+         *             that; the run then counts as finished unless another of its steps follows.
+         *         output: If its run may end with it, the last message of the state. None means the last
+         *             one that the steps added.
          */
         Step: {
             id: string;
@@ -1410,6 +1416,12 @@ export interface components {
             answers?: unknown[];
             /** @default false */
             is_abandoned?: boolean;
+            /** @default false */
+            has_input?: boolean;
+            /** @default null */
+            ends_run?: boolean | null;
+            /** @default null */
+            output?: components["schemas"]["Message"] | null;
         };
         /**
          * Interrupt
@@ -1791,7 +1803,7 @@ export interface components {
         };
         /**
          * ChatHistoryRequest
-         * @description `limit` counts messages. For the previous page, pass `earlier` as `before`.
+         * @description `limit` counts messages and gaps. For the previous page, pass `earlier` as `before`.
          */
         ChatHistoryRequest: {
             agent_id: string;
@@ -1802,8 +1814,8 @@ export interface components {
             limit?: number;
             /** @default null */
             before?: string | null;
-            /** @default false */
-            with_abandoned?: boolean;
+            /** @default [] */
+            include?: ("abandoned" | "intermediate" | "interrupt" | "trimmed")[];
         };
         /**
          * ChatHistory
@@ -1827,15 +1839,17 @@ export interface components {
          *         id: The framework's id for it, or else one that is derived from where it is stored. An
          *             edited question has the same id as its original if the application reused that.
          *         role: `user` or `assistant`.
-         *         text: The text. Other content is named in brackets, such as `[image]`. For a `tool_call`,
-         *             its arguments as JSON.
+         *         text: The text, as the framework gives it. In the user's, other content is named in
+         *             brackets, such as `[image]`. Empty for a `tool_call` or a `value`.
          *         created_at: When it was written, in UTC. None if only the state still has the message.
          *         commit_ts: The commit that stored it.
-         *         images: The URL of each `[image]` in the text. They are untrusted.
-         *         tool_call: The call, if the assistant answered through one of the answer tools.
+         *         images: The URLs of its images. They are untrusted.
+         *         tool_call: The call, if the assistant answered through one of the answer tools. Its
+         *             arguments may have internal fields, so render only those that are for the user.
          *         is_abandoned: Whether the thread did not continue from it, as after a regeneration.
-         *         is_uncertain: Whether the application may have written it only for the model, as with a
-         *             summary that is not marked as one. What is stored does not show which.
+         *         kind: `question` or `answer`, or else the value of `include` that added it.
+         *         author: The agent or node that wrote it, if that is stored. Empty for a question.
+         *         value: The question or the reply of an interrupt, if that is not a string.
          */
         HistoryMessage: {
             id: string;
@@ -1844,30 +1858,43 @@ export interface components {
             text: string;
             created_at: string | null;
             commit_ts: number;
+            /** @enum {unknown} */
+            kind: "answer" | "intermediate" | "interrupt" | "question" | "trimmed";
             /** @default [] */
             images?: string[];
             /** @default null */
             tool_call?: components["schemas"]["ToolCall"] | null;
             /** @default false */
             is_abandoned?: boolean;
-            /** @default false */
-            is_uncertain?: boolean;
+            /** @default  */
+            author?: string;
+            /** @default null */
+            value?: unknown;
         };
         /**
          * HistoryGap
          * @description A place in a chat history at which messages may be missing.
          *
          *     Attributes:
-         *         reason: `trimmed` by retention or pruning, `erased`, or not readable because `encrypted`,
-         *             `malformed` or `unsupported`. `unconfirmed` is a tool call that may have reached the
-         *             user. Later releases may add reasons.
+         *         reason: `no_answer` if a run finished without a text, as with structured output;
+         *             `unfinished` if it wrote something and did not finish; `interrupt` for a dialogue
+         *             through one; `input` if the input was not just one user message; `unconfirmed` for a
+         *             tool call that may have reached the user. Messages may also be `trimmed` by retention
+         *             or pruning, `erased`, `encrypted`, `malformed` or `unsupported`.
          *         before: The id of the page's message that follows it, or None if none does.
+         *         checkpoint_id: For the first five reasons, the LangGraph checkpoint whose state has what is
+         *             missing.
+         *         commit_ts: For the same reasons, the commit at which to `read` it, in any framework.
          */
         HistoryGap: {
             /** @enum {unknown} */
-            reason: "encrypted" | "erased" | "malformed" | "trimmed" | "unconfirmed" | "unsupported";
+            reason: "encrypted" | "erased" | "input" | "interrupt" | "malformed" | "no_answer" | "trimmed" | "unconfirmed" | "unfinished" | "unsupported";
             /** @default null */
             before?: string | null;
+            /** @default null */
+            checkpoint_id?: string | null;
+            /** @default null */
+            commit_ts?: number | null;
         };
         /**
          * ListAgentsRequest

@@ -298,7 +298,7 @@ def test_what_a_customer_may_have_seen_besides_an_answer_is_unknown(app):
     for thread, steps in shapes.items():
         app.run(thread, lambda _: app.get("faq/limit") and None, *steps)
     found = exposures(trace(app.client, WRONG, memory="faq/limit"))
-    assert found == dict.fromkeys(shapes, "unknown") | {"answered": "read"}
+    assert found == dict.fromkeys(shapes, "unknown") | {"answered": "read", "tool": "told"}
 
 
 @pytest.mark.parametrize(

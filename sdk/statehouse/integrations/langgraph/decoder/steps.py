@@ -323,8 +323,8 @@ class StepBuilder:
             steps = _in_state_order(steps, transition.change.new)
         has_changes = final.messages or final.removed or final.updates
         # With `durability="exit"`, a run that only approves a draft changes nothing, but ends.
-        has_last_step = transition.has_all_results or (earlier.messages and not steps)
-        is_only_end = transition.ends_run and not has_last_step
+        is_cut = bool(earlier.messages) and not transition.has_stopped_task
+        is_only_end = transition.ends_run and not (transition.has_all_results or is_cut)
         if child.source in ("update", "fork") or has_changes or is_only_end:
             steps.append(replace(final, starts_run=final.starts_run or self._starts_run))
             self._starts_run = child.source == "update"
