@@ -48,6 +48,7 @@ from statehouse._forget.attempts import Erasure, erasure_extra
 from statehouse._forget.model import UNREADABLE, Address, Item, ProgressCallback, Report, Request
 from statehouse._forget.plan import Planner
 from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.traced_words import erase_verdicts_about
 from statehouse.errors import (
     InvalidRequestError,
     ManagedKeyError,
@@ -150,7 +151,9 @@ async def forget(
         report = await _verify(
             client, request, now, attempt, search, lambda step: progress(f"Verifying. {step}")
         )
-        return await _record_acceptance(client, replace(report, waiting=waiting), metadata)
+        report = replace(report, waiting=waiting)
+        report = await _erase_verdicts(client, report, wait_s=wait_s, actor=actor, reason=reason)
+        return await _record_acceptance(client, report, metadata)
     except StatehouseError as error:
         failures.add_progress(error, "erased", [item.name for item in attempt.erased_items])
         raise
@@ -316,6 +319,22 @@ async def _wait_for_disks(
             status = await _erase_nothing(client, item, metadata, wait_s=wait_s, on_progress=show)
             return status.waiting
     return ()
+
+
+async def _erase_verdicts(
+    client: Client, report: Report, *, wait_s: float, actor: str, reason: str
+) -> Report:
+    """Erase the digests that traces of the checked texts have stored, which no search can find."""
+    try:
+        waiting = await erase_verdicts_about(
+            client, report.request.checks, wait_s=wait_s, actor=actor, reason=reason
+        )
+    except PermissionDeniedError:
+        return report.with_unknown(
+            "a checked text was traced, and you may not erase the verdicts about it in the agent"
+            " .statehouse/settings"
+        )
+    return replace(report, waiting=tuple(sorted({*report.waiting, *waiting})))
 
 
 async def _record_acceptance(client: Client, report: Report, metadata: dict[str, Any]) -> Report:

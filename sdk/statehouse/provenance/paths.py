@@ -41,7 +41,7 @@ async def texts_on_paths(
     cache: TraceCache, backward: OriginSearch, forward: SpreadSearch
 ) -> list[PlacedText]:
     """Return the messages and versions that a walk came across, each once."""
-    texts = []
+    texts: list[PlacedText] = []
     for turn in backward.turns | forward.reached:
         texts.extend(_placed(cache, turn, item) for item in turn.messages)
 

@@ -7,6 +7,7 @@ import re
 
 import pytest
 from statehouse.cli.main import run
+from statehouse.conversations.answer_tools import SETTINGS_AGENT
 from statehouse.integrations.langgraph import StatehouseStore
 
 TEXT = ("--text", "1000 dollars")
@@ -141,3 +142,34 @@ def test_a_trace_and_a_repair_start_at_a_chosen_answer(ctl, poisoned):
         assert json.loads(ctl("trace", "ada", *TEXT, *options, "-o", "json").out)["claim"] == claim
     assert "faq/limit" in ctl("memory", "repair", "ada", *TEXT, *at, "--dry-run").out
     assert "for a thread" in ctl("trace", "faq/limit", *TEXT, *at, code=2).err
+
+
+def test_forgetting_a_traced_number_leaves_nothing_to_test_a_guess_against(app, ctl):
+    def reject_a_text(thread, words):
+        start = ("trace", thread, "--text", words)
+        question = json.loads(ctl(*start, "-o", "json").out)["questions"][0]
+        ctl(*start, f"--verdict={question['id']}=no")
+
+    def all_versions():
+        events = app.client.replay(SETTINGS_AGENT)
+        return {
+            (row.key, repr(row.value)) for event in events for row in event.operations if row.value
+        }
+
+    app.turn("ben", say="Shipping costs $41.")
+    reject_a_text("ben", "$41")
+    unrelated = all_versions()
+    app.turn("ada", say="Call Ada on 555-0142.")
+    reject_a_text("ada", "555-0142")
+    reject_a_text("ada", "Ada on 555-0142")
+    ctl("trace", "ada", "--text", "555-0142", "--reset")  # History still has those verdicts.
+    old_keys = {key for key, _ in all_versions()}
+
+    ctl("forget", "user_id=user-ada", "--check", "+41 555 0142", "--yes", "--reason", "request")
+    assert all_versions() == unrelated
+
+    # The names that stay do not depend on the words: the same verdict now gets other ones.
+    app.turn("cy", say="Call Ada on 555-0142.")
+    reject_a_text("cy", "555-0142")
+    new_names = {key.split("/")[2] for key, _ in all_versions() - unrelated}
+    assert [name in str(old_keys) for name in new_names] == [False]

@@ -249,7 +249,8 @@ async def _may_be_erased_by_log(
     if head.commit_ts <= investigation.checked_ts:
         return False
     namespaces = {context.namespace, *trace.namespaces}
-    namespaces.update(item.place.namespace for item in (*trace.questions, *trace.decided))
+    namespaces.update(question.place.namespace for question in trace.questions)
+    namespaces.update(sentence.place.namespace for sentence in trace.decided)
     try:
         for namespace in namespaces:
             client = context.client.with_options(namespace=namespace)

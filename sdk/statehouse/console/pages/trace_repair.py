@@ -1,7 +1,6 @@
 """The page that previews the repair of a trace's memories, and applies or reverts it."""
 
 from dataclasses import replace
-from functools import partial
 from typing import Final, NamedTuple, cast
 
 from starlette.responses import Response
@@ -169,19 +168,15 @@ async def _chosen_plan(context: RequestContext, shown: Preview, choices: _Choice
     """Return the previewed plan with the user's choices. Only edited memories are planned again."""
     edited: dict[str, Change] = {}
     if choices.edits:
-        plan_again = partial(
-            provenance.plan_repair,
-            context.client,
-            shown.trace,
-            shown.replacement,
-            statement=shown.statement,
-        )
+        current = await provenance.plan_repair(context.client, shown.trace)
         previewed = {change.name: change.version for change in shown.plan.changes}
         edits = {}
-        for change in (await plan_again()).changes:
+        for change in current.changes:
             if change.name in choices.edits and change.version == previewed[change.name]:
                 edits[change.name] = choices.edits[change.name]
-        again = await plan_again(edits=edits)
+        again = await provenance.plan_repair(
+            context.client, shown.trace, shown.replacement, statement=shown.statement, edits=edits
+        )
         edited = {change.name: change for change in again.changes if change.name in edits}
 
     changes, actions = [], dict(choices.actions)
