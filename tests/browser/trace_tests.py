@@ -262,7 +262,7 @@ def test_a_yes_shows_the_sentences_to_mark(open_console, truth):
     page.keyboard.press("Escape")
     expect(boxes).to_have_count(0)
 
-    page.get_by_text("Yes…").click()
+    page.locator("label[for=marking]").click()
     for number, box in enumerate(boxes.all(), start=1):
         if not box.is_checked():
             page.keyboard.press(str(number))
