@@ -254,7 +254,7 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     if origin.is_guess:
         yield "origin: unknown; a model's guesses lead here. Decide them with --ask"
     elif origin.kind == "model" and origin.reads:
-        yield "origin: a model, or the application's code, made it up after reading true memories"
+        yield "origin: a model, or the application's code, made it up; it may have misread a memory"
     elif origin.unchecked:
         sources = counted(origin.unchecked, "unchecked sentence")
         yield f"origin: unknown; it first appears here, perhaps reworded from one of {sources}"

@@ -119,7 +119,7 @@ class TextOrigin(Model):
         message: The message with the text. None if the text first appears in a memory.
         question: The user's message that began the turn.
         actor: For a write outside any thread, its `actor`.
-        reads: What the turn read. For `model`, the true memories that it may have misread,
+        reads: What the turn read. For `model`, the memories that it may have misread,
             including those that earlier turns read.
         other_writes: What the turn wrote without the text, which may be a paraphrase.
         unchecked: The number of unchecked sentences before it, any of which it may have reworded.

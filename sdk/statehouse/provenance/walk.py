@@ -13,6 +13,7 @@ Steps 2 and 3 can each give the other more to do, so they repeat until nothing i
 """
 
 from collections.abc import Iterable
+from itertools import islice
 
 from statehouse.models.events import Read
 from statehouse.provenance.origins import OriginSearch, misread_memories
@@ -69,6 +70,7 @@ class Walk:
         await self._follow(self.start)
         has_grown = True
         while has_grown:
+            await self.forward.search_unrecorded()
             # Guesses come last, so that none of them explains a text that a person has confirmed.
             has_grown = (
                 await self._follow_confirmed(turns)
@@ -88,17 +90,17 @@ class Walk:
         origins. Otherwise a gap in history could lose a thread or a version that is already known.
         """
         backward, forward = self.backward, self.forward
+        known_origins, known_readers = len(backward.origins), len(backward.reading_turns)
         await backward.run(start)
-        for point in backward.origins.values():
+        for point in islice(backward.origins.values(), known_origins, None):
             if point.turn is not None:
                 forward.add_turn(point.turn, has_text_from=point.commit_ts)
-        for turn in backward.reading_turns:
+        for turn in islice(backward.reading_turns, known_readers, None):
             forward.add_turn(turn, has_text_from=turn.commits[-1])
         # The oldest comes first, so that the node's scan for its readers also covers the others.
         unlinked = backward.visited - forward.linked
         forward.add_versions(sorted(unlinked, key=lambda version: version.commit_ts))
         await forward.run()
-        await forward.search_unrecorded()
 
     async def _follow_confirmed(self, earlier_turns: list[ThreadTurn]) -> bool:
         """Start again from the confirmed texts that nothing explains. Return whether it did."""
