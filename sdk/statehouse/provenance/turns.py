@@ -216,6 +216,7 @@ def split_into_turns(
         events: Its commits, oldest first, with their reads.
         steps_by_commit: The steps that each of them recorded, by commit_ts.
     """
+    steps_by_commit = {at: tuple(map(_with_own_id, steps)) for at, steps in steps_by_commit.items()}
     commit_times = {event.commit_ts: event.committed_at for event in events}
     imported = {event.commit_ts for event in events if event.metadata.reason == IMPORT_REASON}
     turns: list[ThreadTurn] = []
@@ -260,6 +261,12 @@ def _link_replies(turns: list[ThreadTurn]) -> None:
 
 
 # -- Which steps make up a turn
+
+
+def _with_own_id(step: Step) -> Step:
+    """Keep the deletion of a session's item apart from the step that wrote it under the same id."""
+    is_deletion = bool(step.removed) and not step.messages and step.resume is None
+    return replace(step, id=f"{step.id}/deleted") if is_deletion else step
 
 
 def _group_steps(

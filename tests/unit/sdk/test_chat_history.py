@@ -7,7 +7,7 @@ import pytest
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.chat.layout import COMPACTED
 
-from statehouse import InvalidRequestError, NotFoundError, conversations
+from statehouse import InvalidRequestError, NotFoundError, conversations, provenance
 from tests.helpers.chat_history import history_of
 from tests.helpers.gateway import running_gateway
 
@@ -148,3 +148,13 @@ def test_an_agent_that_is_no_thread_is_not_found(statehouse):
     for agent_id in ("profile", "missing"):
         with pytest.raises(NotFoundError):
             conversations.chat_history(statehouse, agent_id)
+
+
+def test_a_trace_counts_a_regenerated_answer_as_told(statehouse):
+    chat = Chat("c", statehouse, metadata={"user_id": "ada"})
+    chat.append(message("q0"))
+    chat.append(message("Refunds take 90 days."))
+    chat.pop()
+    chat.append(message("Refunds take 30 days."))
+    (customer,) = provenance.trace(statehouse, "90 days", thread=chat.agent_id).customers
+    assert customer.exposure == "told"
