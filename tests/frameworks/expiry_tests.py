@@ -5,7 +5,7 @@ import time
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Annotated, TypedDict
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -33,6 +33,7 @@ from statehouse.integrations.chat import AsyncChat
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.importers.progress import with_progress
 from statehouse.integrations.langgraph import StatehouseSaver, current
+from statehouse.integrations.langgraph.importer import erasures
 from statehouse.integrations.langgraph.importer.store import ItemImporter
 from statehouse.integrations.langgraph.importer.threads import ThreadImporter
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
@@ -231,7 +232,7 @@ async def import_threads(client, file, importer=ThreadImporter):
     return counts
 
 
-def test_an_import_is_repeated_after_retention(with_retention, tmp_path):
+def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeypatch):
     """Retention removes the erased versions, and the old values that a repeat would compare."""
     file = tmp_path / "bot.db"
 
@@ -253,7 +254,11 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path):
             await ask(bot(Plain, official), config_of("grows"), "another")
             expected = await official.aget_tuple(config_of("grows"))
         threads = await import_threads(client, file)
+        replays = Mock(wraps=erasures._all_events)
+        monkeypatch.setattr(erasures, "_all_events", replays)
         items = await import_threads(client, file, ItemImporter)
+        replayed = [call.args[1] for call in replays.call_args_list]
+        assert sorted(replayed) == ["store/ada", "store/memories"]
         assert (threads.erased, threads.deleted, items.erased, items.new) == (1, 0, 2, 1)
         assert await client.list_keys("erased") == await client.list_keys("store/ada") == []
         assert await client.list_keys("store/memories") == ["ben/:card"]

@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 
 import psycopg
@@ -21,7 +22,7 @@ from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, interrupt
 from statehouse.cli.main import run as statehousectl
-from statehouse.integrations._base.database import Database
+from statehouse.integrations._base.database import Database, open_writable
 from statehouse.integrations.importers.cli import main
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writer
 from statehouse.integrations.langgraph.importer import procedure, store, tables, threads
@@ -30,7 +31,12 @@ from statehouse.integrations.langgraph.importer.store_table import StoreTable
 from statehouse.integrations.langgraph.layout import Serialized
 
 from scripts.bench import checkout
-from statehouse import AsyncStatehouse, Statehouse, UnavailableError, conversations
+from statehouse import (
+    AsyncStatehouse,
+    Statehouse,
+    UnavailableError,
+    conversations,
+)
 from tests.frameworks.databases import as_new_role, create_database
 
 
@@ -223,6 +229,16 @@ def test_a_repeat_reads_only_what_changed(source, ours, statehouse, monkeypatch)
     events = list(statehouse.replay(last=1))
     source.import_()
     assert (read, list(statehouse.replay(last=1))) == (set(), events)
+
+
+def test_the_items_of_a_database_are_read_across_pages(source):
+    names = [(prefix, key) for prefix in ("a", "B", "é") for key in ("x", "Y", "z")]
+    for prefix, key in names:
+        source.store.put((prefix,), key, {})
+    is_sqlite = isinstance(source.store, SqliteStore)
+    with open_writable(Path(source.location) if is_sqlite else source.location) as database:
+        rows = StoreTable(database).rows(page_size=2)
+        assert sorted((row.prefix, row.key) for row in rows) == sorted(names)
 
 
 def test_what_is_gone_is_deleted_unless_it_was_written_in_statehouse(source, ours, statehouse):

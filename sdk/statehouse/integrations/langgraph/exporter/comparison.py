@@ -29,6 +29,7 @@ from statehouse.integrations.langgraph.store_layout import Namespace, item_addre
 from statehouse.integrations.langgraph.thread_ids import thread_agent
 
 _NAMES_SHOWN_MAX: Final = 10
+_PAGE_SIZE: Final = 500
 
 ItemName = tuple[Namespace, str]
 
@@ -123,8 +124,9 @@ class _Comparison:
     async def compare_items(self) -> None:
         database = self._migration.database
         table, total = StoreTable(database), database.count("store")
-        with self._migration.progress(table.rows(), total, "Comparing store items") as rows:
-            for prefix, key, value, *_ in rows:
+        rows = table.rows(_PAGE_SIZE)
+        with self._migration.progress(rows, total, "Comparing store items") as progress:
+            for prefix, key, value, *_ in progress:
                 name = table.namespace(prefix), key
                 agent_id, stored_key = item_address(*name)
                 item = StoredItem(agent_id, await self._client.get_state(agent_id, stored_key))

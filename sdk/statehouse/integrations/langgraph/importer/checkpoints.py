@@ -68,6 +68,7 @@ class _Copy:
         checkpoint = original.checkpoint
         if checkpoint is None or not self.record:
             return False
+        # Compare the record without what the saver adds to it, and then the channels' values.
         added = ("names", RESTORED_SEEDS)
         fields = {name: part for name, part in self.record.value.items() if name not in added}
         if fields | {"values": {}} != checkpoint.record(_CODEC, {}):

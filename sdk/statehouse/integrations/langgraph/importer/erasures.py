@@ -4,6 +4,7 @@ An erasure leaves no value and no digest. What it does leave is its own event, w
 trims, and for a while the names of the keys.
 """
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
@@ -45,6 +46,8 @@ class ErasedItems:
     def __init__(self, client: AsyncStatehouse) -> None:
         self._client = client
         self._erasures: dict[str, list[ErasureChange]] = {}
+        self._replay_lock = asyncio.Lock()
+        """One agent may hold every customer's items, so the workers share one replay of it."""
 
     async def includes(self, agent_id: str, row: StateResult) -> bool:
         """Return whether a key that has no value was ever erased."""
@@ -59,7 +62,9 @@ class ErasedItems:
         elif not await _removed_at(self._client, agent_id):
             return False
         # Retention may have removed the versions, and those of a removed agent without a trace.
-        return any(erasure.covers(row.key, 0) for erasure in await self._erasures_of(agent_id))
+        async with self._replay_lock:
+            erasures = await self._erasures_of(agent_id)
+        return any(erasure.covers(row.key, 0) for erasure in erasures)
 
     async def _erasures_of(self, agent_id: str) -> list[ErasureChange]:
         if agent_id not in self._erasures:

@@ -27,7 +27,7 @@ from statehouse.integrations.langgraph.importer.inventory import Entry, Inventor
 from statehouse.integrations.langgraph.importer.origins import Origin
 
 PAGE_SIZE: Final = 500
-WORKERS: Final = 16
+WORKERS: Final = 32
 """Enough for commits to share an fsync, and to hide the network's latency."""
 
 _DELETIONS_ALWAYS_ALLOWED: Final = 5
@@ -132,7 +132,11 @@ class Importer(ABC):
         self._check_deletions(inventory.count("gone"), copies_of_source)
 
     def _check_deletions(self, gone: int, total: int) -> None:
-        """Stop if the source looks emptied. Copying on would lower the share for the next run."""
+        """Stop if the source looks emptied.
+
+        Nothing is copied either: new copies would raise the total, until a later run passed this
+        check and deleted the old ones.
+        """
         limit = self._migration.max_deletions
         if limit is None:
             limit = max(total // 2, _DELETIONS_ALWAYS_ALLOWED)

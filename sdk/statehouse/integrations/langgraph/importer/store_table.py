@@ -48,9 +48,12 @@ class StoreTable:
         with self._database.snapshot():
             return utc(next(self._database.query("SELECT CURRENT_TIMESTAMP"))[0])
 
-    def rows(self) -> Iterator[ItemRow]:
-        """Read all items in one query."""
-        return self._select("")
+    def rows(self, page_size: int) -> Iterator[ItemRow]:
+        """Read all items a page at a time, because the driver keeps a whole result in memory."""
+        after: list[str] = []
+        while page := list(self._select(self._page_clause(after, page_size), *after)):
+            yield from page
+            after = [page[-1].prefix, page[-1].key]
 
     def row(self, prefix: str, key: str) -> ItemRow | None:
         """Read one item."""
@@ -68,13 +71,12 @@ class StoreTable:
                 f", (SELECT sum({vector_version}) FROM {sql_vectors.TABLE} v"
                 " WHERE v.prefix = store.prefix AND v.key = store.key)"
             )
-        names, after = f"{self._prefix}, key", list[str]()
+        after: list[str] = []
         while True:
-            condition = f"WHERE ({names}) > (?, ?)" if after else ""
             with self._database.snapshot():
                 rows = self._database.query(
-                    f"SELECT {names}, updated_at, {version} FROM store {condition}"
-                    f" ORDER BY {names} LIMIT {page_size}",
+                    f"SELECT {self._prefix}, key, updated_at, {version} FROM store"
+                    f" {self._page_clause(after, page_size)}",
                     *after,
                 )
                 page = [(row[0], row[1], row[2], digest_of(row[3:])) for row in rows]
@@ -82,6 +84,12 @@ class StoreTable:
                 return
             yield from page
             after = list(page[-1][:2])
+
+    def _page_clause(self, after: list[str], page_size: int) -> str:
+        """Return SQL for the page after a prefix and a key, which are its parameters, if any."""
+        names = f"{self._prefix}, key"
+        condition = f"WHERE ({names}) > (?, ?)" if after else ""
+        return f"{condition} ORDER BY {names} LIMIT {page_size}"
 
     def _select(self, condition: str, *parameters: str) -> Iterator[ItemRow]:
         columns = f"{self._prefix}, key, value, {self._times}, CURRENT_TIMESTAMP"

@@ -129,6 +129,8 @@ class SaverTables:
         condition, bounds = "1 = 1", list[str]()
         while True:
             with self.database.snapshot():
+                # Find the page's last id, to read the same range of each table. The final page has
+                # no upper bound, so it includes the threads that have only pending writes.
                 query = (
                     f"SELECT DISTINCT thread_id FROM checkpoints WHERE {condition}"
                     f" ORDER BY thread_id LIMIT 1 OFFSET {page_size - 1}"

@@ -22,7 +22,7 @@ from statehouse.integrations.langgraph.importer.erasures import (
 from statehouse.integrations.langgraph.importer.inventory import Entry, Inventory
 from statehouse.integrations.langgraph.importer.origins import Origin
 from statehouse.integrations.langgraph.importer.procedure import PAGE_SIZE, Importer
-from statehouse.integrations.langgraph.importer.tables import Outline, SaverTables
+from statehouse.integrations.langgraph.importer.tables import CheckpointIds, Outline, SaverTables
 from statehouse.integrations.langgraph.layout import CHECKPOINTS, ORIGIN, WRITES, GraphKeys
 from statehouse.integrations.langgraph.store_layout import AGENTS
 from statehouse.integrations.langgraph.tagging import NAME
@@ -101,7 +101,9 @@ class ThreadImporter(Importer):
         return super()._is_current(entry, origin) and not self._has_new_user_field(origin)
 
     def _has_new_user_field(self, origin: Origin | None) -> bool:
-        return self._origin.user_field not in (None, origin and origin.user_field)
+        if self._origin.user_field is None:
+            return False
+        return origin is None or origin.user_field != self._origin.user_field
 
     def _describe(self, entry: Entry) -> str:
         return f"thread {entry.name or entry.agent_id}"
@@ -207,9 +209,7 @@ class ThreadImporter(Importer):
 
     def _leave_out(self, outline: Outline, stored: _StoredThread) -> None:
         self._counts.erased += 1
-        if stored.ids and max(pair[1] for pair in outline.ids) > max(
-            pair[1] for pair in stored.ids
-        ):
+        if stored.ids and _newest_id(outline.ids) > _newest_id(stored.ids):
             self._counts.skipped.append(
                 f"thread {outline.thread_id}: a part of it was erased in Statehouse, so its new"
                 " checkpoints were not copied"
@@ -242,6 +242,10 @@ class ThreadImporter(Importer):
         if without_user:
             total = inventory.count("changed") + inventory.count("unchanged")
             self._migration.note(_no_user_warning(without_user, total, self._user_field))
+
+
+def _newest_id(ids: CheckpointIds) -> str:
+    return max(checkpoint_id for _, checkpoint_id in ids)
 
 
 def _is_local_change(event: ReplayEvent) -> bool:
