@@ -5,9 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
+from statehouse._values.retry_key import parse_key
 from statehouse.testing import processes
 
-from statehouse import Grant, Statehouse
+from statehouse import AlreadyCommittedError, ConflictError, Grant, Statehouse
 from tests.helpers.daemon import running
 from tests.helpers.gateway import put, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
@@ -111,6 +112,37 @@ def test_overlapping_attempts_that_rerun_after_conflicts_append_once(gateways):
     assert len(stored) == len(set(stored)) > 0
     for key, response in responses:
         assert key in stored if response.status == 200 else response.body["written"] == "unknown"
+
+
+def test_a_request_that_reran_after_an_erasure_is_not_committed_again(client):
+    """The leader rejects the first try without the log, so it stores no result for that op id."""
+
+    def handle(key, read_at):
+        with client.begin_transaction(idempotency_key=key) as tx:
+            tx.require("scout", "note", unchanged_since=read_at)
+            tx.increment("scout", "steps")
+
+    header = retry_key()
+    first, repeat = parse_key(header), parse_key(header)
+    before_erasure = client.put("scout", "note", "secret")
+    client.erase("scout", key="note", timeout=0)
+    with pytest.raises(ConflictError):
+        handle(first, before_erasure)
+    handle(first, client.head().commit_ts)
+    with pytest.raises(AlreadyCommittedError):
+        handle(repeat, client.head().commit_ts)
+    assert client.get("scout", "steps") == 1
+
+
+def test_messages_are_appended_once_from_a_position_before_another_keys_erasure(gateways, client):
+    body = {"chat_id": "ben", "messages": [{"role": "user", "content": "Hi"}]}
+    body["position"] = gateways[0].call("chats/append", **body)["position"]
+    client.put("chat/ben", "note", "secret")
+    client.erase("chat/ben", key="note", timeout=0)
+    key = retry_key()
+    first, repeat = (send(gateway, "chats/append", body, key) for gateway in gateways)
+    assert repeat == first
+    assert len(gateways[0].call("chats/read", chat_id="ben")["messages"]) == 2
 
 
 def test_a_key_is_never_used_for_other_writes(gateways, client):

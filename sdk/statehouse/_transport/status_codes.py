@@ -283,10 +283,12 @@ def _error_from_details(
         conflicts = tuple(_conflict(conflict) for conflict in details.conflicts)
         summary = "; ".join(str(conflict) for conflict in conflicts[:8])
         overflow_note = f"; and {len(conflicts) - 8} more" if len(conflicts) > 8 else ""
-        return errors.ConflictError(
+        rejection = errors.ConflictError(
             f"nothing was committed, read again and retry: {summary or message}{overflow_note}",
             conflicts,
         )
+        rejection._is_op_id_unused = details.is_op_id_unused  # only for retry keys
+        return rejection
     if error_type is errors.TooLargeError:
         limit = details.limit
         return errors.TooLargeError(message, limit.name, limit.maximum, limit.actual)

@@ -368,6 +368,7 @@ class ErrorDetails(_message.Message):
     EARLIEST_FIELD_NUMBER: _builtins.int
     DENIED_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    IS_OP_ID_UNUSED_FIELD_NUMBER: _builtins.int
     reason: Global___Reason.ValueType
     message: _builtins.str
     earliest: _builtins.int
@@ -376,6 +377,10 @@ class ErrorDetails(_message.Message):
     """
     retry_after_ms: _builtins.int
     """OVERLOADED by the quota named in `limit`: how long until it allows another request. 0: unknown."""
+    is_op_id_unused: _builtins.bool
+    """CONFLICT: it was found before the commit was proposed, so no result is stored for the op id.
+    This transaction can never commit, but another one with the same op id can.
+    """
     @_builtins.property
     def leader(self) -> Global___LeaderHint:
         """NOT_LEADER: the leader, as far as this node knows."""
@@ -403,10 +408,11 @@ class ErrorDetails(_message.Message):
         earliest: _builtins.int = ...,
         denied: Global___Denied | None = ...,
         retry_after_ms: _builtins.int = ...,
+        is_op_id_unused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied", "leader", b"leader", "limit", b"limit"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflicts", b"conflicts", "denied", b"denied", "earliest", b"earliest", "leader", b"leader", "limit", b"limit", "message", b"message", "reason", b"reason", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflicts", b"conflicts", "denied", b"denied", "earliest", b"earliest", "is_op_id_unused", b"is_op_id_unused", "leader", b"leader", "limit", b"limit", "message", b"message", "reason", b"reason", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

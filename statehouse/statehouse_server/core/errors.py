@@ -92,6 +92,7 @@ class RequestError(Exception):
         earliest: int = 0,
         denied: Denied | None = None,
         retry_after_ms: int = 0,
+        is_op_id_unused: bool = False,
     ) -> None:
         super().__init__(message)
         self.reason = reason
@@ -106,6 +107,8 @@ class RequestError(Exception):
         self.denied = denied
         self.retry_after_ms = retry_after_ms
         """For OVERLOADED: when to retry, if known."""
+        self.is_op_id_unused = is_op_id_unused
+        """For CONFLICT: whether it was found without the log, so that no result is stored."""
 
 
 def invalid_argument(message: str) -> RequestError:

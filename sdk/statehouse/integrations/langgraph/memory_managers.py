@@ -1,10 +1,11 @@
-"""Makes each call of a LangMem store manager a run, so that its writes record its reads.
+"""Makes each call of a LangMem store manager a run, whose writes are traced and fenced.
 
 Unlike other runnables, a manager tells neither callbacks nor the context that it is running, and
-it uses the store from several threads or tasks. So its two public methods are wrapped. If LangMem
-moves them, its reads count as unrecorded, and the store warns.
+it uses the store from several threads or tasks. So its two public methods are wrapped. LangMem does
+not export the class, so it is looked up in the module of its public factory.
 """
 
+import logging
 import sys
 import threading
 from functools import wraps
@@ -13,16 +14,28 @@ from typing import Any
 from statehouse.integrations.langgraph.runs import unreported_run
 
 _lock = threading.Lock()
-_wrapped: set[type] = set()
+_seen_modules: set[str] = set()
 
 
 def follow_calls() -> None:
     """Wrap `invoke` and `ainvoke` once, if the application has imported LangMem."""
-    manager = getattr(sys.modules.get("langmem.knowledge.extraction"), "MemoryStoreManager", None)
+    factory = getattr(sys.modules.get("langmem"), "create_memory_store_manager", None)
+    if factory is None:
+        return
     with _lock:
-        if manager is not None and manager not in _wrapped:
-            _wrapped.add(manager)
+        if factory.__module__ in _seen_modules:
+            return
+        _seen_modules.add(factory.__module__)
+        manager = getattr(sys.modules.get(factory.__module__), "MemoryStoreManager", None)
+        if manager is not None:
             _wrap(manager)
+            return
+    # An error would stop every customer's memories, and LangMem hides the errors of its puts.
+    logging.getLogger("statehouse").warning(
+        "Statehouse cannot find the store manager of this version of LangMem. Outside a graph, its"
+        " jobs are not traced, and can store a forgotten customer's memories again. Call the"
+        " manager in a RunnableLambda that is given the thread's config, or upgrade Statehouse"
+    )
 
 
 def _wrap(manager: Any) -> None:

@@ -8,7 +8,8 @@ The parts of its large values are refused for the same reason.
 
 That is safe because an `unchanged_since` that has failed can never hold again. An earlier attempt
 of the same commit has either been applied, and has a stored result, or will be rejected too. No
-result of applying the log changes, so this needs no feature level.
+result of applying the log changes, so this needs no feature level. The conflict is not stored
+either, and the error says so, because retry keys must not give up an op id that can still commit.
 """
 
 from collections.abc import Sequence

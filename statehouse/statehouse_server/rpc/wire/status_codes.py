@@ -82,6 +82,7 @@ def details_message(failure: RequestError) -> common_pb2.ErrorDetails:
         message=text_of(failure),
         earliest=failure.earliest,
         retry_after_ms=min(failure.retry_after_ms, _RETRY_AFTER_MS_MAX),
+        is_op_id_unused=failure.is_op_id_unused,
     )
     details.reason = common_pb2.Reason.ValueType(failure.reason)
     if failure.leader is not None:
@@ -150,6 +151,7 @@ def failure_from_wire(
         earliest=message.earliest,
         denied=None if denied is None else Denied(denied.user, denied.verb, denied.scope),
         retry_after_ms=message.retry_after_ms,
+        is_op_id_unused=message.is_op_id_unused,
     )
 
 
