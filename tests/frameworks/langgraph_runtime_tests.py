@@ -16,6 +16,7 @@ from uuid import uuid4
 import pytest
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableLambda
+from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.ui import push_ui_message, ui_message_reducer
 from langgraph.types import Command, RetryPolicy, Send, interrupt
@@ -87,7 +88,8 @@ class Bot:
             raise ConnectionError
         if self.erases:
             await self.client.erase("ticket", everything=True, remove=True, timeout=0)
-        return {"messages": [("ai", await self.start_work())]}
+        start_work = task(Bot.start_work) if self.before == "@task" else Bot.start_work
+        return {"messages": [("ai", await start_work(self))]}
 
     async def start_work(self):
         if self.starts == "subagent":
@@ -103,7 +105,11 @@ class Bot:
 
     async def copy_after_turn(self):
         await self.has_ended.wait()
-        await asyncio.to_thread(self.copy_memory)
+        # A runnable inherits the task's metadata, which must not make the task count as running.
+        if self.before == "@task":
+            await RunnableLambda(lambda _: self.copy_memory()).ainvoke(None)
+        else:
+            await asyncio.to_thread(self.copy_memory)
 
     def copy_memory(self):
         item = self.store.get(("faq",), "refunds")
@@ -117,7 +123,7 @@ class Bot:
 
 @pytest.mark.parametrize("starts", ["subagent", "pool", "background"])
 @pytest.mark.parametrize(
-    "before", ["nothing", "approval", "UI message", "timeout", "retry", "Send"]
+    "before", ["nothing", "approval", "UI message", "timeout", "retry", "Send", "@task"]
 )
 async def test_work_that_a_node_starts_is_traced_and_fenced(client, before, starts):
     bot, is_awaited = Bot(client, before, starts), starts != "background"
@@ -149,7 +155,7 @@ SUPPORTED = re.escape(runtime_check.SUPPORTED_VERSIONS)
 
 
 @pytest.mark.usefixtures("unchecked")
-@pytest.mark.parametrize("name", [*KEYS, "_GRAPH_STEP"])
+@pytest.mark.parametrize("name", [*KEYS, "_GRAPH_STEP", "_TASK_PATH"])
 def test_no_saver_is_created_if_langgraph_has_another_name_for_a_key(url, monkeypatch, name):
     monkeypatch.setattr(runtime if name in KEYS else runs, name, "__pregel_renamed")
     for _ in range(2):

@@ -52,9 +52,17 @@ class _Probe(InMemorySaver):
         super().put_writes(config, writes, task_id, task_path)
 
     def node(self, state: _State) -> _State:
+        from langgraph import func
+
+        self.seen["function"] = func.task(_is_in_running_task)().result()
         task = self.seen["task"] = runtime.current_task()
         self.seen["state"] = task and task.state_value("text")
         return state
+
+
+def _is_in_running_task() -> bool:
+    task = runtime.current_task()
+    return task is not None and task.is_running
 
 
 def check_at_start() -> None:
@@ -122,6 +130,7 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
         "a task's durability": task.durability == "sync",
         "a task's state": seen["state"] == _NAME,
         "a task's start": task.is_running,
+        "the start of a @task": seen["function"],
         "a task's end": not runs.is_running(task.id),
     }
     return [name for name, holds in parts.items() if not holds]
