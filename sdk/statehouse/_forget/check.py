@@ -14,7 +14,15 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final
 
-from statehouse._forget.model import Address, Check, Finding, Item, ProgressCallback, batched
+from statehouse._forget.model import (
+    Address,
+    Check,
+    Coverage,
+    Finding,
+    Item,
+    ProgressCallback,
+    batched,
+)
 from statehouse.conversations.clients import Client, each, resolved
 from statehouse.integrations.langgraph.store_layout import is_memory
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
@@ -182,14 +190,11 @@ def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Ch
         result: The result.
         assume_erased: For a preview, the items to treat as if they were erased already.
     """
-
-    def would_be_erased(address: Address) -> bool:
-        return any(item.contains(address) for item in assume_erased)
-
+    would_be_erased = Coverage(assume_erased)
     remaining: defaultdict[Address, list[Occurrence]] = defaultdict(list)
     is_in_selection = False
     for occurrence in result.occurrences:
-        if occurrence.is_erasable and would_be_erased(occurrence.address):
+        if occurrence.is_erasable and occurrence.address in would_be_erased:
             is_in_selection = True
         elif occurrence.place == "key":
             # A text in the name of a key could not be located by its agent alone.
@@ -201,7 +206,7 @@ def summarize(result: SearchResult, *, assume_erased: Sequence[Item] = ()) -> Ch
     encrypted_count = embedded_count = 0
     for version in result.unsearchable:
         address = Address(version.agent_id, key=version.key)
-        if would_be_erased(address):
+        if address in would_be_erased:
             continue
         if version.reason == "embedded":
             embedded_count += 1

@@ -16,6 +16,7 @@ from statehouse._forget import memories
 from statehouse._forget.model import (
     Address,
     Check,
+    Coverage,
     Gap,
     Report,
     identifying_conditions,
@@ -64,14 +65,14 @@ async def add_memories_without_user(client: Client, plan: Report) -> Report:
     lost. The same goes for an imported `memories/u210/note`, if u210 is another known user.
     """
     # These include whatever the request's own threads wrote, whether or not they are erased yet.
-    not_erased = [item for item in plan.items if item.state != "erased"]
+    not_erased = Coverage(item for item in plan.items if item.state != "erased")
     # With `account=7`, the user u210 may be this very customer.
     knows_user = bool(user_conditions(plan.request.filter))
 
     of_scripts, of_other_users, lost = set(), set(), set()
     for version in await resolved(client.find_memories(unattributed=True)):
         address = memories.address_of(version)
-        if any(item.contains(address) for item in not_erased):
+        if address in not_erased:
             continue
         if version.origin == "script":
             of_scripts.add(address)

@@ -309,6 +309,28 @@ class Item:
         return {name: value for name, value in fields.items() if value}
 
 
+class Coverage:
+    """The addresses that erasing some items would erase, for testing many with `in`.
+
+    After an import, each of 100,000 memories is tested, so a test must not visit every item.
+    """
+
+    def __init__(self, items: Iterable[Item]) -> None:
+        self._keys: set[Address] = set()
+        self._ranges_by_agent: dict[str, list[Address]] = {}
+        for item in items:
+            for agent_id in item.agent_ids:
+                address = item.address.in_agent(agent_id)
+                if address.key:
+                    self._keys.add(address)
+                else:
+                    self._ranges_by_agent.setdefault(agent_id, []).append(address)
+
+    def __contains__(self, address: Address) -> bool:
+        ranges = self._ranges_by_agent.get(address.agent_id, ())
+        return address in self._keys or any(key_range.contains(address) for key_range in ranges)
+
+
 @dataclass(frozen=True, slots=True)
 class Finding(Model):
     """A thread, memory or agent in which a checked text remains.

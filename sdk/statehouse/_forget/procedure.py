@@ -33,8 +33,9 @@ that links threads and memories stays too. So a repeat after a crash, or after s
 same items, and makes the same proposals. The exception is a selection that has a checked text,
 which must enter no hash.
 
-Whatever has to look at all agents is a query in the node. Only the check reads other customers'
-data, and only once for a request. See docs/design/data-lifecycle.md#forgetting-a-customer.
+Whatever has to look at all agents is a query in the node. The check reads other customers' data
+once for a request, and the gaps are counted from what was first written without a user.
+See docs/design/data-lifecycle.md#forgetting-a-customer.
 """
 
 from collections.abc import Callable, Collection, Sequence

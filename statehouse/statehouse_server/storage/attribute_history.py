@@ -62,6 +62,8 @@ def _terms_for(query: HistoryQuery) -> list[Term]:
     """Returns terms of which each matching agent has had one. Empty if there are none such."""
     if values := [*[value for _, value in query.pairs], *query.users]:
         return [("value", value) for value in values]
+    # An index cannot look up an absence. So `without=["user_id"]` asks for every combination of the
+    # other identifying names, including the empty one, since each version has exactly one.
     allowed = [name for name in _IDENTIFYING_NAMES if name not in query.without]
     terms: list[Term] = []
     if len(allowed) < len(_IDENTIFYING_NAMES):
@@ -103,6 +105,24 @@ class AttributeHistorySearch:
             else:
                 yield from self._history(agent_id, agent, self._segments(agent_id, agent, latest))
 
+    def has_user(
+        self, user_id: str, may_read: Callable[[str], bool]
+    ) -> Generator[None, None, bool]:
+        """Whether an agent that the caller may read has ever had this user."""
+        namespace = self._query.namespace
+        for agent, row in (yield from self._agents_with([("value", user_id)])):
+            yield
+            agent_id = last_name(agent, len(namespace_key(namespace)))
+            if not may_read(agent_id):
+                continue
+            segments = self._segments(agent_id, agent, generations.decode_agent(row))
+            for version in self._versions(segments):
+                if version is None:
+                    yield
+                elif user_id in user_ids_in(version.pairs):
+                    return True
+        return False
+
     def segments_of(self, agent_id: str) -> list[LineageSegment]:
         """Returns where the versions of all generations of an agent are. Empty if it is unknown."""
         agent = agent_key(self._query.namespace, agent_id)
@@ -140,7 +160,11 @@ class AttributeHistorySearch:
         if not terms:
             scope = namespace_key(namespace)
             return self._rows.forward(Table.AGENTS, scope, scope)
+        return (yield from self._agents_with(terms))
 
+    def _agents_with(self, terms: list[Term]) -> Generator[None, None, Iterator[Row]]:
+        """Returns the rows of the agents that may have had one of the terms, in order."""
+        namespace = self._query.namespace
         # The index has the agents that store a version, and their forks may inherit it.
         pending = yield from self._indexes.find(self._rows, self._head, _SOURCE, namespace, terms)
         agents: dict[bytes, None] = {}  # Unlike a set, this stays nearly sorted.

@@ -4,7 +4,7 @@ A `Source` says which keys are indexed, and what the terms of a version are. The
 *candidates*: it may return too many keys, but never too few, and its caller reads their versions.
 So erasure and retention need not update it, and since it is not stored, neither snapshots nor the
 data of earlier releases can lack it. It has the names of keys, and of each term only 32 bits of a
-hash, so an erasure leaves no text in it.
+hash. So it holds no erased value, but only names, which an erasure leaves on disk too.
 
 Commits do not update it either. The first query of a namespace scans the source's keys, and each
 later one reads the events since the query before. Both record their progress in the index, so
@@ -70,6 +70,7 @@ class HistoryIndex:
         self._postings: defaultdict[int, array[int]] = defaultdict(lambda: array("Q"))
         """By bucket. Arrays take 8 bytes per posting, and a dict of terms would take over 100."""
         self._scanned_agent = self._scanned_record = b""
+        """The rows that the scan has reached, where any query continues it."""
         self._keys_after_scan: int | None = None
         """None until the scan has ended."""
         self._through = commit_ts
@@ -149,7 +150,8 @@ class HistoryIndex:
         if written is None:
             return
         terms = self._source.terms_of(rows, *written)
-        # A version that is readable now has always been, so all of its terms are indexed.
+        # Skip the terms that the key already has from its previous version. If that still has its
+        # value, it also had it when it was indexed, so none of its terms was missed.
         if previous is not None and has_value(previous[1]):
             terms -= self._source.terms_of(rows, *previous)
         self._add(key, terms)

@@ -229,14 +229,7 @@ class MemorySearch:
     def _is_known_user(self, name: str) -> Generator[None, None, bool]:
         """Whether an agent that the caller may read has had a user with this id."""
         if name not in self._is_user:
-            self._is_user[name] = False
-            query = HistoryQuery(self._query.namespace, users=(name,))
-            search = AttributeHistorySearch(self._rows, self._head, self._indexes, query)
-            for agent in search.run(self._may_read):
-                if agent is not None:
-                    self._is_user[name] = True
-                    break
-                yield
+            self._is_user[name] = yield from self._threads.has_user(name, self._may_read)
         return self._is_user[name]
 
     def _is_readable_thread(self, name: str, commit_ts: int) -> Generator[None, None, bool]:

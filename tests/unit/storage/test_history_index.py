@@ -4,6 +4,7 @@ from itertools import islice, zip_longest
 from random import Random
 
 import pytest
+from msgspec import msgpack, structs
 from statehouse_server.core.attributes import AttributesUpdate, HistoryQuery
 from statehouse_server.core.memory_queries import MemoryQuery
 from statehouse_server.core.model import Metadata
@@ -107,3 +108,19 @@ def test_a_search_skips_the_agents_that_the_caller_may_not_read(bot):
     bot.turn("t", "ada")
     for query in ({"names": ["ada"]}, {"agent_id": STORE}):
         assert not any(bot.view().find_memories(MemoryQuery("default", **query), STORE.__ne__))
+
+
+def test_recognizing_an_imported_memorys_user_does_not_read_their_whole_thread(bot):
+    def origins(may_read=lambda _: True):
+        query = MemoryQuery("default", unattributed=True)
+        return [row.origin for row in bot.view().find_memories(query, may_read) if row]
+
+    attachment = msgpack.encode({"langgraph": '{"imported":true}'})
+    bot.commit(structs.replace(write("ada/:old", agent=STORE), attachment=attachment))
+    bot.commit(system_operation(AttributesUpdate(set=(("topic", "ada"),)), agent="t"))
+    assert origins() == ["import"]
+    for _ in range(50):
+        bot.turn("t", "ada")
+    assert origins() == ["named-import"]
+    assert origins(may_read=STORE.__eq__) == ["import"]
+    assert bot.counted.rows_read_by(origins) < 25
