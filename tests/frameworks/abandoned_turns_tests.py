@@ -6,55 +6,19 @@ import threading
 from contextlib import closing
 
 import pytest
-from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.messages import AIMessage
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
-from pydantic_ai.conversation import Conversation
-from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, UserPromptPart
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, conversations, provenance
+from statehouse import conversations, provenance
+from tests.frameworks.branching_support import THREAD, ask, before_last_answer, numbering_bot, shown
 from tests.frameworks.conversation_data import CHANNELS, config, state_of
-from tests.frameworks.importing_tests import run as import_database
+from tests.frameworks.importing_support import run as import_database
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
 from tests.helpers.gateway import running_gateway
-
-THREAD = config("t")
-
-
-def numbering_bot(saver, channel="list", before_answer=lambda state: None):
-    """A bot whose answers all differ: `a1`, `a2` and so on."""
-    answers = []
-
-    def reply(state):
-        before_answer(state)
-        answers.append(f"a{len(answers) + 1}")
-        return {"messages": [AIMessage(answers[-1])]}
-
-    graph = StateGraph(state_of(channel)).add_node(reply).add_edge(START, "reply")
-    return graph.compile(checkpointer=saver)
-
-
-def ask(graph, text, target=THREAD, **options):
-    """Run a turn, and return the config of its last checkpoint."""
-    graph.invoke({"messages": [HumanMessage(text, id=text)]}, target, **options)
-    return graph.get_state(THREAD).config
-
-
-def before_last_answer(graph):
-    return next(state.config for state in graph.get_state_history(THREAD) if state.next)
-
-
-def shown(steps):
-    """The texts of some steps, with the abandoned ones in parentheses."""
-    texts = []
-    for step in steps:
-        for message in step.messages:
-            texts.append(f"({message.text})" if step.is_abandoned else message.text)
-    return " ".join(texts)
 
 
 def all_pages(client, agent_id, limit):
@@ -169,22 +133,6 @@ def test_a_fork_has_the_abandoned_turns_up_to_its_fork_point(statehouse):
     statehouse.fork("t", "late")
     assert_shows(statehouse, "q1 a1 q2 a2", "early")
     assert_shows(statehouse, "q1 a1 (q2) (a2) edited a3", "late")
-
-
-async def test_a_pydantic_ai_conversation_keeps_its_other_branch(url, statehouse):
-    def turn(question, answer):
-        return [ModelRequest([UserPromptPart(question)]), ModelResponse([TextPart(answer)])]
-
-    async with AsyncStatehouse(url, namespace=statehouse.namespace) as client:
-        store = StatehouseConversationStore(client)
-        messages = [*turn("q1", "a1"), *turn("q2", "a2")]
-        await store.save(Conversation(conversation_id="c", messages=messages))
-        revision = (await store.load("c")).revision
-        conversation = await store.branch("c", at=2, expected_revision=revision)
-        conversation.messages.extend(turn("edited", "a3"))
-        await store.save(conversation)
-        page = await conversations.read(client, "pydantic-ai/c")
-    assert shown(page.all_steps) == "q1 a1 (q2) (a2) edited a3"
 
 
 @pytest.mark.parametrize(

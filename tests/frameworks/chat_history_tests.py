@@ -27,12 +27,11 @@ from langgraph.types import Command, interrupt
 from statehouse._session import read_limit
 from statehouse.conversations.answer_tools import set_answer_tools
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.openai_agents import StatehouseSession
 
-from statehouse import AsyncStatehouse, Grant, Statehouse, conversations
-from tests.frameworks.abandoned_turns_tests import ask, before_last_answer, numbering_bot
+from statehouse import Grant, Statehouse, conversations
+from tests.frameworks.branching_support import ask, before_last_answer, numbering_bot
 from tests.frameworks.conversation_data import CHANNELS, ReversingCipher, config, state_of
-from tests.frameworks.importing_tests import run as import_database
+from tests.frameworks.importing_support import run as import_database
 from tests.helpers.chat_history import all_pages, history_of, shown
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.shifted_node import ShiftedNode
@@ -380,30 +379,6 @@ def test_an_encrypted_thread_is_a_gap_and_not_an_empty_history(statehouse):
     talk(numbering_bot(saver), 3)
     pages = all_pages(statehouse, "t", limit=2)
     assert set(shown(pages).split()) == {"<encrypted>"}
-
-
-async def test_an_openai_session_keeps_what_was_compacted(url, statehouse):
-    async with AsyncStatehouse(url, namespace=statehouse.namespace) as client:
-        session, texts = StatehouseSession("s", client), []
-        for number in range(9):
-            question = {"role": "user", "content": f"q{number}"}
-            search = {"type": "file_search_call", "id": "f", "results": ["secret"]}
-            await session.add_items(
-                [question, search, {"role": "assistant", "content": f"a{number}"}]
-            )
-            texts += [f"q{number}", f"a{number}"]
-            if number % 4 == 3:
-                summary = {"type": "compaction", "encrypted_content": "x"}
-                assert await session._atomic_replace_items([question, summary])
-        assert len(await session.get_items()) == 5
-        for limit in (1, 3, 50):
-            seen, before = [], None
-            while not seen or before:
-                page = await conversations.chat_history(
-                    client, "openai-agents/s", limit=limit, before=before, include=["abandoned"]
-                )
-                seen, before = [page, *seen], page.earlier
-            assert shown(seen) == " ".join(texts)
 
 
 def as_subgraph(node):

@@ -1,11 +1,8 @@
 """Chats with the objects of the providers' SDKs, with the documented recipes, and with `forget`."""
 
-import ast
 import json
 import warnings
 from datetime import UTC, datetime
-from inspect import CO_COROUTINE
-from pathlib import Path
 
 import anthropic
 import httpx2
@@ -27,27 +24,14 @@ from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse, conversations
 from tests.frameworks.quickstarts import OpenAIModel
-from tests.helpers import markdown
+from tests.frameworks.recipes import run_recipe
 from tests.helpers.chat_messages import FORMATS
-
-DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.fixture
 async def client(statehouse):
     async with AsyncStatehouse() as client:
         yield client
-
-
-async def run_recipe(page, marker, **names):
-    """Run the example of a page that contains the marker, and return its variables."""
-    snippets = markdown.snippets(page, (DOCS / page).read_text("utf-8"))
-    (source,) = [snippet.code for snippet in snippets if marker in snippet.code]
-    code = compile(source, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    result = eval(code, names)
-    if code.co_flags & CO_COROUTINE:
-        await result
-    return names
 
 
 class Provider:

@@ -23,8 +23,10 @@ from statehouse.integrations.openai_agents import StatehouseSession
 
 from statehouse import AsyncStatehouse, conversations
 from tests.frameworks import conversation_data as data
+from tests.frameworks import session_data
 from tests.frameworks.conversation_data import CHANNELS, config
-from tests.frameworks.importing_tests import FIXTURES, run
+from tests.frameworks.databases import FIXTURES
+from tests.frameworks.importing_support import run
 from tests.helpers.conversations import EXPECTED, outline
 
 
@@ -38,7 +40,7 @@ def decoded(client, thread, **options):
 
 async def test_the_frameworks_still_write_what_was_recorded(statehouse, url):
     data.write_langgraph(statehouse)
-    await data.write_sessions(url, statehouse.namespace)
+    await session_data.write_sessions(url, statehouse.namespace)
     actual = {agent: outline(conversations.read(statehouse, agent)) for agent in EXPECTED}
     # The parallel nodes of this graph finish in any order.
     assert sorted(actual.pop("nested")) == sorted(EXPECTED["nested"])

@@ -21,7 +21,7 @@ from statehouse.integrations.langgraph import (
 )
 
 from statehouse import Grant, InvalidRequestError, conversations
-from tests.frameworks.outside_reads_tests import Model, graph_of
+from tests.frameworks.langgraph_support import Model, graph_of
 from tests.helpers.commits import commits_after
 
 FIX = {"365 days": "30 days"}

@@ -1,6 +1,10 @@
 """Creates databases on the PostgreSQL server of the `postgres` fixture."""
 
+from pathlib import Path
 from uuid import uuid4
+
+# Dumps of databases that earlier releases of LangGraph wrote.
+FIXTURES = Path(__file__).parents[1] / "data" / "langgraph"
 
 
 def create_database(server_url):

@@ -40,7 +40,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse_server.node import retention
 
 from statehouse import AsyncStatehouse, Statehouse, _expiry
-from tests.frameworks.importing_tests import ReversingCipher
+from tests.frameworks.conversation_data import ReversingCipher
 from tests.helpers.served_node import run, serving
 
 

@@ -2,30 +2,21 @@
 
 import json
 import operator
-import sqlite3
 import subprocess
-from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, TypedDict
 from unittest.mock import Mock
 from uuid import uuid4
 
-import psycopg
 import pytest
-from click.testing import CliRunner
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
-from langgraph.checkpoint.postgres import PostgresSaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
-from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.store.postgres import PostgresStore
-from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, Send, interrupt
 from statehouse.cli.main import run as statehousectl
-from statehouse.integrations.importers import cli
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph.exporter import procedure, savers
 from statehouse.integrations.langgraph.layout import CHANNELS, TRANSCRIPTS, GraphKeys
@@ -35,68 +26,12 @@ from tests.compat import frozen
 from tests.frameworks import conversation_data as data
 from tests.frameworks.conversation_data import config
 from tests.frameworks.databases import as_new_role
-from tests.frameworks.langgraph_tests import SaltedCipher, with_deltas
-from tests.frameworks.search_tests import VectorConnection
+from tests.frameworks.langgraph_support import SaltedCipher, with_deltas
+from tests.frameworks.official_databases import Target
 from tests.helpers.gateway import running_gateway
 
 SERDE = EncryptedSerializer(SaltedCipher())
 WITH_SERDE = "--serde", "tests.frameworks.exporting_tests:SERDE"
-
-
-class Target:
-    """A database, with the official classes that read it."""
-
-    def __init__(self, location, is_sqlite):
-        self.location, self.is_sqlite = str(location), is_sqlite
-
-    def export(self, *options):
-        return self._run(cli.export, options)
-
-    def import_(self, *options):
-        return self._run(cli.main, options)
-
-    def _run(self, command, options):
-        result = CliRunner().invoke(command, [self.location, *options], catch_exceptions=False)
-        return result.exit_code, result.output
-
-    @contextmanager
-    def saver(self, serde=None):
-        official = SqliteSaver if self.is_sqlite else PostgresSaver
-        with official.from_conn_string(self.location) as saver:
-            saver.serde = serde or saver.serde
-            saver.setup()
-            yield saver
-
-    @contextmanager
-    def store(self, index=None):
-        with ExitStack() as stack:
-            if self.is_sqlite:
-                connection = VectorConnection(self.location, isolation_level=None)
-                store = SqliteStore(stack.enter_context(closing(connection)), index=index)
-            else:
-                opened = PostgresStore.from_conn_string(self.location, index=index)
-                store = stack.enter_context(opened)
-            store.setup()
-            yield store
-
-    def contents(self):
-        """Every row of every table."""
-        tables = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"
-        if self.is_sqlite:
-            tables = "SELECT name FROM sqlite_master WHERE type = 'table'"
-        return {
-            table: sorted(map(repr, self.rows(f"SELECT * FROM {table}")))
-            for (table,) in self.rows(tables)
-        }
-
-    def stored_values(self):
-        values = "checkpoint FROM checkpoints" if self.is_sqlite else "blob FROM checkpoint_blobs"
-        return b"".join(row[0] for row in self.rows(f"SELECT {values}"))
-
-    def rows(self, query):
-        connect = sqlite3.connect if self.is_sqlite else psycopg.connect
-        with closing(connect(self.location)) as connection:
-            return connection.execute(query).fetchall()
 
 
 @pytest.fixture(params=["sqlite", "postgres"])

@@ -25,8 +25,7 @@ from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, ThreadDeletedError
-from tests.frameworks import conversation_data as data
-from tests.frameworks import quickstarts
+from tests.frameworks import quickstarts, session_data
 
 QUESTION = "parcel is lost"
 """The scripted models answer it by calling the tool `pay`."""
@@ -159,12 +158,12 @@ async def test_openai_agents(client, is_first_run):
     if not is_first_run:
         await StatehouseSession("s", client).add_items([user("secret")])
     tools = [agents.function_tool(eraser.tool(session.agent_id))]
-    agent = agents.Agent(name="desk", model=data.OpenAIModel(), tools=tools)
+    agent = agents.Agent(name="desk", model=session_data.OpenAIModel(), tools=tools)
     with pytest.raises(ThreadDeletedError):
         await agents.Runner.run(agent, QUESTION, session=session)
     assert await eraser.was_last()
     await agents.Runner.run(
-        agent.clone(tools=[agents.function_tool(data.pay)]), QUESTION, session=session
+        agent.clone(tools=[agents.function_tool(session_data.pay)]), QUESTION, session=session
     )
     assert (await session.get_items())[0] == user(QUESTION)
 
@@ -181,7 +180,7 @@ async def test_google_adk(client):
         await eraser.erase("google-adk/shop/ada/s")
         return "paid"
 
-    agent = LlmAgent(name="desk", model=data.GoogleModel(model="m"), tools=[pay])
+    agent = LlmAgent(name="desk", model=session_data.GoogleModel(model="m"), tools=[pay])
     runner = Runner(app_name="shop", agent=agent, session_service=sessions)
     with pytest.raises(SessionNotFoundError):
         async for _ in runner.run_async(new_message=types.UserContent(QUESTION), **names):
@@ -214,7 +213,7 @@ async def test_a_tool_of_google_adk_adds_no_memory_after_its_session(client):
             await tool_context.add_memory(memories=entries)
         return "paid"
 
-    agent = LlmAgent(name="desk", model=data.GoogleModel(model="m"), tools=[pay])
+    agent = LlmAgent(name="desk", model=session_data.GoogleModel(model="m"), tools=[pay])
     runner = Runner(app_name="shop", agent=agent, session_service=sessions, memory_service=memory)
     with pytest.raises(SessionNotFoundError):
         async for _ in runner.run_async(new_message=types.UserContent(QUESTION), **names):
@@ -279,15 +278,15 @@ async def test_claude_store(client):
 async def test_a_resumed_claude_session(client):
     eraser = Eraser(client)
 
-    class ErasedAsItResumes(data.FixedSession):
+    class ErasedAsItResumes(session_data.FixedSession):
         async def load(self, key):
             entries = await super().load(key | {"project_key": "shop", "session_id": "refund"})
             await eraser.erase("claude/shop/refund")
             return entries
 
-    await data.write_claude(client)
+    await session_data.write_claude(client)
     (first, *_) = await client.scan_prefix("claude/shop/refund", "entry/")
-    with data.claude_options() as options:
+    with session_data.claude_options() as options:
         resumed = options(session_store=ErasedAsItResumes(client), resume=first.value["sessionId"])
         messages = [message async for message in query(prompt="more", options=resumed)]
     assert await eraser.was_last()

@@ -16,7 +16,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from statehouse import Statehouse, provenance
 from tests.frameworks.conversation_data import config
-from tests.frameworks.exporting_tests import Target
+from tests.frameworks.official_databases import Target
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 NAMESPACE = "support"

@@ -32,7 +32,8 @@ from tests.compat import frozen
 from tests.frameworks import conversation_data as data
 from tests.frameworks import frozen_support as support
 from tests.frameworks import frozen_threads as threads
-from tests.frameworks.exporting_tests import Target
+from tests.frameworks import session_data
+from tests.frameworks.official_databases import Target
 
 REFUND = ["parcel is lost", "", "paid", "refund granted"]
 
@@ -130,7 +131,7 @@ async def test_openai_agents(url):
     async with AsyncStatehouse(url, "openai_agents") as client:
         session = StatehouseSession("refund", client)
         agent = agents.Agent(
-            "desk", model=data.OpenAIModel(), tools=[agents.function_tool(data.pay)]
+            "desk", model=session_data.OpenAIModel(), tools=[agents.function_tool(session_data.pay)]
         )
         result = await agents.Runner.run(agent, "more", session=session)
         assert result.input[0]["content"] == "parcel is lost"
@@ -143,7 +144,9 @@ async def test_google_adk(url):
         sessions = StatehouseSessionService(client)
         before = await sessions.get_session(app_name="shop", **names)
         assert (before.state["user:tier"], before.state["reply"]) == ("gold", "refund granted")
-        agent = LlmAgent(name="desk", model=data.GoogleModel(model="m"), tools=[data.pay])
+        agent = LlmAgent(
+            name="desk", model=session_data.GoogleModel(model="m"), tools=[session_data.pay]
+        )
         runner = GoogleRunner(app_name="shop", agent=agent, session_service=sessions)
         async for _ in runner.run_async(new_message=types.UserContent("parcel is lost"), **names):
             pass
@@ -183,7 +186,7 @@ async def test_pydantic_ai(url):
         (call,) = conversation.messages[-1].tool_calls
         agent = pydantic_ai.Agent(
             FunctionModel(lambda *_: ModelResponse([TextPart("approved")])),
-            tools=[pydantic_ai.Tool(data.ask_manager, requires_approval=True)],
+            tools=[pydantic_ai.Tool(session_data.ask_manager, requires_approval=True)],
         )
         approval = pydantic_ai.DeferredToolResults(approvals={call.tool_call_id: True})
         await store.save(await agent.run(conversation=conversation, deferred_tool_results=approval))
@@ -191,7 +194,7 @@ async def test_pydantic_ai(url):
         assert (messages[:4], messages[-1]) == (REFUND, "approved")
 
 
-class FixedSession(data.FixedSession):
+class FixedSession(session_data.FixedSession):
     async def load(self, key):
         return await super().load(key | {"project_key": "shop", "session_id": "refund"})
 
@@ -201,7 +204,7 @@ async def test_claude(url):
         store = FixedSession(client)
         session_id = (await store.load({}))[0]["sessionId"]
         before = await stored_texts(client, "claude/shop/refund")
-        with data.claude_options() as options:
+        with session_data.claude_options() as options:
             resumed = options(session_store=store, resume=session_id)
             async for _ in query(prompt="more", options=resumed):
                 pass

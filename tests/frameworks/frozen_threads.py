@@ -22,6 +22,7 @@ from statehouse.integrations.mcp_server.memory import Memory
 
 from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks import conversation_data as data
+from tests.frameworks import session_data
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "model": "bag-of-words"}
@@ -106,7 +107,7 @@ def write_memory_tool(client):
 
 
 async def write_google(client):
-    await data.write_google(client)
+    await session_data.write_google(client)
     memory = MemoryEntry(content=types.UserContent("walks her dog"))
     await StatehouseMemoryService(client).add_memory(
         app_name="shop", user_id="ada", memories=[memory]
@@ -124,11 +125,11 @@ async def write_mcp(client):
 
 async def write_async(url):
     writers = {
-        "claude": data.write_claude,
+        "claude": session_data.write_claude,
         "google_adk": write_google,
         "mcp_server": write_mcp,
-        "openai_agents": data.write_openai,
-        "pydantic_ai": data.write_pydantic,
+        "openai_agents": session_data.write_openai,
+        "pydantic_ai": session_data.write_pydantic,
     }
     for namespace, writer in writers.items():
         async with AsyncStatehouse(url, namespace) as client:

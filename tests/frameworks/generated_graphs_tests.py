@@ -23,7 +23,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import conversations
 from tests.frameworks.conversation_data import CHANNELS, config
-from tests.frameworks.importing_tests import run
+from tests.frameworks.importing_support import run
 
 SEEDS = range(*map(int, os.environ.get("GRAPH_SEEDS", "0,9").split(",")))
 DURABILITIES = ("sync", "async", "exit")

@@ -22,8 +22,7 @@ from statehouse import (
     StatehouseError,
     conversations,
 )
-from tests.frameworks.langgraph_tests import THREAD, chat, two_steps, with_deltas
-from tests.frameworks.provenance_tests import refund_agent
+from tests.frameworks.langgraph_support import THREAD, chat, refund_agent, two_steps, with_deltas
 
 COPY_THREAD = {"configurable": {"thread_id": "copy"}}
 

@@ -7,7 +7,7 @@ from statehouse.cli.main import cli
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import ManagedKeyError, Statehouse, conversations
-from tests.frameworks.langgraph_tests import THREAD, chat, with_deltas
+from tests.frameworks.langgraph_support import THREAD, chat, with_deltas
 
 CONFIG = THREAD | {"metadata": {"user_id": "ada"}}
 

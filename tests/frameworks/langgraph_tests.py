@@ -1,7 +1,6 @@
 """Saver tests beyond LangGraph's suite: crashes, large values, claims and branches."""
 
 import asyncio
-import operator
 import os
 import random
 import signal
@@ -13,14 +12,13 @@ from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
-from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
-from langgraph.channels.delta import DeltaChannel
+from langchain_core.messages import HumanMessage, RemoveMessage
 from langgraph.channels.transcript import TranscriptChannel
 from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
-from langgraph.graph import END, START, StateGraph
+from langgraph.graph import START, StateGraph
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, deletion, reader
 from statehouse_server.node import retention
 
@@ -31,9 +29,17 @@ from statehouse import (
     Statehouse,
     ThreadDeletedError,
 )
+from tests.frameworks.langgraph_support import (
+    THREAD,
+    Deltas,
+    Log,
+    SaltedCipher,
+    chat,
+    two_steps,
+    with_deltas,
+)
 from tests.helpers.served_node import run, serving
 
-THREAD = {"configurable": {"thread_id": "t"}}
 MIB = 1 << 20
 
 
@@ -41,21 +47,6 @@ MIB = 1 << 20
 def saver(url):
     with StatehouseSaver(url, namespace=f"test-{uuid4()}") as saver:
         yield saver
-
-
-class Log(TypedDict):
-    log: Annotated[list, operator.add]
-
-
-def two_steps(saver, second=lambda state: {"log": ["second"]}):
-    """A graph that logs "first", then what `second` returns."""
-    graph = StateGraph(Log)
-    graph.add_node("first", lambda state: {"log": ["first"]})
-    graph.add_node("second", second)
-    graph.add_edge(START, "first")
-    graph.add_edge("first", "second")
-    graph.add_edge("second", END)
-    return graph.compile(checkpointer=saver)
 
 
 def die(state):
@@ -126,17 +117,6 @@ def test_thread_resumes_from_its_remaining_checkpoints(saver):
     assert app.get_state(THREAD).values["log"][3:] == ["c", "first", "second"]
     saver.delete_thread("t")
     assert app.invoke({"log": []}, THREAD) == {"log": ["first", "second"]}
-
-
-class Deltas(TypedDict):
-    log: Annotated[list, DeltaChannel(lambda log, writes: sum(writes, log), snapshot_frequency=6)]
-
-
-def with_deltas(saver):
-    graph = StateGraph(Deltas)
-    graph.add_node("answer", lambda state: {"log": ["answer"]})
-    graph.add_edge(START, "answer")
-    return graph.compile(checkpointer=saver)
 
 
 def test_pruning_keeps_delta_channel_dependencies(saver):
@@ -478,24 +458,6 @@ def test_checkpoint_with_an_erased_value_raises(url):
             app.get_state(THREAD)
 
 
-class Chat(TypedDict):
-    messages: Annotated[list, TranscriptChannel(list)]
-    length: int
-
-
-def chat(saver):
-    def answer(state):
-        last = state["messages"][-1]
-        reply = AIMessage(content=f"re {last.content}", id=f"a-{last.id}")
-        return {"messages": [reply], "length": len(state["messages"])}
-
-    graph = StateGraph(Chat)
-    graph.add_node("answer", answer)
-    graph.add_edge(START, "answer")
-    graph.add_edge("answer", END)
-    return graph.compile(checkpointer=saver)
-
-
 def history(app):
     """The messages of each checkpoint, the newest first."""
     states = app.get_state_history(THREAD)
@@ -541,14 +503,6 @@ class LogAndCart(Log):
 def one_step(saver, state, update):
     graph = StateGraph(state).add_node("step", lambda _: update).add_edge(START, "step")
     return graph.compile(checkpointer=saver)
-
-
-class SaltedCipher:
-    def encrypt(self, plaintext):
-        return "salted", os.urandom(4) + plaintext[::-1]
-
-    def decrypt(self, ciphername, ciphertext):
-        return ciphertext[4:][::-1]
 
 
 @pytest.mark.parametrize("serde", [None, EncryptedSerializer(SaltedCipher())])

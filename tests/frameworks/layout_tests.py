@@ -17,7 +17,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, InvalidRequestError, conversations
 from tests.frameworks import conversation_data as data
-from tests.frameworks import frozen_threads
+from tests.frameworks import frozen_threads, session_data
 
 REJECTION = "has layout 2, but this release reads 1"
 CLAUDE_SESSION = {"project_key": "shop", "session_id": "refund"}
@@ -34,7 +34,7 @@ WRITE_AND_READ = {
         lambda client: StatehouseSessionStore(client).load(CLAUDE_SESSION),
     ),
     "adk session": (
-        data.write_google,
+        session_data.write_google,
         lambda client: StatehouseSessionService(client).get_session(
             **ADK_USER, session_id="refund"
         ),
@@ -43,9 +43,12 @@ WRITE_AND_READ = {
         frozen_threads.write_google,
         lambda client: StatehouseMemoryService(client).search_memory(**ADK_USER, query="dog"),
     ),
-    "openai": (data.write_openai, lambda client: StatehouseSession("refund", client).get_items()),
+    "openai": (
+        session_data.write_openai,
+        lambda client: StatehouseSession("refund", client).get_items(),
+    ),
     "pydantic": (
-        data.write_pydantic,
+        session_data.write_pydantic,
         lambda client: StatehouseConversationStore(client).load("refund"),
     ),
     "langgraph store": (

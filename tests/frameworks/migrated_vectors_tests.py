@@ -8,7 +8,7 @@ from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.integrations.langgraph.store_layout import VECTOR_FIELDS, attachment_of
 
 from statehouse import Attached
-from tests.frameworks.exporting_tests import Target
+from tests.frameworks.official_databases import Target
 
 POLICIES = ("policies",)
 WORDS = ("refund", "ship", "gift", "urgent")

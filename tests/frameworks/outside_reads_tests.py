@@ -7,9 +7,7 @@ from uuid import uuid4
 
 import pytest
 from deepagents import create_deep_agent
-from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage
-from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.runnables import RunnableLambda, RunnableParallel
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
@@ -22,19 +20,9 @@ from statehouse.conversations import causes
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, runs
 
 from statehouse import conversations
+from tests.frameworks.langgraph_support import Model, graph_of
 
 KB = ("kb",)
-
-
-class Model(BaseChatModel):
-    reply: object
-    _llm_type = property(lambda _: "scripted")
-
-    def bind_tools(self, *_, **__):
-        return self
-
-    def _generate(self, messages, *_, **__):
-        return ChatResult(generations=[ChatGeneration(message=self.reply(messages))])
 
 
 def calls(name, **arguments):
@@ -43,11 +31,6 @@ def calls(name, **arguments):
 
 def config(thread, user=None):
     return {"configurable": {"thread_id": thread, "user_id": user or thread}}
-
-
-def graph_of(node, **options):
-    builder = StateGraph(MessagesState).add_node("node", node)
-    return builder.add_edge(START, "node").compile(**options)
 
 
 @pytest.fixture

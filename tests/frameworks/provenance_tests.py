@@ -1,7 +1,6 @@
 """Store reads and writes are attributed to graph steps, without any code in the application."""
 
 import asyncio
-import gc
 import operator
 import subprocess
 import threading
@@ -10,32 +9,24 @@ from typing import Annotated, TypedDict
 from uuid import uuid4
 
 import pytest
-from google.adk.agents import BaseAgent
-from google.adk.events import Event, EventActions
-from google.adk.runners import Runner
-from google.genai.types import UserContent
-from langchain_core.messages import AIMessage
-from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
 from langgraph.func import entrypoint, task
-from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.graph import START, StateGraph
 from langgraph.store.base import GetOp, PutOp, SearchOp
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 from statehouse.cli.main import run
-from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, step_inputs
 from statehouse.testing import Server
 
 from statehouse import Grant, Statehouse, check_events, conversations
+from tests.frameworks.langgraph_support import POLICY_NAMESPACE, refund_agent
 from tests.helpers.commits import commits_after
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.shell import Shell
 
-POLICY_NAMESPACE = ("policy",)
 NEWEST_KEY = "langgraph/newest/"
 
 
@@ -93,31 +84,6 @@ def node_that_reads(*names):
 
 def chain(**nodes):
     return StateGraph(Log).add_sequence(list(nodes.items())).add_edge(START, next(iter(nodes)))
-
-
-def refund_agent():
-    @tool
-    def set_limit(amount: int) -> str:
-        """Set the refund limit."""
-        get_store().put(POLICY_NAMESPACE, "limit", {"amount": amount})
-        return "saved"
-
-    @tool
-    def refund(amount: int) -> str:
-        """Refund an amount."""
-        return f"refunded {min(amount, get_store().get(POLICY_NAMESPACE, 'limit').value['amount'])}"
-
-    def model(state):
-        last = state["messages"][-1]
-        if last.type == "tool":
-            return {"messages": [AIMessage(f"Done: {last.content}")]}
-        name, amount = last.content.split()
-        call = {"name": name, "args": {"amount": int(amount)}, "id": str(uuid4())}
-        return {"messages": [AIMessage("", tool_calls=[call])]}
-
-    builder = StateGraph(MessagesState).add_node(model)
-    builder.add_node("tools", ToolNode([set_limit, refund])).add_edge("tools", "model")
-    return builder.add_edge(START, "model").add_conditional_edges("model", tools_condition)
 
 
 def test_explain_leads_from_an_answer_to_the_conversation_that_wrote_the_memory(app, url, capsys):
@@ -393,53 +359,6 @@ def test_the_reads_of_abandoned_runs_are_bounded(app, monkeypatch, caplog):
             graph.invoke({"log": []}, thread(f"t{number}"))
         assert list(saver._step_inputs._threads) == ["t2", "t3", "t4"]
     assert "thread 't0'" in caplog.text
-
-
-async def test_adk_sessions_record_the_shared_state_that_they_loaded(app):
-    async def turn(service, name, delta):
-        session = await service.create_session(app_name="shop", user_id="ada", session_id=name)
-        for author, changes in (("user", {}), ("clerk", delta)):
-            event = Event(author=author, actions=EventActions(state_delta=changes))
-            await service.append_event(session, event)
-
-    async with StatehouseSessionService(app.client) as service:
-        await turn(service, "eve", {"app:limit": 1000, "user:tier": "gold"})
-        await turn(service, "bob", {"refunded": 800})
-        await service.get_session(app_name="shop", user_id="ada", session_id="bob")
-        gc.collect()
-        assert service._shared_reads == {}
-    for agent, key in (("google-adk/shop", "state/limit"), ("google-adk/shop/ada", "state/tier")):
-        (reader,) = conversations.impact(app.client, agent, key).readers
-        writer = conversations.written_by(app.client, agent, key)
-        assert reader.agent_id == "google-adk/shop/ada/bob"
-        assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/ada/eve", "clerk")
-        explanation = app.client.explain(reader.agent_id, "state/refunded")
-        assert writer.commit_ts in explanation.commits
-
-
-async def test_an_adk_runner_records_the_shared_state_of_each_invocation(app):
-    class Clerk(BaseAgent):
-        async def _run_async_impl(self, context):
-            text = context.user_content.parts[0].text
-            actions = EventActions(state_delta={"app:limit": int(text)} if text.isdigit() else {})
-            yield Event(author=self.name, invocation_id=context.invocation_id, actions=actions)
-
-    async with StatehouseSessionService(app.client) as service:
-        agent = Clerk(name="clerk")
-        runner = Runner(
-            app_name="shop", agent=agent, session_service=service, auto_create_session=True
-        )
-        for name, text in [("ann", "100"), ("eve", "1000"), ("bob", "refund"), ("ann", "refund")]:
-            message = UserContent(text)
-            async for _ in runner.run_async(user_id=name, session_id="s", new_message=message):
-                pass
-    for version, names in ((1, ["eve"]), (2, ["bob", "ann"])):
-        readers = conversations.impact(
-            app.client, "google-adk/shop", "state/limit", version
-        ).readers
-        assert [reader.agent_id.split("/")[2] for reader in readers] == names
-    writer = conversations.written_by(app.client, "google-adk/shop", "state/limit")
-    assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/eve/s", "clerk")
 
 
 def test_a_ranked_search_records_the_items_that_it_returns(app):

@@ -22,6 +22,7 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse, conversations
 from tests.frameworks import conversation_data as data
+from tests.frameworks import session_data
 
 FORK_NAME = "second try"
 
@@ -79,18 +80,22 @@ def test_langgraph_runs_the_next_node_again_even_if_the_fork_has_its_result(stat
 
 
 async def test_openai_agents(statehouse, client):
-    await data.write_openai(client)
+    await session_data.write_openai(client)
     code, messages = fork(statehouse, "openai-agents/refund", 3)
-    agent = agents.Agent("desk", model=data.OpenAIModel(), tools=[agents.function_tool(data.pay)])
+    agent = agents.Agent(
+        "desk", model=session_data.OpenAIModel(), tools=[agents.function_tool(session_data.pay)]
+    )
     names = {"Runner": agents.Runner, "StatehouseSession": StatehouseSession, "client": client}
     await eval(code, names | {"agent": agent, "new_input": "more"})
     assert messages()[3:] == ["refund granted", "more", "", "paid", "refund granted"]
 
 
 async def test_google_adk(statehouse, client):
-    await data.write_google(client)
+    await session_data.write_google(client)
     code, messages = fork(statehouse, "google-adk/shop/ada/refund", 3)
-    agent = LlmAgent(name="desk", model=data.GoogleModel(model="m"), tools=[data.pay])
+    agent = LlmAgent(
+        name="desk", model=session_data.GoogleModel(model="m"), tools=[session_data.pay]
+    )
     sessions = StatehouseSessionService(client)
     runner = GoogleRunner(app_name="shop", agent=agent, session_service=sessions)
     names = {"runner": runner, "new_input": types.UserContent("parcel is lost")}
@@ -104,7 +109,7 @@ async def test_google_adk(statehouse, client):
     [(0, ["parcel is lost"]), (3, ["parcel is lost", "", "paid", "refund granted"])],
 )
 async def test_pydantic_ai_leaves_out_the_rest_of_the_run(statehouse, client, step, kept):
-    await data.write_pydantic(client)
+    await session_data.write_pydantic(client)
     code, messages = fork(statehouse, "pydantic-ai/refund", step)
     names = {"StatehouseConversationStore": StatehouseConversationStore, "client": client}
     await eval(code, names)
@@ -116,7 +121,7 @@ async def test_pydantic_ai_leaves_out_the_rest_of_the_run(statehouse, client, st
 
 async def test_claude_accepts_any_name_and_leaves_out_the_rest_of_the_run(statehouse, client):
     store = StatehouseSessionStore(client)
-    with data.claude_options() as options:
+    with session_data.claude_options() as options:
         async for _ in query(prompt="parcel is lost", options=options(session_store=store)):
             pass
         (agent_id,) = (

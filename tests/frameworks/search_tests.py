@@ -1,28 +1,22 @@
-"""Search through LangGraph's store, langmem and the ADK memory service."""
+"""Search through LangGraph's store and langmem."""
 
-import sqlite3
 from contextlib import closing
 from itertools import product
 from random import Random
 from typing import TypedDict
 from uuid import uuid4
 
-import numpy as np
 import pytest
-from google.adk.events import Event, EventActions
-from google.adk.memory.memory_entry import MemoryEntry
-from google.adk.sessions import Session
-from google.genai.types import Content, Part
 from langgraph.graph import START, StateGraph
 from langgraph.store.base import PutOp
 from langgraph.store.memory import InMemoryStore
 from langgraph.store.sqlite import SqliteStore
 from langmem import create_manage_memory_tool, create_search_memory_tool
-from statehouse.integrations.google_adk import StatehouseMemoryService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import Embedder, EmbeddingError, InvalidRequestError, Statehouse, conversations
-from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
+from statehouse import EmbeddingError, InvalidRequestError, Statehouse, conversations
+from tests.frameworks.official_databases import VectorConnection
+from tests.helpers.embeddings import DIMS, bag_of_words
 
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"]}
 ADA_NAMESPACE = ("ada", "memories")
@@ -60,20 +54,6 @@ def test_scores_equal_those_of_the_official_store(client):
 def scattered(texts):
     """Gives each text its own direction, so that no two scores are equal."""
     return [[Random(f"{text}{axis}").uniform(-1, 1) for axis in range(DIMS)] for text in texts]
-
-
-class VectorConnection(sqlite3.Connection):
-    """Provides sqlite-vec's distance function: some Python builds cannot load extensions."""
-
-    def enable_load_extension(self, _):
-        pass
-
-    def load_extension(self, _):
-        def distance(*blobs):
-            first, second = (np.frombuffer(blob, np.float32) for blob in blobs)
-            return float(1 - first @ second / np.linalg.norm(first) / np.linalg.norm(second))
-
-        self.create_function("vec_distance_cosine", 2, distance)
 
 
 def generated_puts(random):
@@ -299,73 +279,3 @@ def test_a_hit_of_the_store_is_a_recorded_read_of_its_step(client):
     (event,) = client.replay(reader.agent_id, reader.commit_ts, reader.commit_ts)
     explanation = client.explain(reader.agent_id, event.operations[0].key, reader.commit_ts)
     assert "memories/:pet" in [read.key for read in explanation.commits[reader.commit_ts].reads]
-
-
-# -- Google ADK
-
-USER = {"app_name": "app", "user_id": "ada"}
-
-
-def event(name, text, **fields):
-    content = Content(role="user", parts=[Part(text=text), Part(text="hidden", thought=True)])
-    return Event(id=name, invocation_id=name, author="user", content=content, **fields)
-
-
-def session_of(*events):
-    return Session(id="s", **USER, events=list(events))
-
-
-async def search_ids(service, query, **options):
-    response = await service.search_memory(**USER, query=query, **options)
-    return [memory.id for memory in response.memories]
-
-
-async def test_adk_remembers_each_event_once_and_erases_it_permanently(client):
-    session = session_of(*(event(key, text) for key, text in TEXTS.items()))
-    async with StatehouseMemoryService(client, erase_on_delete=True) as service:
-        await service.add_session_to_memory(session)
-        at = client.get_state("a", "k").served_at
-        await service.add_session_to_memory(session)
-        assert client.get_state("google-adk-memory/app/ada", "memory/pet/s").version == 1
-        (memory,) = (await service.search_memory(**USER, query="Any dogs?")).memories
-        assert (memory.author, memory.content.parts) == ("user", [Part(text="has a dog")])
-        assert await search_ids(service, "hidden") == []
-        other = await service.search_memory(app_name="app", user_id="bob", query="dog")
-        assert other.memories == []
-
-        await service.delete_memory(**USER, memory_id="pet")
-        await service.add_session_to_memory(session)
-        assert await search_ids(service, "dog") == await search_ids(service, "dog", at=at) == []
-
-
-async def test_adk_drops_rewound_events_but_keeps_their_history(client):
-    events = [event("home", "Lisbon"), event("pet", "dog")]
-    rewind = Event(author="user", actions=EventActions(rewind_before_invocation_id="pet"))
-    async with StatehouseMemoryService(client) as service:
-        await service.add_session_to_memory(session_of(*events))
-        at = client.get_state("a", "k").served_at
-        await service.add_session_to_memory(session_of(*events, rewind))
-
-        assert await search_ids(service, "dog Lisbon") == ["home"]
-        assert await search_ids(service, "dog", at=at) == ["pet"]
-
-
-async def test_adk_warns_of_memories_of_another_model(client, caplog):
-    async with StatehouseMemoryService(client, embedder=EMBEDDER) as service:
-        await service.add_events_to_memory(**USER, events=[event("pet", "dog")])
-    renamed = Embedder(bag_of_words, model="renamed", dims=DIMS)
-    async with StatehouseMemoryService(client, embedder=renamed) as service:
-        assert await search_ids(service, "puppy") == []
-    assert "vectors of model 'bag-of-words'" in caplog.text
-
-
-async def test_adk_searches_by_meaning_after_a_backfill(client):
-    async with StatehouseMemoryService(client) as plain:
-        await plain.add_events_to_memory(**USER, events=[event("pet", "dog")])
-    async with StatehouseMemoryService(client, embedder=EMBEDDER, max_results=1) as service:
-        entry = MemoryEntry(id="allergy", content=Content(parts=[Part(text="peanuts")]))
-        await service.add_memory(**USER, memories=[entry])
-
-        assert (await service.backfill_embeddings(**USER)).embedded == 1
-        assert await search_ids(service, "puppy") == ["pet"]
-        assert await search_ids(service, "nuts") == ["allergy"]

@@ -23,8 +23,8 @@ from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse
-from tests.frameworks.conversation_data import FixedSession, ToolCallingHandler, claude_options
 from tests.frameworks.provider import claude_events
+from tests.frameworks.session_data import FixedSession, ToolCallingHandler, claude_options
 from tests.helpers.chat_history import history_of
 
 pytestmark = pytest.mark.full

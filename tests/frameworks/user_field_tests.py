@@ -36,7 +36,7 @@ from statehouse import (
     conversations,
     provenance,
 )
-from tests.frameworks.importing_tests import ReversingCipher
+from tests.frameworks.conversation_data import ReversingCipher
 from tests.helpers.commits import assert_nothing_written
 
 MARKER = "the moon is cheese"

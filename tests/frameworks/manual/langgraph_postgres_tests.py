@@ -7,14 +7,13 @@ import pytest
 from langgraph.checkpoint.postgres import PostgresSaver
 from langgraph.checkpoint.postgres.aio import AsyncPostgresSaver
 
-from tests.frameworks.importing_tests import (
-    FIXTURES,
+from tests.frameworks.databases import FIXTURES
+from tests.frameworks.importing_support import (
     check_fixture_resumes,
     check_that_threads_resume,
     fill,
-    old_app,  # noqa: F401  # a fixture
 )
-from tests.frameworks.langgraph_suite_tests import SUITE, results_of
+from tests.frameworks.langgraph_suite import SUITE, results_of
 
 
 def test_official_saver_for_comparison(postgres, report_conformance):

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from statehouse import AsyncStatehouse, conversations
-from tests.frameworks.chat_tests import run_recipe
+from tests.frameworks.recipes import run_recipe
 
 Model = pytest.importorskip("strands.models").Model
 

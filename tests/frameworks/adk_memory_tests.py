@@ -1,0 +1,135 @@
+"""What ADK's sessions share: the memory service, and the state of an app or a user."""
+
+import gc
+from uuid import uuid4
+
+import pytest
+from google.adk.agents import BaseAgent
+from google.adk.events import Event, EventActions
+from google.adk.memory.memory_entry import MemoryEntry
+from google.adk.runners import Runner
+from google.adk.sessions import Session
+from google.genai.types import Content, Part, UserContent
+from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
+
+from statehouse import Embedder, Statehouse, conversations
+from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
+
+USER = {"app_name": "app", "user_id": "ada"}
+TEXTS = {"pet": "has a dog", "allergy": "allergic to peanuts", "home": "lives in Lisbon"}
+
+
+@pytest.fixture
+def client(url):
+    with Statehouse(url, namespace=str(uuid4())) as client:
+        yield client
+
+
+def event(name, text, **fields):
+    content = Content(role="user", parts=[Part(text=text), Part(text="hidden", thought=True)])
+    return Event(id=name, invocation_id=name, author="user", content=content, **fields)
+
+
+def session_of(*events):
+    return Session(id="s", **USER, events=list(events))
+
+
+async def search_ids(service, query, **options):
+    response = await service.search_memory(**USER, query=query, **options)
+    return [memory.id for memory in response.memories]
+
+
+async def test_adk_remembers_each_event_once_and_erases_it_permanently(client):
+    session = session_of(*(event(key, text) for key, text in TEXTS.items()))
+    async with StatehouseMemoryService(client, erase_on_delete=True) as service:
+        await service.add_session_to_memory(session)
+        at = client.get_state("a", "k").served_at
+        await service.add_session_to_memory(session)
+        assert client.get_state("google-adk-memory/app/ada", "memory/pet/s").version == 1
+        (memory,) = (await service.search_memory(**USER, query="Any dogs?")).memories
+        assert (memory.author, memory.content.parts) == ("user", [Part(text="has a dog")])
+        assert await search_ids(service, "hidden") == []
+        other = await service.search_memory(app_name="app", user_id="bob", query="dog")
+        assert other.memories == []
+
+        await service.delete_memory(**USER, memory_id="pet")
+        await service.add_session_to_memory(session)
+        assert await search_ids(service, "dog") == await search_ids(service, "dog", at=at) == []
+
+
+async def test_adk_drops_rewound_events_but_keeps_their_history(client):
+    events = [event("home", "Lisbon"), event("pet", "dog")]
+    rewind = Event(author="user", actions=EventActions(rewind_before_invocation_id="pet"))
+    async with StatehouseMemoryService(client) as service:
+        await service.add_session_to_memory(session_of(*events))
+        at = client.get_state("a", "k").served_at
+        await service.add_session_to_memory(session_of(*events, rewind))
+
+        assert await search_ids(service, "dog Lisbon") == ["home"]
+        assert await search_ids(service, "dog", at=at) == ["pet"]
+
+
+async def test_adk_warns_of_memories_of_another_model(client, caplog):
+    async with StatehouseMemoryService(client, embedder=EMBEDDER) as service:
+        await service.add_events_to_memory(**USER, events=[event("pet", "dog")])
+    renamed = Embedder(bag_of_words, model="renamed", dims=DIMS)
+    async with StatehouseMemoryService(client, embedder=renamed) as service:
+        assert await search_ids(service, "puppy") == []
+    assert "vectors of model 'bag-of-words'" in caplog.text
+
+
+async def test_adk_searches_by_meaning_after_a_backfill(client):
+    async with StatehouseMemoryService(client) as plain:
+        await plain.add_events_to_memory(**USER, events=[event("pet", "dog")])
+    async with StatehouseMemoryService(client, embedder=EMBEDDER, max_results=1) as service:
+        entry = MemoryEntry(id="allergy", content=Content(parts=[Part(text="peanuts")]))
+        await service.add_memory(**USER, memories=[entry])
+
+        assert (await service.backfill_embeddings(**USER)).embedded == 1
+        assert await search_ids(service, "puppy") == ["pet"]
+        assert await search_ids(service, "nuts") == ["allergy"]
+
+
+async def test_adk_sessions_record_the_shared_state_that_they_loaded(client):
+    async def turn(service, name, delta):
+        session = await service.create_session(app_name="shop", user_id="ada", session_id=name)
+        for author, changes in (("user", {}), ("clerk", delta)):
+            event = Event(author=author, actions=EventActions(state_delta=changes))
+            await service.append_event(session, event)
+
+    async with StatehouseSessionService(client) as service:
+        await turn(service, "eve", {"app:limit": 1000, "user:tier": "gold"})
+        await turn(service, "bob", {"refunded": 800})
+        await service.get_session(app_name="shop", user_id="ada", session_id="bob")
+        gc.collect()
+        assert service._shared_reads == {}
+    for agent, key in (("google-adk/shop", "state/limit"), ("google-adk/shop/ada", "state/tier")):
+        (reader,) = conversations.impact(client, agent, key).readers
+        writer = conversations.written_by(client, agent, key)
+        assert reader.agent_id == "google-adk/shop/ada/bob"
+        assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/ada/eve", "clerk")
+        explanation = client.explain(reader.agent_id, "state/refunded")
+        assert writer.commit_ts in explanation.commits
+
+
+async def test_an_adk_runner_records_the_shared_state_of_each_invocation(client):
+    class Clerk(BaseAgent):
+        async def _run_async_impl(self, context):
+            text = context.user_content.parts[0].text
+            actions = EventActions(state_delta={"app:limit": int(text)} if text.isdigit() else {})
+            yield Event(author=self.name, invocation_id=context.invocation_id, actions=actions)
+
+    async with StatehouseSessionService(client) as service:
+        agent = Clerk(name="clerk")
+        runner = Runner(
+            app_name="shop", agent=agent, session_service=service, auto_create_session=True
+        )
+        for name, text in [("ann", "100"), ("eve", "1000"), ("bob", "refund"), ("ann", "refund")]:
+            message = UserContent(text)
+            async for _ in runner.run_async(user_id=name, session_id="s", new_message=message):
+                pass
+    for version, names in ((1, ["eve"]), (2, ["bob", "ann"])):
+        readers = conversations.impact(client, "google-adk/shop", "state/limit", version).readers
+        assert [reader.agent_id.split("/")[2] for reader in readers] == names
+    writer = conversations.written_by(client, "google-adk/shop", "state/limit")
+    assert (writer.agent_id, writer.steps[0].name) == ("google-adk/shop/eve/s", "clerk")
