@@ -20,13 +20,55 @@ OTHER_SDKS = {
     "statehouse.integrations.anthropic_memory",
     "statehouse.integrations.claude",
     "statehouse.integrations.google_adk",
-    "statehouse.integrations.mcp_server",
     "statehouse.integrations.openai_agents",
     "statehouse.integrations.pydantic_ai",
 }
-# The modules of tests/frameworks that are about another framework, or cover several.
+# The modules under tests/ that are about another framework, or cover several.
 MAY_IMPORT_OTHER_SDKS = {
-@@}
+    "compat.freeze",
+    "frameworks.adk_memory_tests",
+    "frameworks.adk_trace_tests",
+    "frameworks.anthropic_tests",
+    "frameworks.applications.chat_anthropic",
+    "frameworks.applications.chat_gemini",
+    "frameworks.applications.chat_mistral",
+    "frameworks.applications.chat_openai",
+    "frameworks.applications.google_adk",
+    "frameworks.applications.openai_agents",
+    "frameworks.applications_tests",
+    "frameworks.chat_tests",
+    "frameworks.claude_tests",
+    "frameworks.conftest",  # Only inside the fixtures that run the quickstarts.
+    "frameworks.console_thread_tests",
+    "frameworks.conversation_tests",
+    "frameworks.credentials_tests",
+    "frameworks.edited_memories_tests",
+    "frameworks.expiry_tests",
+    "frameworks.forget_session_fence_tests",
+    "frameworks.forget_tests",
+    "frameworks.frozen_tests",
+    "frameworks.frozen_threads",
+    "frameworks.generic_operations_tests",
+    "frameworks.google_importing_tests",
+    "frameworks.google_tests",
+    "frameworks.layout_tests",
+    "frameworks.limits_tests",
+    "frameworks.listing_tests",
+    "frameworks.manual.quickstart_tests",
+    "frameworks.openai_history_tests",
+    "frameworks.openai_importing_tests",
+    "frameworks.openai_tests",
+    "frameworks.pydantic_branch_tests",
+    "frameworks.pydantic_tests",
+    "frameworks.quickstart_tests",
+    "frameworks.quickstarts",
+    "frameworks.resume_tests",
+    "frameworks.session_data",
+    "frameworks.session_history_tests",
+    "frameworks.switching_tests",
+    "frameworks.thread_search_tests",
+    "frameworks.typed_values_tests",
+}
 
 
 def imported_names(statements):
@@ -63,6 +105,6 @@ def test_no_test_file_is_imported(imports):
 
 
 def test_only_the_listed_modules_import_other_sdks(imports):
-    listed = {f"tests.frameworks.{name}" for name in MAY_IMPORT_OTHER_SDKS}
+    listed = {f"tests.{name}" for name in MAY_IMPORT_OTHER_SDKS}
     # To import a listed module is to import its SDKs.
     assert importers_of(OTHER_SDKS | listed, imports) == listed
