@@ -1,6 +1,9 @@
 """The features that the production checklist recommends work together, in the checklist's bot."""
 
+from dataclasses import replace
+
 import pytest
+from statehouse.conversations.answer_tools import SETTINGS_AGENT
 
 from statehouse import conversations, provenance
 from tests.frameworks.checklist_bot import CLOSED, POLICY, REFUSAL, deployed, memories_of
@@ -35,6 +38,23 @@ def test_a_tool_forgets_the_customer_whose_thread_its_turn_has_claimed(site):
     assert [bot.state(thread) for thread in ("t1", "t2", "t2-orders")] == [([], ())] * 3
     site.forget("u1", "--check", "ada@example.com")
     assert bot.say("u1", "t1", "What do you know about me?") == "You told me: "
+
+
+def test_an_eraser_forgets_a_text_whether_or_not_it_was_traced(site, secure_cluster):
+    credentials = secure_cluster.directory / f"certs/bot-{site.admin.namespace}.toml"
+    eraser = replace(site, options=[*site.options, "--credentials", str(credentials)])
+    site.bot.say("u1", "t1", "I am ada@example.com")
+    site.bot.say("u2", "t2", "I am ben@example.com")
+    eraser.forget("u1", "--check", "ada@example.com")
+
+    trace = provenance.trace(site.admin, "ben@example.com", thread="t2")
+    trace = provenance.continue_trace(site.admin, trace, {trace.questions[0].id: True})
+    provenance.store_verdicts(site.admin, trace)
+    eraser.forget("u1", "--check", "ada@example.com")
+    assert site.admin.scan_prefix(SETTINGS_AGENT, "traces/")
+    eraser.forget("u2", "--check", "ben@example.com")
+    assert not site.admin.scan_prefix(SETTINGS_AGENT, "traces/")
+    assert site.bot.say("u3", "t3", "I live in Oslo") == "Noted."
 
 
 def test_a_trace_has_no_gap_under_the_retention_rule(site):
