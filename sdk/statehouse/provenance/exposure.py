@@ -7,11 +7,11 @@ draft that may have been streamed, the result is `unknown`.
 """
 
 from dataclasses import dataclass, field
-from typing import Any
 
 from statehouse._search.text import text_of
-from statehouse.conversations.model import Step
+from statehouse.conversations.model import Step, ToolCall
 from statehouse.conversations.tool_outcomes import CallOutcome, CallStatus, call_outcomes
+from statehouse.provenance.matching import Reply
 from statehouse.provenance.model import Answer, Exposure
 from statehouse.provenance.trace_cache import TraceCache
 from statehouse.provenance.turns import ThreadHistory, ThreadTurn
@@ -74,6 +74,16 @@ def _outcomes_by_turn(history: ThreadHistory) -> dict[ThreadTurn, list[CallOutco
     return outcomes
 
 
+def _arguments_in_context(call: ToolCall, turn: ThreadTurn) -> Reply:
+    """Return a call's arguments as a question shows them, so that the same verdicts apply."""
+    # A call that waited for approval may have been drafted in an earlier turn.
+    for earlier_turn in reversed(turn.with_earlier_turns()):
+        for item in reversed(earlier_turn.messages):
+            if any(drafted.id == call.id for drafted in item.message.tool_calls):
+                return item.in_context(call.arguments)
+    return Reply(call.arguments, "")
+
+
 class _Examination:
     """Collects the `result` for one thread."""
 
@@ -98,10 +108,11 @@ class _Examination:
             if self._history.is_inherited(mention.commit_ts):
                 continue  # It is counted in the thread in which it was said.
             # A mention may have the text only in its reasoning or its tool calls.
-            is_in_text = mention.value is not None or self._cache.has_text(mention.message.text)
+            said = mention.in_context(mention.message.text)
+            is_in_text = mention.value is not None or self._cache.has_text(said)
             may_be_output = not is_output_known and not mention.is_input
             if mention.is_answer and is_in_text:
-                answer = await self._answer(turn, mention.step, mention.message.text)
+                answer = await self._answer(turn, mention.step, said)
                 self.result.answers.append(answer)
             elif (mention.may_be_shown and is_in_text) or may_be_output:
                 self.result.may_have_been_shown = True
@@ -111,7 +122,8 @@ class _Examination:
         status = self._status_of(outcome)
         # A fork can send a draft that it inherited, so that one waits in both threads.
         is_parents = self._history.is_inherited(outcome.step.commit_ts) and status != "waiting"
-        if is_parents or not self._cache.has_text(call.arguments):
+        said = _arguments_in_context(call, turn)
+        if is_parents or not self._cache.has_text(said):
             return
 
         if not self._is_answer_tool(outcome):
@@ -121,7 +133,7 @@ class _Examination:
                 self.result.may_have_been_shown = True
             return
 
-        answer = await self._answer(turn, outcome.step, call.arguments, tool=call.name)
+        answer = await self._answer(turn, outcome.step, said, tool=call.name)
         if status == "ran":
             self.result.answers.append(answer)
         elif status == "waiting":
@@ -139,10 +151,10 @@ class _Examination:
             return "not_run"
         return outcome.status
 
-    async def _answer(self, turn: ThreadTurn, step: Step, said: Any, *, tool: str = "") -> Answer:
+    async def _answer(self, turn: ThreadTurn, step: Step, said: Reply, *, tool: str = "") -> Answer:
         users = await self._cache.threads.users_of(turn)
         return Answer(
-            text=text_of(said),
+            text=text_of(said.value),
             commit_ts=step.commit_ts,
             committed_at=turn.commit_times.get(step.commit_ts),
             user=users[0] if len(users) == 1 else "",

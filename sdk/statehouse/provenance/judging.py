@@ -2,7 +2,7 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, Self, TypeAlias
 
 from statehouse.conversations.clients import resolved
 from statehouse.conversations.wording import find_quotation
@@ -41,10 +41,23 @@ Strings: TypeAlias = tuple[str, ...]
 
 
 class Unjudged(NamedTuple):
-    """What makes a text distinct for a judge. `replies_to` is empty unless the text refers back."""
+    """What makes a text distinct for a judge.
+
+    Attributes:
+        strings: Its strings.
+        replies_to: For each string, what it replies to, or "" unless it refers back.
+    """
 
     strings: Strings
-    replies_to: str
+    replies_to: Strings
+
+    @classmethod
+    def of(cls, value: object, splitter: Splitter) -> Self:
+        """Return the text of a message or a value, with each distinct string once."""
+        pairs: dict[tuple[str, str], None] = {}
+        for string, replies_to in splitter.strings_in_context(value):
+            pairs[string, replies_to if splitter.refers_back(string) else ""] = None
+        return cls(tuple(string for string, _ in pairs), tuple(context for _, context in pairs))
 
 
 async def ask_judge(
@@ -73,10 +86,11 @@ async def ask_judge(
         )
 
     verdicts: dict[tuple[str, str], frozenset[str]] = {}
-    for (strings, replies_to), quotations in zip(texts, answers, strict=True):
+    for text, quotations in zip(texts, answers, strict=True):
         if quotations is None:
             continue
-        for string, sentence_ids in _quoted_sentences(strings, quotations, splitter):
+        quoted = _quoted_sentences(text.strings, quotations, splitter)
+        for (string, sentence_ids), replies_to in zip(quoted, text.replies_to, strict=False):
             # The id without the message serves callers that lack it, such as `correct_threads`.
             for string_id in {splitter.string_id(string), splitter.string_id(string, replies_to)}:
                 # Two texts may share a string, such as a title. Then one yes is enough.

@@ -12,8 +12,9 @@ Otherwise the sentence is unchecked. Lacking the words is no evidence, because m
 
 A sentence that refers back, such as "Yes, it can", may be wrong in one place and true in another.
 So its id, and with that a verdict on it, also depends on the sentence before it and on the message
-that it replies to. If that message is not given, as for a note that quotes the answer, a yes to the
-sentence in any reply counts like the traced words.
+that it replies to. A field replies to a question in a field beside it. If nothing is given that a
+sentence replies to, as in a note that quotes the answer, a yes to it in any reply counts like the
+traced words. For that, the ids of one sentence in all replies have the same ending.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from statehouse._text_matching import is_json_document
 from statehouse.conversations.model import Message, Placeholder
-from statehouse.conversations.sentences import refers_back, split_sentences
+from statehouse.conversations.sentences import is_question, refers_back, split_sentences
 from statehouse.conversations.wording import Wording, texts_in
 from statehouse.errors import InvalidRequestError
 
@@ -163,7 +164,10 @@ class Splitter:
         return self._string_ids[string]
 
     def id_in_reply(self, own_id: str, replies_to: str) -> str:
-        """Return the id that a sentence or a string has in the reply to a message."""
+        """Return the id that a sentence or a string has in the reply to a message.
+
+        It ends like `own_id`, which lets a `Matcher` find the verdicts on it in all other replies.
+        """
         in_reply = self._digest(self.string_id(replies_to) + own_id)
         return in_reply[:_REPLY_ID_CHARS] + own_id[_REPLY_ID_CHARS:]
 
@@ -199,15 +203,22 @@ class Splitter:
                     pending += [message.text, message.reasoning]
                 case Mapping() as fields:
                     strings = filter(self.wording.spans, texts_in(list(fields)))
-                    for name, part in reversed(list(fields.items())):
-                        if not _holds_labels(name, part) or self.wording.is_in(part):
-                            pending.append(part)
+                    pending += reversed(self._parts_of(fields))
                 case list(items) | tuple(items):
                     pending += reversed(items)
                 case other:
                     strings = filter(self.wording.spans, texts_in(other))
             for string in strings:
                 yield string, replies_to
+
+    def _parts_of(self, fields: Mapping[Any, Any]) -> list[Any]:
+        """Return the values of the fields that are no labels. One that answers is a `Reply`."""
+        questions = questions_by_field(fields)
+        parts = []
+        for name, part in fields.items():
+            if not _holds_labels(name, part) or self.wording.is_in(part):
+                parts.append(Reply(part, questions[name]) if name in questions else part)
+        return parts
 
     def _strings_of(self, string: str) -> list[str]:
         """Return the strings inside a JSON document, such as a tool's result, or else itself."""
@@ -289,6 +300,19 @@ def _as_passages(sentences: list[tuple[int, int, int]]) -> list[tuple[int, int, 
         return passages
     starts, ends, counts = zip(*passages, strict=True)
     return [(starts[0], ends[-1], sum(counts))]
+
+
+def questions_by_field(fields: Mapping[Any, Any]) -> dict[Any, str]:
+    """Return what the texts reply to in a value like `{"q": "Can it fly?", "a": "Yes, it can."}`.
+
+    The result is empty unless some field is a question.
+    """
+    texts = {name: part for name, part in fields.items() if isinstance(part, str)}
+    questions = {text for text in texts.values() if is_question(text)}
+    if not questions:
+        return {}
+    asked = "\n".join(sorted(questions))
+    return {name: asked for name, text in texts.items() if text not in questions}
 
 
 def _holds_labels(name: object, value: Any) -> bool:

@@ -82,7 +82,8 @@ async def find_remaining(
     Args:
         client: The client.
         trace: A trace, whose words and confirmed sentences are searched for, also in the other
-            namespaces that it reached. Rejected sentences do not count. Or only some words.
+            namespaces that it reached. Rejected sentences do not count, unless they are in a
+            memory, have the words, and only a judge has rejected them. Or only some words.
         progress: As for `trace`.
 
     Returns:
@@ -251,8 +252,10 @@ class _CurrentStateSearch:
     def _memory_has_text(self, version: MemoryVersion) -> bool:
         if isinstance(version.value, bytes):
             return True  # Bytes have no words to check, so the node's match stands.
-        if self._matcher.is_in(version.value):
-            return True
+        for sentence in self._matcher.sentences_in(version.value):
+            # A judge's no is a guess, so it cannot show that a memory with the words is clean.
+            if sentence.states or (sentence.by == "judge" and sentence.span.occurrences):
+                return True
         if not layout.is_memory(version.agent_id, version.key):
             return False
         # A search of the store returns each item's key too, so a model may see that.
@@ -287,6 +290,7 @@ class _CurrentStateSearch:
     async def _check_thread(self, client: Client, conversations: list[Conversation]) -> None:
         """Add a thread to the result if one of its conversations has the text."""
         agent_id = conversations[0].agent_id
+        is_affected = agent_id in self._affected_agents
         messages = []
         state_names = set()
         for conversation in conversations:
@@ -294,11 +298,12 @@ class _CurrentStateSearch:
             for message in conversation.messages:
                 self._note_if_unreadable(message.text, agent_id)
                 replies_to = question if message.role == "assistant" else ""
-                if self._matcher.is_in(Reply(message, replies_to)):
-                    messages.append(message)
                 # "Yes, it can" is wrong only after its question. But in a thread that is known to
                 # have the claim, that question may have been summarized or corrected since.
-                if message.role == "user" and agent_id not in self._affected_agents:
+                is_wrong_anywhere = is_affected and self._matcher.is_in(message)
+                if is_wrong_anywhere or self._matcher.is_in(Reply(message, replies_to)):
+                    messages.append(message)
+                if message.role == "user":
                     question = message.text
             for name, values in conversation.state.items():
                 for value in values:

@@ -11,7 +11,13 @@ from statehouse.conversations.sentences import LINE_MARK
 from statehouse.conversations.wording import JSON_STRING, replace_text
 from statehouse.errors import InvalidRequestError
 from statehouse.models.state import Model
-from statehouse.provenance.matching import DecidedBy, JudgedSentence, Matcher
+from statehouse.provenance.matching import (
+    DecidedBy,
+    JudgedSentence,
+    Matcher,
+    Reply,
+    questions_by_field,
+)
 
 _CONTEXT_CHARS_MAX: Final = 80
 _PREVIEW_CHARS_MAX: Final = 4000
@@ -128,22 +134,26 @@ class Rewriter:
         self._rewrite(value, changes)
         return tuple(dict.fromkeys(changes))
 
-    def _rewrite(self, value: Any, changes: list[TextChange]) -> Any:
+    def _rewrite(self, value: Any, changes: list[TextChange], replies_to: str = "") -> Any:
         if isinstance(value, dict):
-            return {name: self._rewrite(part, changes) for name, part in value.items()}
+            questions = questions_by_field(value)
+            return {
+                name: self._rewrite(part, changes, questions.get(name, ""))
+                for name, part in value.items()
+            }
         if isinstance(value, list):
             return [self._rewrite(part, changes) for part in value]
         if not isinstance(value, str):
             return value
         if self._matcher.splitter.is_split_into_strings(value):
             return JSON_STRING.sub(lambda match: self._rewrite_json_string(match, changes), value)
-        if not self._matcher.is_in(value):
+        if not self._matcher.is_in(Reply(value, replies_to)):
             return value
-        text_id = self._matcher.splitter.string_id(value)
+        text_id = self._matcher.splitter.string_id(value, replies_to)
         sentences: list[SentenceChange] = []
         new = self._edits.get(text_id)
         if new is None:
-            new = self._rewrite_string(value, sentences)
+            new = self._rewrite_string(value, replies_to, sentences)
         changes.append(TextChange(id=text_id, old=value, new=new, sentences=tuple(sentences)))
         return new
 
@@ -156,7 +166,7 @@ class Rewriter:
         new = self._rewrite(old, changes)
         return match[0] if new == old else json.dumps(new, ensure_ascii=False)
 
-    def _rewrite_string(self, string: str, changes: list[SentenceChange]) -> str:
+    def _rewrite_string(self, string: str, replies_to: str, changes: list[SentenceChange]) -> str:
         # Most of a passage is about something else, so it must not go. The rest of its string stays
         # too: a change could move the passage's ends, and then no search would find it again.
         for sentence in self._matcher.stating(string):
@@ -167,7 +177,7 @@ class Rewriter:
         position = 0
         # The statement is made once, however many wrong sentences there are.
         has_statement = self._statement is not None and self._statement in string
-        for sentence in self._matcher.sentences_of(string):
+        for sentence in self._matcher.sentences_of(string, replies_to):
             if not sentence.states or (sentence.by == "judge" and not self._with_guesses):
                 continue
             new = self._mended(sentence)

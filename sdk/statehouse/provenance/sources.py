@@ -131,9 +131,10 @@ def _only_quotes(text: str, values: list[Any], matcher: Matcher) -> bool:
 
     A reworded sentence has no occurrence, so the values must have that whole sentence.
     """
-    known_ids = {sentence.span.id for sentence in matcher.stating(values)}
+    sentence_id = matcher.splitter.sentence_id
+    known_ids = {sentence_id(sentence.text) for sentence in matcher.stating(values)}
     for sentence in matcher.stating(text):
-        if not sentence.span.occurrences and sentence.span.id not in known_ids:
+        if not sentence.span.occurrences and sentence_id(sentence.text) not in known_ids:
             return False
 
     wording = matcher.splitter.wording

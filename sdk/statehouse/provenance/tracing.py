@@ -35,7 +35,7 @@ from statehouse.provenance.confirmed import ConfirmedTexts
 from statehouse.provenance.findings import Findings
 from statehouse.provenance.history_cache import HistoryCache
 from statehouse.provenance.judging import Judge, Unjudged, ask_judge
-from statehouse.provenance.matching import DIGEST, Matcher, Reply, Splitter, Verdicts
+from statehouse.provenance.matching import DIGEST, Matcher, Splitter, Verdicts
 from statehouse.provenance.model import TextOrigin, Trace
 from statehouse.provenance.origins import describe_origin, unchecked_sources
 from statehouse.provenance.paths import texts_found_by_search
@@ -356,11 +356,8 @@ class Session:
         unjudged: dict[Unjudged, str] = {}
         matching: dict[Unjudged, str] = {}
         for text in walk.texts:
-            strings = tuple(dict.fromkeys(self._splitter.strings_in(text.value)))
-            replies_to = text.value.replies_to if isinstance(text.value, Reply) else ""
-            refers_back = any(map(self._splitter.refers_back, strings))
-            key = Unjudged(strings, replies_to if refers_back else "")
-            is_judged = all(matcher.is_judged(string, key.replies_to) for string in strings)
+            key = Unjudged.of(text.value, self._splitter)
+            is_judged = all(map(matcher.is_judged, key.strings, key.replies_to))
             if is_judged or key in self._asked or key in unjudged:
                 continue
             unjudged[key] = shortened_message(text.replies_to)

@@ -93,8 +93,12 @@ class TurnMessage:
     def content(self) -> Any:
         """What is judged: a value as it is stored, so that a correction finds the same strings."""
         content = self.message if self.value is None else self.value
+        return content if self.message.role == "tool" else self.in_context(content)
+
+    def in_context(self, part: Any) -> Reply:
+        """Return a part of the message, with the message on which its meaning may depend."""
         # A tool's result quotes its sources, which mean the same whatever the user had asked.
-        return content if self.message.role == "tool" else Reply(content, self.replies_to)
+        return Reply(part, "" if self.message.role == "tool" else self.replies_to)
 
     @property
     def commit_ts(self) -> int:

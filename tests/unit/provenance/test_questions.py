@@ -1,7 +1,8 @@
 """A person or a judge is asked about whole texts, in their context."""
 
 import pytest
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
+from langchain_core.messages import AIMessage, ToolMessage
+from statehouse.conversations.answer_tools import SETTINGS_AGENT, set_answer_tools
 from statehouse.provenance import (
     apply_repair,
     continue_trace,
@@ -55,6 +56,54 @@ def test_the_same_short_answer_is_decided_for_each_question(shop):
     assert plan_repair(shop.client, result, statement="No.").rewriter.corrected(YES) == "No."
 
 
+def test_a_confirmed_answer_stays_told_if_a_note_with_its_text_is_rejected(shop):
+    shop.turn("ben", JUG, read=["faq/jug"], say=YES)
+    shop.turn("cy", BASKET, read=["faq/jug"], write={"notes/cy": YES})
+    result = start(shop)
+    verdicts = {about(result, "ben").id: True, about(result, "notes/cy").id: False}
+    result = continue_trace(shop.client, result, verdicts)
+    assert told(result) == remaining_threads(shop, result) == ["ada", "ben"]
+
+
+def test_the_same_short_email_is_decided_for_each_question(shop):
+    def draft(_):
+        shop.get("faq/jug")
+        call = {"id": "1", "name": "email", "args": {"body": YES}}
+        return {"messages": [AIMessage("", tool_calls=[call])]}
+
+    set_answer_tools(shop.client, ["email"])
+    sent = {"messages": [ToolMessage("Sent", tool_call_id="1", name="email")]}
+    graph = shop.sequence(draft, sent, checkpointer=shop.saver, store=shop.store)
+    for name, question in (("ben", JUG), ("cy", BASKET)):
+        graph.invoke({"messages": [question]}, {"configurable": {"thread_id": name}})
+    result = start(shop)
+    verdicts = {row.id: row.replies_to == JUG for row in result.questions if row.text == YES}
+    assert told(continue_trace(shop.client, result, verdicts)) == ["ada", "ben"]
+
+
+def test_the_same_answer_in_a_field_is_decided_for_each_question(shop):
+    entries = {"jug": {"q": JUG, "a": YES}, "basket": {"q": BASKET, "a": YES}}
+
+    def write(_):
+        shop.get("faq/jug")
+        for key, entry in entries.items():
+            shop.store.put(("answers",), key, entry)
+
+    def judge(_claim, texts):
+        return [[YES] if JUG in text else [text] if text == CLAIM else [] for text in texts]
+
+    shop.run("job", write)
+    assert {row.name for row in start(shop, judge=judge).copies} == {"faq/jug", "answers/jug"}
+
+    result = start(shop)
+    question = about(result, "answers/jug")
+    wrong = [row.id for row in question.sentences if row.text == YES]
+    result = continue_trace(shop.client, result, question.verdicts(wrong))
+    plan = plan_repair(shop.client, result, statement="No.")
+    assert [row.name for row in plan.changes] == ["answers/jug", "faq/jug"]
+    assert [row["a"] for row in plan.rewriter.corrected(list(entries.values()))] == ["No.", YES]
+
+
 def test_a_judge_gets_the_message_that_an_answer_replies_to(shop):
     def judge(_claim, texts):
         return [[text] if text == CLAIM or text.replies_to == JUG else [] for text in texts]
@@ -62,6 +111,16 @@ def test_a_judge_gets_the_message_that_an_answer_replies_to(shop):
     shop.turn("ben", JUG, read=["faq/jug"], say=YES)
     shop.turn("cy", BASKET, read=["faq/jug"], say=YES)
     assert told(start(shop, judge=judge)) == ["ada", "ben"]
+
+
+def test_only_a_persons_no_hides_a_memory_with_the_words_from_the_final_search(shop):
+    shop.put("faq/jug", "All parts are dishwasher safe.")
+    result = start(shop, judge=lambda _claim, texts: [[] for _ in texts])
+    (guess,) = [row for row in result.decided if row.text.startswith("All parts")]
+    assert (guess.by, guess.states) == ("judge", False)
+    assert [row.name for row in find_remaining(shop.client, result).memories] == ["faq/jug"]
+    result = continue_trace(shop.client, result, {guess.id: False})
+    assert find_remaining(shop.client, result).memories == ()
 
 
 def test_a_true_note_with_the_same_pronoun_is_not_repaired(shop):
