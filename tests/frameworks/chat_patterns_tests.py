@@ -7,8 +7,9 @@ from contextlib import suppress
 
 import pytest
 from langchain.agents import create_agent
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
@@ -140,6 +141,44 @@ def test_a_reviewers_rejection_of_a_call_is_no_answer(statehouse):
     chat(graph, thread, "Q")
     thread.run(graph, Command(resume="INTERNAL: no, this is fraud"))
     assert history_of(statehouse, "t") == "Q <interrupt> <no_answer>"
+    graph.checkpointer.prune(["t"], strategy="keep_latest")
+    assert history_of(statehouse, "t") == "<trimmed>"
+
+
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_a_reviewers_feedback_through_update_state_is_no_question(statehouse, durability):
+    nodes = ("bot", say("draft")), ("review", lambda state: None), ("revise", say("A"))
+    graph, thread = sequence(StatehouseSaver(statehouse), *nodes), Thread("t", durability)
+    question = {"messages": ["Q"]}
+    graph.invoke(question, thread.config, interrupt_before=["review"], durability=durability)
+    graph.update_state(thread.config, {"messages": [HumanMessage("feedback")]}, as_node="review")
+    thread.run(graph, None)
+    assert history_of(statehouse, "t") == "Q <unfinished> <interrupt> A"
+    assert history_of(statehouse, "t", include=["interrupt"]) == "Q <unfinished> feedback A"
+
+
+def test_a_dialogue_with_a_human_agent_is_kept_while_the_run_waits(statehouse):
+    nodes = ("route", lambda state: None), ("hand_off", lambda state: interrupt("take over"))
+    graph, thread = sequence(StatehouseSaver(statehouse), *nodes), Thread("t")
+    thread.run(graph, {"messages": ["Q1"]})
+    for message in AIMessage("A"), HumanMessage("Q2"):
+        graph.update_state(thread.config, {"messages": [message]}, as_node="route")
+    assert history_of(statehouse, "t") == "Q1 <interrupt> A Q2"
+
+
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_the_turn_after_a_router_failed_is_kept(statehouse, durability):
+    def route(state):
+        return block(state) if state["messages"][-2].text == "Q1" else END
+
+    builder = StateGraph(MessagesState).add_node("bot", say("A")).add_edge(START, "bot")
+    builder.add_conditional_edges("bot", route)
+    graph = builder.compile(checkpointer=StatehouseSaver(statehouse))
+    thread = Thread("t", durability)
+    with pytest.raises(PermissionError):
+        thread.run(graph, {"messages": ["Q1"]})
+    chat(graph, thread, "Q2")
+    assert history_of(statehouse, "t") == "Q1 Q2 A"
 
 
 def test_a_blocked_answer_does_not_return_when_its_run_is_pruned(statehouse):

@@ -6,6 +6,7 @@ The rule: a turn is what the customer sent, and what its run returned.
 - The answer is the last message of the state when the run has finished: the assistant's text, or a
   tool's result. A run that failed, waits or is still running has none.
 - A message that `update_state` adds counts too, because it comes from the application and no run.
+  But a user message from which a run then continues is a reply to that run, as to an interrupt.
 
 That a node wrote a message proves nothing: it may be a draft, a worker's note, or an answer that a
 guardrail then blocked. Such messages get another kind, and where the customer may have seen
@@ -181,6 +182,7 @@ class _OpenTurn:
         return has_reply and self._is_resumed_by(step) and not is_in_subgraph
 
     def _is_retry(self, step: Step) -> bool:
+        """Return whether a step's input is this turn's question again."""
         question = _question_in(step)
         if question is not None:
             return bool(question.id and self._question and self._question.message == question)
@@ -220,6 +222,8 @@ class _OpenTurn:
         if self._last_step is not None and _is_another_run(self._last_step, step):
             self._finish_run(self._last_step)
         self._apply_edited_question()
+        if step.status != "pending":
+            self._mark_update_as_reply()
         if self._written and self._written[-1].kind == "trimmed" and step.name != INPUT:
             self._reopen_cut(self._written[-1])
 
@@ -310,6 +314,18 @@ class _OpenTurn:
             self._question.is_abandoned = True
             self._question = self._add_item(message, "question", step, step, "question")
 
+    def _mark_update_as_reply(self) -> None:
+        """Treat the user messages of an `update_state` as replies, now that a run uses them.
+
+        That is how a reviewer gives feedback to a graph that stops with `interrupt_before`.
+        """
+        added = [item for item in self._written if item.step.name == UPDATE]
+        replies = [item for item in added if item.kind == "question"]
+        for item in replies:
+            item.kind = "interrupt"
+        if replies:
+            self._add_gap("interrupt", replies[0].step)
+
     def _add_state_at_cut(self, step: Step) -> None:
         """Add messages whose runs are gone, so that only their order hints at the answers."""
         items = self._add_messages(step, step)
@@ -346,7 +362,11 @@ class _OpenTurn:
 
     def _may_be_refusal(self, item: Item) -> bool:
         """Return whether a tool's result may only say that a reviewer rejected its call."""
-        if item.message.role != "tool" or not self.is_paused:
+        if item.message.role != "tool":
+            return False
+        if self.turn.steps[0].name == EARLIER:
+            return True  # The steps that would show a review, or structured output, are gone.
+        if not self.is_paused:
             return False
         if any(message.tool_calls for message in item.writer.messages):
             return True  # The step has the call too, and so hides what happened in between.
@@ -447,6 +467,7 @@ def _is_aside(step: Step) -> bool:
 
 
 def _may_end_run(step: Step) -> bool:
+    """Return whether a step succeeded, in a format that does not record where runs end."""
     return step.ends_run is None and step.status == "completed"
 
 

@@ -442,7 +442,11 @@ class StepBuilder:
         for message, attributed in zip(old, self._tail[start:], strict=True):
             old_by_fingerprint[_fingerprint(message)].append((message, attributed))
         del self._tail[start:]
-        authors = _Authors(transition.tasks, self._channel)
+        # With `durability="exit"`, a whole new run can follow the tasks of one that did not finish.
+        # Its input has discarded what those wrote.
+        parent = transition.parent
+        is_new_run = steps[-1].has_input and parent is not None and START not in parent.next_nodes
+        authors = _Authors([] if is_new_run else transition.tasks, self._channel)
         is_parent_unreadable = transition.change.is_reset or any(map(_is_unreadable, old))
         # A node that edits a message in place writes nothing.
         has_sole_task = transition.has_all_results and len(transition.tasks) == 1
