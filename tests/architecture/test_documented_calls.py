@@ -9,6 +9,7 @@ import re
 from pathlib import Path
 
 import statehouse
+from statehouse import models
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -17,15 +18,16 @@ PUBLIC_APIS = (
     statehouse.Transaction,
     statehouse.Subscription,
     statehouse,
+    models,
 )
 GROUPS = {
-    "activity": statehouse.ActivityLog,
-    "cursors": statehouse.Cursors,
-    "effects": statehouse.Effects,
-    "integrity": statehouse.Integrity,
-    "labels": statehouse.Labels,
-    "leases": statehouse.Leases,
-    "retention": statehouse.Retention,
+    "activity": models.ActivityLog,
+    "cursors": models.Cursors,
+    "effects": models.Effects,
+    "integrity": models.Integrity,
+    "labels": models.Labels,
+    "leases": models.Leases,
+    "retention": models.Retention,
 }
 INLINE_CALL = re.compile(r"`((?:\w+\.)*\w+\([^`]*\))`")
 

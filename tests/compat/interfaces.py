@@ -13,6 +13,7 @@ from statehouse.gateway import openapi
 from statehouse_proto import services
 
 import statehouse
+from statehouse import errors, models
 from tests.compat import operations, signatures
 
 _Field = descriptor_pb2.FieldDescriptorProto
@@ -21,7 +22,9 @@ _REQUIRES = " requires "
 
 
 def describe() -> list[str]:
-    python = (f"python {name}" for name in statehouse.__all__)
+    python = [f"python {name}" for name in statehouse.__all__]
+    for module in (errors, models):
+        python += [f"python {module.__name__}.{name}" for name in module.__all__]
     stable = (*signatures.describe(), *operations.describe())
     return sorted({*_grpc(), *_http(), *_typescript(), *python, *stable})
 

@@ -10,7 +10,13 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Unpack, get_args, get_origin
 
-MODULES = ("statehouse", "statehouse.integrations.chat", "statehouse.integrations.langgraph")
+MODULES = (
+    "statehouse",
+    "statehouse.errors",
+    "statehouse.models",
+    "statehouse.integrations.chat",
+    "statehouse.integrations.langgraph",
+)
 
 STABLE_CONVERSATIONS = ("Thread", "User", "find_threads")
 """The stable names in `statehouse.conversations`, which is otherwise provisional."""
@@ -28,6 +34,8 @@ _PROVISIONAL_FEATURES = {
     "Transaction.search ChatStep.search Backfill "
     "Embedded Embedder Embedding EmbeddingError SearchHit TextMatch TextMatches Unsearchable",
     "traces": "ModelJudge",
+    "upper layers": "Statehouse.attach Statehouse.attribute_history Statehouse.count_agents "
+    "Statehouse.get_ttls Statehouse.recent_keys Attached",
 }
 PROVISIONAL = {name for names in _PROVISIONAL_FEATURES.values() for name in names.split()}
 """The names in `MODULES` that docs/compatibility.md calls provisional, without `Async`."""
@@ -39,7 +47,7 @@ _INTERNAL = {
 
 _CONSTRUCTED = {
     *("Statehouse", "Chat", "StatehouseSaver", "StatehouseStore"),
-    *("Attached", "Get", "Grant", "Head", "LeaseToken", "Quota", "Scan"),
+    *("Get", "Grant", "Head", "LeaseToken", "Quota", "Scan"),
 }
 """The classes that programs call. The others are results, which may gain a required field."""
 _PROTOCOLS = {

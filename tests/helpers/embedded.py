@@ -14,7 +14,11 @@ from statehouse_platform import files
 from statehouse import Statehouse
 
 TIMEOUT_S = 120
-_PRELUDE = "import os, sys\nfrom statehouse import *\nclient = Statehouse(sys.argv[1])\n"
+_PRELUDE = """import os, sys
+from statehouse import *
+from statehouse.errors import *
+client = Statehouse(sys.argv[1])
+"""
 
 
 class SharedDirectory:

@@ -12,16 +12,22 @@ import pytest
 from statehouse.testing import Server
 
 import statehouse
+from statehouse import errors, models
 
 pytestmark = pytest.mark.extended
 
-ASYNC_CLASSES = [name for name in statehouse.__all__ if name.startswith("Async")]
+EXPORTS = {
+    name: getattr(module, name)
+    for module in (statehouse, errors, models)
+    for name in module.__all__
+}
+ASYNC_CLASSES = [name for name in EXPORTS if name.startswith("Async")]
 BLOCKING_CLASSES = [name.removeprefix("Async") for name in ASYNC_CLASSES]
 
 
 def examples(class_names):
     results = []
-    for cls in (getattr(statehouse, name) for name in class_names):
+    for cls in (EXPORTS[name] for name in class_names):
         methods = {name: member for name, member in vars(cls).items() if inspect.isfunction(member)}
         for member in {cls, *methods.values()}:
             blocks = re.findall(r"```python\n(.*?) *```", member.__doc__ or "", re.DOTALL)
@@ -42,9 +48,7 @@ def scope(server, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", server.url)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", uuid4().hex)
     monkeypatch.delenv("STATEHOUSE_CREDENTIALS", raising=False)
-    return {name: getattr(statehouse, name) for name in statehouse.__all__} | {
-        "timedelta": timedelta
-    }
+    return EXPORTS | {"timedelta": timedelta}
 
 
 @pytest.mark.parametrize("code", examples(BLOCKING_CLASSES))

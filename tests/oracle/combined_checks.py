@@ -13,6 +13,7 @@ from statehouse_server.core.attributes import Attributes
 from statehouse_server.core.model import Kind, Operation
 
 import statehouse
+from statehouse.models import replay_state
 from statehouse import TrimmedError
 from tests.oracle import model_attributes, model_history, writing
 from tests.oracle.sdk_model import NAMESPACE, identity, value_of
@@ -210,7 +211,7 @@ def check_replay(client, model, agent, prefix):
     events = list(client.replay(agent, prefix=prefix, with_before=True))
     expected = model_history.events(model, model.commit_ts, NAMESPACE, agent, prefix=prefix)
     check_events(f"replay of {agent!r}, prefix {prefix!r}", model, events, expected)
-    replayed = statehouse.replay_state(events).records.values()
+    replayed = replay_state(events).records.values()
     subject = f"replay_state of {agent!r}, prefix {prefix!r}"
     check(subject, summaries(replayed), summaries(model.records(agent, prefix)))
     texts = set(TEXT.findall(repr([event.operations for event in events])))

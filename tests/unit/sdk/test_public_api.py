@@ -7,13 +7,14 @@ import sys
 import typing
 
 import pytest
+import statehouse.errors
 import statehouse.models
 
 import statehouse
 
 EXPORTS = {
     name: getattr(module, name)
-    for module in (statehouse, statehouse.models)
+    for module in (statehouse, statehouse.errors, statehouse.models)
     for name in module.__all__
 }
 CLIENT_CLASSES = [name for name in EXPORTS if f"Async{name.removeprefix('Async')}" in EXPORTS]
@@ -60,10 +61,10 @@ def test_importing_the_package_loads_no_submodule_or_server_dependency():
     assert loaded.strip() == "['statehouse._shared', 'statehouse._shared.version']"
 
 
-@pytest.mark.parametrize("name", statehouse.__all__)
+@pytest.mark.parametrize("name", EXPORTS)
 def test_export_and_its_methods_have_docstrings(name):
     assert inspect.getdoc(EXPORTS[name])
-    for member_name, member in vars(EXPORTS[name]).items():
+    for member_name, member in getattr(EXPORTS[name], "__dict__", {}).items():
         if inspect.isfunction(member) and not member_name.startswith("_"):
             assert inspect.getdoc(member), member_name
 
