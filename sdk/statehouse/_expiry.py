@@ -42,7 +42,7 @@ from statehouse.errors import (
     StaleOwnerError,
     StatehouseError,
 )
-from statehouse.integrations.langgraph.decoder.summary import finished_threads
+from statehouse.integrations.langgraph._decoder.summary import finished_threads
 from statehouse.models.events import ReplayEvent
 from statehouse.models.retention import ErasureStatus, RetentionRule
 

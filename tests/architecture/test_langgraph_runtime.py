@@ -14,7 +14,7 @@ IN_STORED_DATA = {"__pregel_pull", "__pregel_push", "__pregel_tasks"}
 
 @pytest.mark.parametrize(
     ("sources", "allowed"),
-    [("statehouse/**/*.py", "runtime.py"), ("typescript/src/**/*.ts", "provenance.ts")],
+    [("statehouse/**/*.py", "context.py"), ("typescript/src/**/*.ts", "provenance.ts")],
 )
 def test_one_module_uses_langgraphs_private_keys(sources, allowed):
     users = [

@@ -17,7 +17,7 @@ SDK = str(Path(statehouse.__file__).parent)
 OWN_PROGRAMS = (
     f"{SDK}/console",
     f"{SDK}/integrations/importers",
-    f"{SDK}/integrations/langgraph/importer",
+    f"{SDK}/integrations/langgraph/_transfer/importer",
     f"{SDK}/integrations/google_adk/importer",
     f"{SDK}/integrations/openai_agents/importer",
     *map(str, Path(SDK).glob("integrations/*/migration.py")),

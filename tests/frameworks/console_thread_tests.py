@@ -48,7 +48,7 @@ from statehouse.conversations.text_search import (
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph.store_layout import item_address
+from statehouse.integrations.langgraph._format.store_layout import item_address
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import Server

@@ -32,10 +32,11 @@ from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.chat import AsyncChat
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.importers.progress import with_progress
-from statehouse.integrations.langgraph import StatehouseSaver, current
-from statehouse.integrations.langgraph.importer import erasures
-from statehouse.integrations.langgraph.importer.store import ItemImporter
-from statehouse.integrations.langgraph.importer.threads import ThreadImporter
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph._saver import current
+from statehouse.integrations.langgraph._transfer.importer import erasures
+from statehouse.integrations.langgraph._transfer.importer.store import ItemImporter
+from statehouse.integrations.langgraph._transfer.importer.threads import ThreadImporter
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse_server.node import retention
 

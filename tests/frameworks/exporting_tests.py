@@ -18,8 +18,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph.exporter import procedure, savers
-from statehouse.integrations.langgraph.layout import CHANNELS, TRANSCRIPTS, GraphKeys
+from statehouse.integrations.langgraph._format.layout import CHANNELS, TRANSCRIPTS, GraphKeys
+from statehouse.integrations.langgraph._transfer.exporter import procedure, savers
 
 from statehouse import UnavailableError
 from tests.compat import frozen
@@ -195,7 +195,7 @@ def test_threads_of_0_4_0_are_converted(old_data, target, monkeypatch):
 def test_narrow_versions_are_widened(saver, target, monkeypatch):
     """Otherwise the official saver would run no node. 0.4.0 continued threads with 10 digits."""
     with monkeypatch.context() as patch:
-        patch.setattr("statehouse.integrations.langgraph.versions.DIGITS", 10)
+        patch.setattr("statehouse.integrations.langgraph._saver.versions.DIGITS", 10)
         data.chat(saver, "t", 1)
     assert target.export()[0] == 0
     with target.saver() as official:

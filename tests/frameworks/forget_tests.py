@@ -40,7 +40,8 @@ from statehouse.conversations.tagging import Labels, attribute_value, grouped
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 from statehouse.integrations.importers.cli import main as import_command
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, retagging
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._saver import retagging
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.testing import LocalCluster
 from statehouse_server.node import retention

@@ -15,8 +15,8 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.importers.cli import main as import_main
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph.layout import Serialized
-from statehouse.integrations.langgraph.raw_saver import MEMORY, RawSaver
+from statehouse.integrations.langgraph._format.layout import Serialized
+from statehouse.integrations.langgraph._remote.saver import MEMORY, RawSaver
 
 from statehouse import (
     AsyncStatehouse,

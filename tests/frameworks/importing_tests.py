@@ -15,7 +15,8 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, interrupt
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writer
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._saver import writer
 
 from statehouse import UnavailableError, provenance
 from tests.frameworks.conversation_data import ReversingCipher

@@ -20,13 +20,8 @@ from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.ui import push_ui_message, ui_message_reducer
 from langgraph.types import Command, RetryPolicy, Send, interrupt
-from statehouse.integrations.langgraph import (
-    StatehouseSaver,
-    StatehouseStore,
-    runs,
-    runtime,
-    runtime_check,
-)
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._runtime import context, contract, runs
 
 from statehouse import AsyncStatehouse, StatehouseError, ThreadDeletedError, provenance
 
@@ -147,17 +142,17 @@ async def test_work_that_a_node_starts_is_traced_and_fenced(client, before, star
 @pytest.fixture
 def unchecked(monkeypatch):
     """A process that has not created a saver yet."""
-    monkeypatch.setattr(runtime_check, "_has_passed", threading.Event())
+    monkeypatch.setattr(contract, "_has_passed", threading.Event())
 
 
 KEYS = ["_CHECKPOINTER", "_CHECKPOINT_MAP", "_DURABILITY", "_READ", "_RUNTIME", "_TASK_ID"]
-SUPPORTED = re.escape(runtime_check.SUPPORTED_VERSIONS)
+SUPPORTED = re.escape(contract.SUPPORTED_VERSIONS)
 
 
 @pytest.mark.usefixtures("unchecked")
 @pytest.mark.parametrize("name", [*KEYS, "_GRAPH_STEP", "_TASK_PATH"])
 def test_no_saver_is_created_if_langgraph_has_another_name_for_a_key(url, monkeypatch, name):
-    monkeypatch.setattr(runtime if name in KEYS else runs, name, "__pregel_renamed")
+    monkeypatch.setattr(context if name in KEYS else runs, name, "__pregel_renamed")
     for _ in range(2):
         with pytest.raises(StatehouseError, match=SUPPORTED):
             StatehouseSaver(url)
@@ -165,7 +160,7 @@ def test_no_saver_is_created_if_langgraph_has_another_name_for_a_key(url, monkey
 
 @pytest.mark.usefixtures("unchecked")
 async def test_on_an_event_loop_the_first_run_fails_instead(client, monkeypatch):
-    monkeypatch.setattr(runtime, "_RUNTIME", "__pregel_renamed")
+    monkeypatch.setattr(context, "_RUNTIME", "__pregel_renamed")
     bot = Bot(client, "nothing", "pool")
     with pytest.raises(StatehouseError, match=SUPPORTED):
         await bot.turn("first")
@@ -189,4 +184,4 @@ def test_the_error_names_the_versions_that_the_extras_accept():
     project = tomllib.loads((Path(__file__).parents[2] / "sdk/pyproject.toml").read_text("utf-8"))
     extras = project["project"]["optional-dependencies"].values()
     required = {line for extra in extras for line in extra if re.match(r"langgraph[^-]", line)}
-    assert required == {runtime_check.SUPPORTED_VERSIONS}
+    assert required == {contract.SUPPORTED_VERSIONS}

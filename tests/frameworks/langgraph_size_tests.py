@@ -16,9 +16,10 @@ from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.types import Send
 from statehouse._session.session import Session
-from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, reader
-from statehouse.integrations.langgraph.layout import INTERRUPT, STOPPED
-from statehouse.integrations.langgraph.tagging import Tagger
+from statehouse.integrations.langgraph import LostValueError, StatehouseSaver
+from statehouse.integrations.langgraph._format.layout import INTERRUPT, STOPPED
+from statehouse.integrations.langgraph._saver import reader
+from statehouse.integrations.langgraph._saver.tagging import Tagger
 
 from statehouse import Statehouse
 

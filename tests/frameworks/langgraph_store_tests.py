@@ -13,7 +13,8 @@ import pytest
 from langgraph.store.base import GetOp, ListNamespacesOp, MatchCondition, PutOp, SearchOp
 from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
-from statehouse.integrations.langgraph import StatehouseStore, store_writer
+from statehouse.integrations.langgraph import StatehouseStore
+from statehouse.integrations.langgraph._store import writer as store_writer
 
 from statehouse import AsyncStatehouse, Grant, PermissionDeniedError, Statehouse
 

@@ -19,7 +19,8 @@ from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, StateGraph
-from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, deletion, reader
+from statehouse.integrations.langgraph import LostValueError, StatehouseSaver
+from statehouse.integrations.langgraph._saver import deletion, reader
 from statehouse_server.node import retention
 
 from statehouse import (

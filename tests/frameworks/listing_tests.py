@@ -17,8 +17,8 @@ from statehouse.conversations import find_threads
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
-from statehouse.integrations.langgraph.store_items import stored_form
-from statehouse.integrations.langgraph.store_layout import item_address
+from statehouse.integrations.langgraph._format.store_layout import item_address
+from statehouse.integrations.langgraph._store.items import stored_form
 from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.langgraph import StatehouseStore
-from statehouse.integrations.langgraph.store_layout import VECTOR_FIELDS, attachment_of
+from statehouse.integrations.langgraph._format.store_layout import VECTOR_FIELDS, attachment_of
 
 from statehouse import Attached
 from tests.frameworks.official_databases import Target

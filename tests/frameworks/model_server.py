@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable
 
-from statehouse.integrations.langgraph.judge import _UNRELATED_SENTENCE
+from statehouse.integrations.langgraph._repair.judge import _UNRELATED_SENTENCE
 
 from tests.frameworks.provider import RESPONSE_BUILDERS, Handler, Provider
 

@@ -17,7 +17,8 @@ from langgraph.types import Send
 from langmem import ReflectionExecutor, create_memory_store_manager
 from statehouse.cli.main import run
 from statehouse.conversations import causes
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, runs
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._runtime import runs
 
 from statehouse import conversations
 from tests.frameworks.langgraph_support import Model, graph_of

@@ -16,7 +16,8 @@ from langgraph.graph import START, StateGraph
 from langgraph.store.base import GetOp, PutOp, SearchOp
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 from statehouse.cli.main import run
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, step_inputs
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._runtime import step_inputs
 from statehouse.testing import Server
 
 from statehouse import Grant, Statehouse, check_events, conversations

@@ -24,11 +24,12 @@ from langgraph.types import Command, interrupt
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations._base.database import Database, open_writable
 from statehouse.integrations.importers.cli import main
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, writer
-from statehouse.integrations.langgraph.importer import procedure, store, tables, threads
-from statehouse.integrations.langgraph.importer.checkpoints import ThreadCopier
-from statehouse.integrations.langgraph.importer.store_table import StoreTable
-from statehouse.integrations.langgraph.layout import Serialized
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._format.layout import Serialized
+from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._transfer.importer import procedure, store, tables, threads
+from statehouse.integrations.langgraph._transfer.importer.checkpoints import ThreadCopier
+from statehouse.integrations.langgraph._transfer.importer.store_table import StoreTable
 
 from scripts.bench import checkout
 from statehouse import (

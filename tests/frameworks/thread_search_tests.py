@@ -24,7 +24,8 @@ from statehouse.conversations import find_threads
 from statehouse.conversations.threads import count_threads
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
-from statehouse.integrations.langgraph import StatehouseSaver, tagging
+from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.integrations.langgraph._saver import tagging
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.models.events import AttributesChange

@@ -24,9 +24,10 @@ from statehouse.cli.main import run
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.tagging import attribute_value
 from statehouse.integrations.importers.cli import main as import_command
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, assignment
-from statehouse.integrations.langgraph.user_field import UserField
-from statehouse.integrations.langgraph.user_table import UserTable
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph._format.user_field import UserField
+from statehouse.integrations.langgraph._transfer import assignment
+from statehouse.integrations.langgraph._transfer.user_table import UserTable
 
 from statehouse import (
     AsyncStatehouse,

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
-from statehouse.integrations.langgraph.layout import OWNERSHIP
+from statehouse.integrations.langgraph._format.layout import OWNERSHIP
 
 from statehouse import (
     InvalidRequestError,

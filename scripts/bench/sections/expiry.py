@@ -20,7 +20,7 @@ from typing import Any, Final
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.conversations.filters import ThreadFilter
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.langgraph.layout import NEWEST
+from statehouse.integrations.langgraph._format.layout import NEWEST
 from statehouse_server.core.keys import Table
 from statehouse_server.storage import compaction
 from statehouse_server.storage.database import Database

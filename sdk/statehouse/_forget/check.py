@@ -24,7 +24,7 @@ from statehouse._forget.model import (
     batched,
 )
 from statehouse.conversations.clients import Client, each, resolved
-from statehouse.integrations.langgraph.store_layout import is_memory
+from statehouse.integrations.langgraph._format.store_layout import is_memory
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
 from statehouse.models.text_matches import TextMatches, TextPlace, Unsearchable
 

@@ -22,8 +22,8 @@ from statehouse.conversations.generations import replay_generations
 from statehouse.conversations.tagging import attribute_value
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.integrations.google_adk.layout import ADK_AGENTS, adk_user_of
-from statehouse.integrations.langgraph import store_layout
-from statehouse.integrations.langgraph.layout import THREAD_KEYS
+from statehouse.integrations.langgraph._format import store_layout
+from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
 from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import ReplayEvent
 from statehouse.models.memories import MemoryVersion

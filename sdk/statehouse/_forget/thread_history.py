@@ -25,7 +25,7 @@ from statehouse.conversations.tagging import (
     merged_labels,
 )
 from statehouse.conversations.users import User
-from statehouse.integrations.langgraph.decoder.summary import past_labels
+from statehouse.integrations.langgraph._decoder.summary import past_labels
 
 PastValues = Mapping[str, Sequence[str]]
 """All values that a thread has ever had, by attribute name."""

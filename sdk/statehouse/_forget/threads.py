@@ -63,7 +63,7 @@ from statehouse.conversations.tagging import (
 )
 from statehouse.conversations.threads import find_threads
 from statehouse.conversations.users import User
-from statehouse.integrations.langgraph.layout import CHECKPOINTS, LARGE_METADATA
+from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, LARGE_METADATA
 from statehouse.limits import SEARCH_AGENTS_MAX
 
 USERS_SHOWN_MAX: Final = 3

@@ -22,9 +22,14 @@ from statehouse.errors import (
     StatehouseError,
     TrimmedError,
 )
-from statehouse.integrations.langgraph.assignment import Assignment, UserSource, assign, examine
-from statehouse.integrations.langgraph.user_field import UserField, state_user_name
-from statehouse.integrations.langgraph.user_table import UserTable
+from statehouse.integrations.langgraph._format.user_field import UserField, state_user_name
+from statehouse.integrations.langgraph._transfer.assignment import (
+    Assignment,
+    UserSource,
+    assign,
+    examine,
+)
+from statehouse.integrations.langgraph._transfer.user_table import UserTable
 
 _PAGE_SIZE: Final = 500
 _THREADS_SHOWN: Final = 20

@@ -20,7 +20,7 @@ from statehouse.models.events import Metadata, ReplayEvent
 _ENTRY_POINT_GROUP: Final = "statehouse.decoders"
 
 _BUILT_IN: Final = (
-    "statehouse.integrations.langgraph.decoder.thread:LangGraphDecoder",
+    "statehouse.integrations.langgraph._decoder.thread:LangGraphDecoder",
     "statehouse.integrations.chat.decoder:ChatDecoder",
     "statehouse.integrations.openai_agents.decoder:OpenAIAgentsDecoder",
     "statehouse.integrations.google_adk.decoder:GoogleAdkDecoder",

@@ -17,7 +17,7 @@ from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import Placeholder
 from statehouse.conversations.wording import Wording
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Metadata, Read, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.provenance.gaps import Gaps

@@ -11,7 +11,7 @@ small, and it is why a wrong guess about an unrelated memory cannot become the o
 from typing import Any, NamedTuple
 
 from statehouse.conversations.attribution import CORRECTION, Key
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.history import KeyVersion
 from statehouse.provenance.matching import Reply
 from statehouse.provenance.model import Place

@@ -13,7 +13,7 @@ from statehouse.conversations.reading import list_paths, read
 from statehouse.conversations.source import Source
 from statehouse.conversations.wording import Wording
 from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import Read
 from statehouse.models.state import Model

@@ -27,7 +27,7 @@ from statehouse.errors import (
     TrimmedError,
 )
 from statehouse.integrations._base.batching import batches
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
 from statehouse.models.history import KeyVersion
 from statehouse.models.state import Model, StateResult, as_json, value_to_dict

@@ -22,7 +22,7 @@ from statehouse.conversations.attribution import CORRECTION
 from statehouse.conversations.causes import has_unknown_sources
 from statehouse.conversations.decoders import decoder_of
 from statehouse.conversations.model import IMPORT_REASON
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.turns import Agent, ThreadTurn

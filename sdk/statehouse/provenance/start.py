@@ -7,7 +7,7 @@ from statehouse.conversations.attribution import Key
 from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.reading import check_positive
 from statehouse.errors import InvalidRequestError, NotFoundError
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Read
 from statehouse.provenance.history_cache import HistoryCache
 from statehouse.provenance.matching import JudgedSentence, Matcher

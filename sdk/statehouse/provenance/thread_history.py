@@ -14,7 +14,7 @@ from statehouse.conversations.tagging import Labels
 from statehouse.conversations.threads import labels_at
 from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph.layout import THREAD_DELETED
+from statehouse.integrations.langgraph._format.layout import THREAD_DELETED
 from statehouse.models.events import AttributesChange, ErasureChange, RemovalChange, ReplayEvent
 from statehouse.provenance.turns import Agent, ThreadHistory, ThreadTurn, split_into_turns
 

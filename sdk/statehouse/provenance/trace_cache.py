@@ -14,7 +14,7 @@ from typing import Any
 from statehouse.conversations.answer_tools import SETTINGS_AGENT
 from statehouse.conversations.attribution import Key
 from statehouse.errors import PermissionDeniedError
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.diff import same
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import KeyVersion

@@ -20,9 +20,9 @@ from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.source import Source
 from statehouse.conversations.tagging import USER_FIELD, attribute_value
 from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph.decoder.summary import labels_of_checkpoints
-from statehouse.integrations.langgraph.decoder.users import StateUser, read_state_users
-from statehouse.integrations.langgraph.user_field import UserField
+from statehouse.integrations.langgraph._decoder.summary import labels_of_checkpoints
+from statehouse.integrations.langgraph._decoder.users import StateUser, read_state_users
+from statehouse.integrations.langgraph._format.user_field import UserField
 from statehouse.provenance.thread_history import identify_thread
 from statehouse.provenance.turns import ThreadHistory, ThreadTurn
 

@@ -30,7 +30,7 @@ from statehouse.conversations.model import (
     Step,
 )
 from statehouse.conversations.tool_reviews import review_request_in
-from statehouse.integrations.langgraph.layout import CHECKPOINTS, THREAD_KEYS
+from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import ForkPoint
 from statehouse.provenance.matching import Reply

@@ -10,7 +10,7 @@ from statehouse.conversations.decoders import fits_any_layout
 from statehouse.conversations.model import CALLING_THREAD, Placeholder
 from statehouse.conversations.source import Source
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
-from statehouse.integrations.langgraph import store_layout as layout
+from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance.model import MemoryVersion

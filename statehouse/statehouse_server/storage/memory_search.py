@@ -1,7 +1,7 @@
 """Finds the versions of memories by what ties them to a person, for `statehousectl forget`.
 
 A memory is a key of an agent whose id begins with `store/`. The SDK defines that layout in
-`integrations/langgraph/store_layout.py`, and this module reads three things from it:
+`integrations/langgraph/_format/store_layout.py`, and this module reads three things from it:
 
 - the *names*: the key `u1/:note` of `store/memories` has `memories`, `u1` and `note`;
 - the *users* of the run that wrote a version, which are in its attachment;

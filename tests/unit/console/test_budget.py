@@ -25,7 +25,7 @@ from statehouse.conversations.content import tool_call
 from statehouse.conversations.credentials import with_redacted_field
 from statehouse.conversations.text_search import TextQuery
 from statehouse.conversations.wording import Wording, replace_text
-from statehouse.integrations.langgraph.decoder.serialization import loads
+from statehouse.integrations.langgraph._decoder.serialization import loads
 from statehouse.provenance.matching import Matcher, Splitter, Verdicts
 from statehouse.provenance.rewriting import Rewriter
 

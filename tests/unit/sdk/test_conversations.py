@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from statehouse.conversations.source import Source
 from statehouse.integrations.chat import Chat
-from statehouse.integrations.langgraph.decoder.serialization import loads, message_of, split_items
+from statehouse.integrations.langgraph._decoder.serialization import loads, message_of, split_items
 from statehouse.testing import Server
 
 from statehouse import (

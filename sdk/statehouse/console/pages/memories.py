@@ -11,7 +11,7 @@ from statehouse.console import formatting, totals
 from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
 from statehouse.console.queries import PREVIEW_BYTES
 from statehouse.console.request_context import RequestContext
-from statehouse.integrations.langgraph.store_layout import parse_namespace
+from statehouse.integrations.langgraph._format.store_layout import parse_namespace
 
 ROWS_PER_PAGE: Final = 100
 _ACTIONS: Final = ("edit", "restore", "delete")

@@ -14,9 +14,9 @@ from statehouse.gateway.call import Body, Count, Name
 from statehouse.gateway.receipts import Receipt, ThreadPosition, require_current
 from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations._base.fence import Fence
-from statehouse.integrations.langgraph.layout import GraphKeys
-from statehouse.integrations.langgraph.step_inputs import WRITES_MAX, Inputs
-from statehouse.integrations.langgraph.thread_ids import thread_agent
+from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._format.thread_ids import thread_agent
+from statehouse.integrations.langgraph._runtime.step_inputs import WRITES_MAX, Inputs
 from statehouse.limits import PROVENANCE_ENTRIES_MAX
 
 # One more than a commit can hold marks it as truncated.

@@ -15,13 +15,13 @@ from statehouse.gateway.calls.langgraph_inputs import RunSources, SaverLocation,
 from statehouse.gateway.fields import Limit
 from statehouse.gateway.receipts import ThreadPosition
 from statehouse.integrations._base.bridge import location_of
-from statehouse.integrations.langgraph.layout import (
+from statehouse.integrations.langgraph._format.layout import (
     JAVASCRIPT_KINDS,
     RECORD_FIELDS,
     GraphKeys,
     Serialized,
 )
-from statehouse.integrations.langgraph.raw_values import (
+from statehouse.integrations.langgraph._remote.values import (
     Appended,
     Changes,
     Cursor,
@@ -33,7 +33,7 @@ from statehouse.integrations.langgraph.raw_values import (
 if TYPE_CHECKING:
     from langchain_core.runnables import RunnableConfig
 
-    from statehouse.integrations.langgraph.raw_saver import RawSaver
+    from statehouse.integrations.langgraph._remote.saver import RawSaver
 
 JsonText = Annotated[str, msgspec.Meta(description="A JSON object, as text.")]
 
@@ -365,7 +365,7 @@ async def delete_thread(caller: Caller, request: ThreadDeleteRequest) -> Done:
 @cache
 def _saver_class() -> "type[RawSaver]":
     with requires_extra("langgraph"):
-        from statehouse.integrations.langgraph.raw_saver import RawSaver
+        from statehouse.integrations.langgraph._remote.saver import RawSaver
     return RawSaver
 
 
@@ -377,7 +377,7 @@ def _saver_of_run(caller: Caller, request: CheckpointPutRequest | PutWritesReque
     saver = _saver(caller)
     if request.position is None:
         return saver
-    from statehouse.integrations.langgraph.fences import FencedRun
+    from statehouse.integrations.langgraph._runtime.fences import FencedRun
 
     graph, sources = GraphKeys.of(request.config()), request.sources
     fence = request.position.fence(caller.client.namespace, graph.thread)

@@ -21,11 +21,11 @@ from statehouse.gateway.calls.langgraph_inputs import (
 )
 from statehouse.gateway.receipts import Receipt, ThreadPosition
 from statehouse.integrations._base.bridge import Location
-from statehouse.integrations.langgraph.layout import GraphKeys
-from statehouse.integrations.langgraph.step_inputs import Task
+from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._runtime.step_inputs import Task
 
 if TYPE_CHECKING:
-    from statehouse.integrations.langgraph.remote_store import RemoteStep, RemoteStore, RemoteTask
+    from statehouse.integrations.langgraph._remote.store import RemoteStep, RemoteStore, RemoteTask
 
 _STORES_MAX: Final = 16
 """Per caller: one for each combination of settings."""
@@ -194,8 +194,8 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
     with requires_extra("langgraph"):
         from langgraph.store.base import InvalidNamespaceError
 
-        from statehouse.integrations.langgraph.remote_store import MissingVectorsError, Vectors
-        from statehouse.integrations.langgraph.store_writer import Attempt
+        from statehouse.integrations.langgraph._remote.store import MissingVectorsError, Vectors
+        from statehouse.integrations.langgraph._store.writer import Attempt
 
     store = caller.cached(_stores)(
         json.dumps(msgspec.to_builtins(request.index)), request.erase_on_delete
@@ -217,7 +217,7 @@ async def batch(caller: Caller, request: StoreBatchRequest) -> StoreBatchRespons
 
 
 def _stores(client: AsyncStatehouse) -> "Callable[[str, bool], RemoteStore]":
-    from statehouse.integrations.langgraph.remote_store import RemoteStore
+    from statehouse.integrations.langgraph._remote.store import RemoteStore
 
     @lru_cache(_STORES_MAX)
     def store(index_json: str, erase_on_delete: bool) -> RemoteStore:
@@ -229,7 +229,7 @@ def _stores(client: AsyncStatehouse) -> "Callable[[str, bool], RemoteStore]":
 def _op(operation: StoreOperation) -> Any:
     from langgraph.store.base import GetOp, ListNamespacesOp, MatchCondition, PutOp, SearchOp
 
-    from statehouse.integrations.langgraph.store_filters import of_javascript
+    from statehouse.integrations.langgraph._store.filters import of_javascript
 
     match operation:
         case StoreGet(namespace, key, refresh_ttl):
@@ -258,8 +258,8 @@ def _object(text: str | None, name: str) -> dict[str, Any] | None:
 
 
 def _remote_step(step: StoreStep | None) -> "RemoteStep":
-    from statehouse.integrations.langgraph.provenance import StepName, users_in
-    from statehouse.integrations.langgraph.remote_store import RemoteStep
+    from statehouse.integrations.langgraph._remote.store import RemoteStep
+    from statehouse.integrations.langgraph._runtime.recorded_reads import StepName, users_in
 
     if step is None:
         return RemoteStep()
@@ -269,7 +269,7 @@ def _remote_step(step: StoreStep | None) -> "RemoteStep":
 
 
 def _remote_task(step: StoreStep) -> "RemoteTask | None":
-    from statehouse.integrations.langgraph.remote_store import RemoteTask
+    from statehouse.integrations.langgraph._remote.store import RemoteTask
 
     if (given := step.task) is None:
         return None

@@ -109,7 +109,7 @@ def export(target: str, url: str | None, serde: str | None, replace: bool) -> No
     """
     with _reported_errors("export"):
         with requires_extra("export"):
-            from statehouse.integrations.langgraph.exporter import procedure
+            from statehouse.integrations.langgraph._transfer.exporter import procedure
 
         serializer = _load_serializer(serde) if serde else None
         with closing(Clients(url)) as clients, open_writable(_location(target)) as database:

@@ -6,24 +6,24 @@ from statehouse.errors import LostValueError
 from statehouse.integrations._base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from statehouse.integrations.langgraph.correction import (
+    from statehouse.integrations.langgraph._repair.correction import (
         ThreadCorrection,
         acorrect_threads,
         correct_threads,
     )
-    from statehouse.integrations.langgraph.judge import ModelJudge
-    from statehouse.integrations.langgraph.saver import StatehouseSaver
-    from statehouse.integrations.langgraph.store import StatehouseStore
+    from statehouse.integrations.langgraph._repair.judge import ModelJudge
+    from statehouse.integrations.langgraph._saver.saver import StatehouseSaver
+    from statehouse.integrations.langgraph._store.store import StatehouseStore
 else:
     __getattr__ = lazy_exports(
         __name__,
         "langgraph",
-        ModelJudge="judge",
-        StatehouseSaver="saver",
-        StatehouseStore="store",
-        ThreadCorrection="correction",
-        acorrect_threads="correction",
-        correct_threads="correction",
+        ModelJudge="_repair.judge",
+        StatehouseSaver="_saver.saver",
+        StatehouseStore="_store.store",
+        ThreadCorrection="_repair.correction",
+        acorrect_threads="_repair.correction",
+        correct_threads="_repair.correction",
     )
 
 __all__ = [

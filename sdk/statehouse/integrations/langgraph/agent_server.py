@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from statehouse._shared.threads import in_thread
 from statehouse.integrations._base.clients import ClientOrUrl
-from statehouse.integrations.langgraph.saver import StatehouseSaver
-from statehouse.integrations.langgraph.store import StatehouseStore
+from statehouse.integrations.langgraph._saver.saver import StatehouseSaver
+from statehouse.integrations.langgraph._store.store import StatehouseStore
 
 __all__ = ["checkpointer", "store"]
 

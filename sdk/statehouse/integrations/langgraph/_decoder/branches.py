@@ -1,0 +1,68 @@
+"""Finds the checkpoints of a graph that are not ancestors of its latest one.
+
+Checkpoints form a tree. An edit or a regeneration continues from an earlier checkpoint, and two
+concurrent runs continue from the same one. LangGraph loads the checkpoint with the highest id, so
+that one's ancestors are the current branch, and every other branch is abandoned:
+
+    A - B - C - F - G      the current branch
+            |
+            D - E          abandoned when the answer after C was regenerated
+
+A checkpoint names only its parent, so finding all descendants of a page would take a scan of
+everything after it. But ids increase with time. So a page gets the abandoned checkpoints that were
+created during its own part of the current branch: a page with F has D and E. Each of them is then
+on exactly one page, which is nearly always the page on which it branches off.
+"""
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+from statehouse.integrations.langgraph._decoder.changes import Edge
+from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader
+
+
+async def abandoned_branches(
+    reader: GraphReader, page: Sequence[Edge], *, is_latest_page: bool
+) -> list[list[Edge]]:
+    """Return the edges of each abandoned branch of a page of the current branch.
+
+    A branch that leaves another abandoned branch is listed after that one.
+    """
+    first_parent, _ = page[0]
+    _, last = page[-1]
+    ids = await reader.checkpoint_ids(
+        after=first_parent.id if first_parent else "",
+        before=None if is_latest_page else last.id,
+        expected_count=len(page),
+    )
+    current_ids = {child.id for _, child in page}
+    references = [(name, reader.source.commit_ts) for name in ids if name not in current_ids]
+    unassigned: dict[str, Checkpoint] = {}
+    for checkpoint in await reader.checkpoints(references):
+        # Without its record, a checkpoint has no parent and no messages to show.
+        if not checkpoint.loss:
+            unassigned[checkpoint.id] = checkpoint
+
+    # The newest checkpoint that is left has no child that is left, so a branch ends with it.
+    branches = []
+    for name in sorted(unassigned, reverse=True):
+        if name in unassigned:
+            branches.append(await _edges_of(reader, _pop_ancestry(unassigned, name)))
+    return branches
+
+
+def _pop_ancestry(checkpoints: dict[str, Checkpoint], name: str) -> list[Checkpoint]:
+    """Remove a checkpoint and its ancestors from a dict, and return them, oldest first."""
+    chain = [checkpoints.pop(name)]
+    while chain[-1].parent_id is not None and chain[-1].parent_id in checkpoints:
+        chain.append(checkpoints.pop(chain[-1].parent_id))
+    chain.reverse()
+    return chain
+
+
+async def _edges_of(reader: GraphReader, chain: list[Checkpoint]) -> list[Edge]:
+    first = chain[0]
+    parent = None
+    if first.parent_id is not None:
+        (parent,) = await reader.checkpoints([(first.parent_id, reader.source.commit_ts)])
+    return [(parent, first), *pairwise(chain)]

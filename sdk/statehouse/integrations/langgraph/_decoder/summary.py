@@ -1,0 +1,125 @@
+"""Reads what `find_threads` needs to know about a thread beyond its attributes."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from statehouse._values.names import is_shortened
+from statehouse.conversations.clients import Client, resolved
+from statehouse.conversations.content import as_dict
+from statehouse.conversations.generations import readable_versions
+from statehouse.conversations.model import Placeholder
+from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import Labels, ThreadStatus
+from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
+from statehouse.integrations.langgraph._format.layout import (
+    CHECKPOINTS,
+    LARGE_METADATA,
+    RESUME,
+    GraphKeys,
+    stop_of,
+)
+from statehouse.models.state import Get, Scan
+
+
+async def thread_id(source: Source) -> str:
+    """Return the id that the application gave the thread."""
+    if is_shortened(source.agent_id):
+        (rows,) = await source.read(source.prefix(CHECKPOINTS, limit=1))
+        match rows and rows[0].value:
+            case {"names": [str(name), _]}:
+                return GraphKeys(source.agent_id, "").named([name, ""]).thread_id
+    return source.agent_id
+
+
+async def labels(source: Source) -> Labels:
+    """Return the metadata and tags of all checkpoints."""
+    metadata, tags = [], []
+    (rows,) = await source.read(source.prefix(CHECKPOINTS))
+    for row in rows:
+        graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, row.key)
+        checkpoint = checkpoint_of(checkpoint_id, row)
+        metadata.append(await _labelled_metadata(source, graph.ns, checkpoint))
+        tags += checkpoint.tags
+    return Labels.of(metadata, tags)
+
+
+async def past_labels(client: Client, agent_id: str) -> list[Labels]:
+    """Return the labels of every checkpoint that the history has, oldest first.
+
+    They are empty for a checkpoint whose metadata cannot be read.
+    """
+    found = []
+    for row in await readable_versions(client, agent_id, CHECKPOINTS):
+        graph, checkpoint_id = GraphKeys.of_checkpoint(agent_id, row.key)
+        checkpoint = checkpoint_of(checkpoint_id, row)
+        metadata = await _labelled_metadata(
+            Source(client, agent_id, row.commit_ts), graph.ns, checkpoint
+        )
+        found.append((checkpoint_id, Labels.of([metadata], checkpoint.tags)))
+    return [labels for _, labels in sorted(found, key=lambda item: item[0])]
+
+
+async def labels_of_checkpoints(source: Source, versions: list[tuple[str, int]]) -> Labels:
+    """Return the metadata of the readable ones of some checkpoints, by key and commit_ts."""
+    metadata = []
+    for row in await source.versions([source.key(*version) for version in versions]):
+        if not isinstance(row, Placeholder) and row.exists:
+            graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, row.key)
+            metadata.append(
+                await _labelled_metadata(source, graph.ns, checkpoint_of(checkpoint_id, row))
+            )
+    return Labels.of(metadata)
+
+
+async def _labelled_metadata(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:
+    """Return a checkpoint's metadata together with the users that LangGraph left out of it."""
+    users = {name: str(user_id) for name, user_id in checkpoint.uuid_users.items()}
+    return await metadata_of(source, path, checkpoint) | users
+
+
+async def metadata_of(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:
+    """Return a checkpoint's metadata, including what is too large for its record."""
+    if LARGE_METADATA not in checkpoint.descriptors:
+        return checkpoint.metadata
+    (large,) = await GraphReader(source, path).values([(checkpoint, LARGE_METADATA)])
+    return checkpoint.metadata | as_dict(large)
+
+
+async def status(source: Source) -> ThreadStatus | None:
+    """Return how the tasks of the latest checkpoint stopped. A failure takes precedence.
+
+    A subgraph's error or interrupt is also that of the task that called it.
+    """
+    reader = GraphReader(source, "")
+    head = await reader.latest(1)
+    if head is None or head.loss:
+        return None
+    (attempts,) = await reader.tasks([head])
+    last_stops = {
+        task.id: stop_of(channels)
+        for task in sorted(attempts, key=lambda task: task.commit_ts)
+        if (channels := {name for name, _ in task.writes} - {RESUME})
+    }
+    return min(filter(None, last_stops.values()), default=None)
+
+
+async def finished_threads(client: Client, agent_ids: Sequence[str]) -> set[str]:
+    """Return those of up to 512 threads that certainly have nothing left to run, in two calls.
+
+    Their latest checkpoint starts no task, and has no pending write. The others may be finished
+    too, but only decoding them can tell.
+    """
+    graphs = [GraphKeys(agent_id, "") for agent_id in agent_ids]
+    queries: list[Get | Scan] = []
+    for graph in graphs:
+        queries.append(Get(graph.thread, graph.newest))
+        queries.append(Scan(graph.thread, graph.checkpoints, limit=1, reverse=True))
+    results = await resolved(client.read(*queries))
+
+    pending_writes = []
+    for graph, newest, rows in zip(graphs, results[::2], results[1::2], strict=True):
+        is_latest = bool(rows) and rows[0].key == graph.checkpoint(str(newest.value))
+        if is_latest and not checkpoint_of(newest.value, rows[0]).may_start_tasks:
+            pending_writes.append(Scan(graph.thread, graph.writes(newest.value), limit=1))
+    results = await resolved(client.read(*pending_writes, preview_bytes=0))
+    return {query.agent_id for query, rows in zip(pending_writes, results, strict=True) if not rows}

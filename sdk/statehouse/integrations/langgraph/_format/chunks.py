@@ -1,0 +1,173 @@
+"""Splits serialized values into chunks, so that only the new part of a growing value is written.
+
+Appending to a list appends to its serialized form. The earlier chunks stay the same; only the
+length header changes, and it is stored separately.
+"""
+
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+from statehouse._values.names import SUFFIX_BYTES, fit_name
+from statehouse.integrations.langgraph._format.layout import (
+    MSGPACK_KINDS,
+    SERIALIZED_LIST,
+    Serialized,
+)
+from statehouse.limits import NAME_BYTES_MAX
+
+CHUNK_BYTES_MAX: Final = 960_000
+"""A chunk of this size is written and read in one message."""
+
+CHUNK_BYTES_MIN: Final = 2048
+"""A shorter last chunk is merged with the data that follows it, to keep reads fast."""
+
+ITEMS_CHUNK_BYTES_MIN: Final = 512
+"""The same for a `SERIALIZED_LIST`. JSON items are longer, so rewriting them costs more, and
+parsing them dominates a read."""
+
+SHORT_CHUNKS_MAX: Final = 16
+"""This many short chunks at the end are merged into one, because a read costs by the chunk."""
+
+_NUMBER_TYPE_BYTES: Final = frozenset(range(0xCA, 0xD4))
+"""The first bytes of msgpack's multi-byte numbers."""
+
+_HEADER_SIZES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | {
+    0xDC: 3,
+    0xDD: 5,
+    0xDE: 3,
+    0xDF: 5,
+    **dict.fromkeys(range(0x80, 0xC0), 1),
+}
+"""The header size of msgpack's arrays, maps, strings and binaries, by first byte."""
+
+
+class Chunk(NamedTuple):
+    """A non-empty chunk of a value."""
+
+    size_bytes: int
+    digest: bytes
+    data: bytes | None = None
+    """Its bytes, while they are cached. Comparing them is faster than hashing."""
+
+    def is_at(self, data: bytes, offset: int) -> bool:
+        """Return whether `data` contains this chunk at an offset."""
+        if self.data is not None:
+            return data.startswith(self.data, offset)
+        return _digest(memoryview(data)[offset : offset + self.size_bytes]) == self.digest
+
+
+class Layout(NamedTuple):
+    """The layout of a serialized value."""
+
+    kind: str
+    header: bytes
+    """The bytes before the first chunk."""
+    chunks: tuple[Chunk, ...]
+
+    def keys(self, channel: str) -> list[str]:
+        """Return the keys of its chunks, in order."""
+        return [_chunk_key(channel, index, "") for index in range(len(self.chunks))]
+
+    def without_data(self) -> "Layout":
+        """Return the same layout without the bytes of its chunks."""
+        chunks = [Chunk(size_bytes, digest) for size_bytes, digest, _ in self.chunks]
+        return Layout(self.kind, self.header, tuple(chunks))
+
+    def descriptor(self) -> list[Any]:
+        """Return the JSON form that is stored in the checkpoint's record."""
+        # Each run of chunks has a key suffix, which marks those of a lost channel.
+        runs = [["", len(self.chunks)]] if self.chunks else []
+        return [self.kind, self.header.hex(), runs]
+
+
+def split(kind: str, data: bytes, before: Layout | None) -> tuple[Layout, list[bytes]]:
+    """Split a value. Return its layout, and the bytes of the new chunks, which are the last ones.
+
+    `before` is the channel's current layout.
+    """
+    if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBER_TYPE_BYTES):
+        # Numbers and empty values are inlined. Other values go in chunks, which can be erased.
+        return Layout(kind, data, ()), []
+    length_bytes = _HEADER_SIZES.get(data[0], 0) if kind in MSGPACK_KINDS else 0
+    offset = length_bytes
+    chunks: list[Chunk] = []
+    for chunk in () if before is None else before.chunks:
+        if not chunk.is_at(data, offset):
+            break
+        chunks.append(chunk)
+        offset += chunk.size_bytes
+    if offset < len(data):
+        offset -= sum(chunks.pop().size_bytes for _ in range(_merge_count(kind, chunks)))
+    starts = range(offset, len(data), CHUNK_BYTES_MAX)
+    new_chunks = [bytes(data[start : start + CHUNK_BYTES_MAX]) for start in starts]
+    chunks += [Chunk(len(part), _digest(part), part) for part in new_chunks]
+    return Layout(kind, data[:length_bytes], tuple(chunks)), new_chunks
+
+
+def _merge_count(kind: str, chunks: list[Chunk]) -> int:
+    """Return how many of the last chunks are rewritten together with the data that follows."""
+    bytes_min = ITEMS_CHUNK_BYTES_MIN if kind == SERIALIZED_LIST else CHUNK_BYTES_MIN
+    if chunks and chunks[-1].size_bytes < bytes_min:
+        return 1
+    # A merged chunk has at least this size, so no byte is merged twice.
+    merged_bytes = SHORT_CHUNKS_MAX * bytes_min
+    short = sum(chunk.size_bytes < merged_bytes for chunk in chunks[-SHORT_CHUNKS_MAX:])
+    return short if short == SHORT_CHUNKS_MAX else 0
+
+
+def chunk_count(descriptor: list[Any]) -> int:
+    """Return the number of a value's chunks, given its descriptor."""
+    return sum(count for _, count in descriptor[2])
+
+
+def chunk_keys(channel: str, descriptor: list[Any], start: int = 0) -> list[str]:
+    """Return the keys of a value's chunks from an index on, given its descriptor."""
+    keys, first = list[str](), 0
+    for suffix, count in descriptor[2]:
+        keys += [
+            _chunk_key(channel, index, suffix) for index in range(max(first, start), first + count)
+        ]
+        first += count
+    return keys
+
+
+def chunk_prefixes(channel: str) -> set[str]:
+    """Return the key prefixes that a channel's chunks can have."""
+    return {f"{channel}/", f"{_shortened_channel(channel)}/"}
+
+
+@lru_cache(maxsize=4096)
+def _chunk_key(channel: str, index: int, suffix: str) -> str:
+    """Return a chunk's key, shortening the channel's name if the key would be too long."""
+    name = f"/{index:06}{suffix}"
+    return (
+        channel if len(channel) + len(name) <= NAME_BYTES_MAX else _shortened_channel(channel)
+    ) + name
+
+
+def _shortened_channel(channel: str) -> str:
+    graph, _, name = channel.rpartition("/")
+    return f"{graph}/{fit_name(name, SUFFIX_BYTES)}"
+
+
+def join(
+    descriptor: list[Any], parts: list[bytes], before: Layout | None = None
+) -> tuple[Layout, bytes]:
+    """Reverse `split`: return a value's layout and bytes, given its chunks.
+
+    Chunks whose bytes are in `before` are not hashed again.
+    """
+    digests = {} if before is None else {chunk.data: chunk.digest for chunk in before.chunks}
+    kind, header = descriptor[0], bytes.fromhex(descriptor[1])
+    chunks = [Chunk(len(part), digests.get(part) or _digest(part), part) for part in parts]
+    return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])
+
+
+def serialized(descriptor: list[Any], parts: list[bytes]) -> Serialized:
+    """Like `join`, but return only the value."""
+    return Serialized(descriptor[0], b"".join([bytes.fromhex(descriptor[1]), *parts]))
+
+
+def _digest(data: bytes | memoryview) -> bytes:
+    return blake2b(data, digest_size=16).digest()

@@ -1,0 +1,1 @@
+"""The saver and the store that the gateway runs for LangGraph.js."""

@@ -1,0 +1,144 @@
+"""Checks that the installed LangGraph behaves as `runtime` and `runs` expect.
+
+It runs a graph of one node in memory, and compares what those modules report with what is true.
+The behavior decides, not the version number, since even a patch release may change private parts.
+"""
+
+import asyncio
+import threading
+from contextlib import suppress
+from contextvars import Context
+from importlib.metadata import version
+from typing import Any, Final, TypedDict
+
+from langgraph.checkpoint.memory import InMemorySaver
+
+from statehouse import AsyncStatehouse, StatehouseError
+from statehouse.integrations._base.bridge import run_blocking
+from statehouse.integrations.langgraph._runtime import context, runs
+
+SUPPORTED_VERSIONS: Final = "langgraph>=1.2,<1.4"
+"""The requirement of the `langgraph` extra."""
+
+_NAME: Final = "statehouse-runtime-check"
+
+_has_passed = threading.Event()
+
+
+class _State(TypedDict):
+    text: str
+
+
+class _Probe(InMemorySaver):
+    """The graph's saver and its node. It notes what each of them sees."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        # LangGraph may use a shallow copy of a saver, which shares this dict.
+        self.seen: dict[str, Any] = {}
+
+    def get_tuple(self, config: Any) -> Any:
+        if context.is_run(config) and not context.is_from_task(config):
+            context.attach(config, self.seen)
+            self.seen["load"] = config
+        return super().get_tuple(config)
+
+    def put(self, config: Any, *args: Any, **kwargs: Any) -> Any:
+        self.seen["put"] = config
+        return super().put(config, *args, **kwargs)
+
+    def put_writes(self, config: Any, writes: Any, task_id: str, task_path: str = "") -> None:
+        self.seen[task_id] = config
+        super().put_writes(config, writes, task_id, task_path)
+
+    def node(self, state: _State) -> _State:
+        from langgraph import func
+
+        self.seen["function"] = func.task(_is_in_running_task)().result()
+        task = self.seen["task"] = context.current_task()
+        self.seen["state"] = task and task.state_value("text")
+        return state
+
+
+def _is_in_running_task() -> bool:
+    task = context.current_task()
+    return task is not None and task.is_running
+
+
+def check_at_start() -> None:
+    """Check when a saver is created. On an event loop that would block, so its first load checks.
+
+    Raises:
+        StatehouseError: This LangGraph is not supported.
+    """
+    runs.follow_runs()
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        return
+    _check()
+
+
+async def check_before_load(client: AsyncStatehouse) -> None:
+    """Check without blocking an event loop, unless the check has passed in this process."""
+    if not _has_passed.is_set():
+        await run_blocking(client, _check)
+
+
+def _check() -> None:
+    if _has_passed.is_set():
+        return
+    try:
+        # In an empty context, the graph is no part of a run that is creating a saver.
+        broken = _broken_parts(Context().run(_run_graph))
+    except Exception as error:
+        raise _unsupported(f"a test graph failed with {error!r}") from error
+    if broken:
+        raise _unsupported(f"it cannot find {', '.join(broken)}")
+    _has_passed.set()
+
+
+def _run_graph() -> dict[str, Any]:
+    from langgraph.graph import START, StateGraph
+    from langsmith import tracing_context
+
+    probe = _Probe()
+    graph = StateGraph(_State).add_node("node", probe.node).add_edge(START, "node")
+    config: Any = context.config_with_saver({"thread_id": _NAME}, probe)
+    with tracing_context(enabled=False):
+        graph.compile(InMemorySaver(), name=_NAME).invoke(
+            {"text": _NAME}, config, durability="sync"
+        )
+    return probe.seen
+
+
+def _broken_parts(seen: dict[str, Any]) -> list[str]:
+    task: context.GraphTask | None = seen["task"]
+    if task is None:
+        return ["the current task"]
+    if getattr(task.saver, "seen", None) is not seen:
+        return ["a task's saver"]
+    if "load" not in seen:
+        return ["the start of a run"]
+    control, result_config = context.control_of(seen["load"]), seen[task.id]
+    configs = task.config, result_config, seen["put"]
+    checkpoint_id = result_config["configurable"]["checkpoint_id"]
+    parts = {
+        "a task's run": all(context.attachment_of(config) is seen for config in configs),
+        "a run's control": control is not None and context.control_of(task.config) is control,
+        "a task's checkpoint": task.checkpoints == {"": checkpoint_id},
+        "a task's path": task.path == f"node:{task.id}",
+        "a task's durability": task.durability == "sync",
+        "a task's state": seen["state"] == _NAME,
+        "a task's start": task.is_running,
+        "the start of a @task": seen["function"],
+        "a task's end": not runs.is_running(task.id),
+    }
+    return [name for name, holds in parts.items() if not holds]
+
+
+def _unsupported(reason: str) -> StatehouseError:
+    return StatehouseError(
+        f"Statehouse does not work with langgraph {version('langgraph')}: {reason}. Traces would"
+        " miss reads, and a run could write erased data back. Nothing was written. Install"
+        f" '{SUPPORTED_VERSIONS}', or upgrade Statehouse"
+    )

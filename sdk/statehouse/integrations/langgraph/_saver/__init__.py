@@ -1,0 +1,1 @@
+"""The checkpointer. `saver` has LangGraph's methods, `writer` commits, and `reader` loads."""

@@ -1,0 +1,152 @@
+"""Caches the latest checkpoint of recently used graphs, so that a load transfers only what is new.
+
+A load always asks the cluster; see `cached_rows`.
+"""
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from langgraph.checkpoint.base import CheckpointTuple
+
+from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._values.cache import Cache, Partition
+from statehouse.integrations._base.bridge import location_of
+from statehouse.integrations.langgraph._format.chunks import chunk_prefixes
+from statehouse.integrations.langgraph._format.layout import GraphKeys, delta_channels
+from statehouse.integrations.langgraph._saver import cached_rows, message_lists
+from statehouse.integrations.langgraph._saver.cached_rows import (
+    ALL_VALUES,
+    NO_ROWS,
+    NO_VALUES,
+    Rows,
+)
+from statehouse.integrations.langgraph._saver.reader import (
+    checkpoint_of,
+    join_channels,
+    ordered_writes,
+)
+from statehouse.integrations.langgraph._saver.records import Codec
+from statehouse.integrations.langgraph._saver.writer import GraphState, keys_of, value_versions
+
+CACHE_BYTES_DEFAULT: Final = 128 * 1024 * 1024
+LAYOUTS_MAX: Final = 10_000
+
+_GRAPH_OVERHEAD_BYTES: Final = 2048
+
+
+class DeltaHistory(NamedTuple):
+    """What was read to rebuild the delta channels of a checkpoint."""
+
+    checkpoint_key: str
+    records_after: str
+    writes_after: str
+    """Its records and its pending writes sort after these keys."""
+    seed_chunks: tuple[Get, ...]
+    rows: Rows
+    messages: message_lists.Known
+
+
+class GraphCache:
+    """The states of the graphs that one saver has read or written. Thread-safe.
+
+    A state outlives its contents: without it, the next checkpoint would rewrite every chunk.
+    """
+
+    def __init__(self, memory: Cache) -> None:
+        self._complete = Partition(memory)
+        self._histories = Partition(memory)
+        self._without_contents: dict[GraphKeys, GraphState] = {}
+
+    def get(self, graph: GraphKeys) -> GraphState | None:
+        """Return the last known state, which may be out of date."""
+        return self._complete.get(graph) or self._without_contents.get(graph)
+
+    def put(self, graph: GraphKeys, state: GraphState) -> None:
+        """Store a state, evicting the contents of the least recently stored ones."""
+        if len(self._without_contents) >= LAYOUTS_MAX:
+            self._without_contents.clear()
+        self._without_contents[graph] = state.without_contents()
+        self._complete.put(graph, state, _size_bytes(state.rows, state.messages.values()))
+
+    def get_history(self, graph: GraphKeys) -> DeltaHistory | None:
+        """Return the last known history of the delta channels, which may be out of date."""
+        history: DeltaHistory | None = self._histories.get(graph)
+        return history
+
+    def put_history(self, graph: GraphKeys, history: DeltaHistory) -> None:
+        """Store a history, evicting the least recently stored contents."""
+        self._histories.put(graph, history, _size_bytes(history.rows, [history.messages]))
+
+    def discard(self, graph: GraphKeys) -> None:
+        """Forget a graph."""
+        self._histories.discard(graph)
+        self._complete.discard(graph)
+        self._without_contents.pop(graph, None)
+
+    def discard_contents(self, thread: str) -> None:
+        """Drop the values of all graphs of a thread from memory."""
+        for partition in (self._complete, self._histories):
+            for graph in partition.keys():  # noqa: SIM118
+                if graph.thread == thread:
+                    partition.discard(graph)
+
+
+class Latest(NamedTuple):
+    """The rows of a graph's latest checkpoint, from one snapshot."""
+
+    records: list[Any]
+    """The record with the highest id, if there is any."""
+    newest: Any
+    channels: list[Any]
+    last_write_key: str
+    """The highest key of any pending write, or ""."""
+    cluster_id: str
+
+
+async def read_latest(
+    client: AsyncStatehouse, graph: GraphKeys, cached: GraphState | None
+) -> Latest:
+    """Read a graph's latest checkpoint. The result does not depend on `cached`."""
+    records, channels, newest, writes = await cached_rows.read(
+        client,
+        NO_ROWS if cached is None else cached.rows,
+        [
+            Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
+            Scan(graph.thread, graph.channels),
+        ],
+        others=[
+            (Get(graph.thread, graph.newest), ALL_VALUES),
+            (Scan(graph.thread, graph.all_writes, limit=1, reverse=True), NO_VALUES),
+        ],
+    )
+    last_write_key = writes[0].key if writes else ""
+    return Latest(records, newest, channels, last_write_key, location_of(client).cluster_id)
+
+
+def decode_latest(
+    codec: Codec, graph: GraphKeys, latest: Latest, write_rows: list[Any], cached: GraphState | None
+) -> tuple[CheckpointTuple, GraphState]:
+    """Return LangGraph's `CheckpointTuple`, which shares no object with the state to cache."""
+    record, newest = latest.records[0], latest.newest
+    writes = ordered_writes(codec, write_rows)
+    layouts = {name: layout for name, (_, layout) in cached.channels.items()} if cached else {}
+    known = cached.messages if cached else {}
+    values, channels, messages = {}, {}, {}
+    for name, layout, data in join_channels(graph, record, latest.channels, before=layouts):
+        value, messages[name] = message_lists.loads(codec, layout.kind, data, known.get(name, {}))
+        values[name], channels[name] = (layout, value), (codec.plaintext_digest(value), layout)
+    checkpoint = checkpoint_of(codec, graph, record, values, writes)
+    referenced = keys_of(graph, channels)
+    deltas = set(delta_channels(checkpoint.metadata)).difference(values)
+    prefixes = tuple(prefix for name in deltas for prefix in chunk_prefixes(graph.channel(name)))
+    keys = [row.key for row in latest.channels if not row.key.startswith(prefixes)]
+    orphaned = [key for key in keys if key not in referenced]
+    rows = cached_rows.by_key([record, *latest.channels])
+    stored = newest.value, newest.version, newest.served_at, channels, tuple(orphaned)
+    contents = rows, messages, value_versions(record.value)
+    return checkpoint, GraphState(*stored, *contents, latest.cluster_id)
+
+
+def _size_bytes(rows: Rows, messages: Iterable[message_lists.Known]) -> int:
+    known_bytes = sum(map(message_lists.size_bytes, messages))
+    return _GRAPH_OVERHEAD_BYTES + cached_rows.size_bytes(rows) + known_bytes

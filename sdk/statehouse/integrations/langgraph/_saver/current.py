@@ -1,0 +1,74 @@
+"""Keeps retention from trimming what a graph's latest checkpoint needs.
+
+Retention trims only replaced versions, and a checkpoint normally writes the current version of all
+its chunks. There are two exceptions:
+
+- A `DeltaChannel` is rebuilt from its *seed*, the snapshot in an ancestor. A branch from an older
+  checkpoint may need a seed that a later snapshot has replaced. Its commit stores the seed again.
+- A checkpoint becomes the latest when those after it are deleted, or stays it when a concurrent run
+  commits an older id. A label then keeps its values.
+"""
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from statehouse import AsyncStatehouse, AsyncTransaction, TransactionAbortedError, TrimmedError
+from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph._format.chunks import Layout
+from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._saver.reader import ancestors, channel_rows, join_channels
+
+
+class _Unstored(NamedTuple):
+    """Stands for the record of a checkpoint that is about to be stored."""
+
+    value: dict[str, Any]
+
+
+@dataclass(slots=True)
+class Seeds:
+    """The seeds of a new checkpoint whose parent may not be the latest.
+
+    Attributes:
+        restored: The layout of each channel whose seed must be stored again.
+        chunks: The chunks of those seeds, by key.
+        current: The rows of the other seeds. They must not change before the commit.
+    """
+
+    restored: dict[str, Layout] = field(default_factory=dict)
+    chunks: dict[str, bytes] = field(default_factory=dict)
+    current: list[Any] = field(default_factory=list)
+
+
+async def seeds_of(
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    checkpoint_id: str,
+    parent_id: str | None,
+    channels: set[str],
+) -> Seeds:
+    """Read the seeds of a new checkpoint's delta channels. Those that are lost are left out."""
+    seeds, start = Seeds(), _Unstored({"id": checkpoint_id, "parent": parent_id})
+    walk = await ancestors(client, None, graph, start, channels)
+    for name, record in walk.seeds.items():
+        at = walk.restored_at.get(name, record.commit_ts)
+        rows = await channel_rows(client, graph, record, name, None)
+        if all(row.exists and row.commit_ts <= at for row in rows):
+            seeds.current += rows
+            continue
+        with suppress(LostValueError):
+            rows = await channel_rows(client, graph, record, name, at)
+            ((_, seeds.restored[name], _),) = join_channels(graph, record, rows, [name])
+            seeds.chunks |= {row.key: row.value for row in rows}
+    return seeds
+
+
+async def label_latest(tx: AsyncTransaction, graph: GraphKeys, record: Any) -> None:
+    """Commit a label that keeps a checkpoint's values, unless they are trimmed already."""
+    tx.label(graph.thread, graph.latest_label, record.commit_ts)
+    try:
+        await tx.commit()
+    except TransactionAbortedError as error:
+        if not isinstance(error.cause, TrimmedError):
+            raise

@@ -1,0 +1,186 @@
+"""Erases what deleted checkpoints left in a thread's history, and keeps the other checkpoints.
+
+Checkpoints share the chunks of their channels, and an erasure selects versions by age, not
+individually. So, like a copying garbage collector, this rewrites everything that is still needed,
+byte for byte, and then erases all that is older. Every intermediate state reads correctly, the
+thread may run concurrently, and an interrupted call is safe to retry.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+from statehouse import (
+    AsyncStatehouse,
+    AsyncTransaction,
+    InvalidRequestError,
+    NotFoundError,
+    TrimmedError,
+)
+from statehouse._shared.erasure_export import AFTER_REWRITE
+from statehouse._values.names import name_or_segment
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.batching import batches, to_bytes
+from statehouse.integrations._base.conflicts import retry_conflicts
+from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations.langgraph._format.layout import (
+    CHANNELS,
+    CHECKPOINTS,
+    NEWEST,
+    THREAD_KEYS,
+    TRANSCRIPTS,
+    WRITES,
+    GraphKeys,
+)
+from statehouse.integrations.langgraph._saver import transcripts, writer
+from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels
+from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
+from statehouse.integrations.langgraph._saver.retagging import retag
+from statehouse.integrations.langgraph._saver.writer import GraphState
+from statehouse.models.attributes import ATTRIBUTES_KEY
+
+Begin = Callable[..., AsyncTransaction]
+
+
+async def copies_of(client: AsyncStatehouse, thread: str) -> set[str]:
+    """Return the agents that descend from a thread or from a deleted one with its id."""
+    try:
+        preview = await client.erase(thread, everything=True, forks=True, remove=True, dry_run=True)
+    except NotFoundError:
+        return set()
+    copies = {fork.agent for fork in preview.forks}
+    copies |= {copy.agent for copy in preview.remaining if copy.relation == "fork"}
+    # The dry run omits a copy that has no writes and reuses the name of an unrelated agent.
+    return copies | {fork.agent_id for fork in (await client.lineage(thread)).forks}
+
+
+async def check_no_copies(client: AsyncStatehouse, thread: str) -> None:
+    """Reject a thread with live copies, which still read the history that would be erased."""
+    for copy in sorted(await copies_of(client, thread)):
+        if await client.list_keys(copy, prefix=CHECKPOINTS, limit=1):
+            raise InvalidRequestError(
+                f"thread {copy!r} is a copy of {thread!r} and would lose its checkpoints, so"
+                f" nothing of {thread!r} was deleted. Delete the copy first, or delete the whole"
+                " thread, which also erases its copies"
+            )
+
+
+async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str) -> None:
+    """Erase every value of the saver that no live checkpoint of the thread needs."""
+    start = (await client.get_state(thread, NEWEST)).served_at
+    begin = partial(begin, client, thread, reason=AFTER_REWRITE)
+    # A writer that finds the `NEWEST` key deleted rewrites all channels, and reuses no older chunk.
+    for keys in batches((await client.list_keys(thread, prefix=NEWEST)), len):
+        tx = begin()
+        for key in keys:
+            tx.delete(thread, key)
+        await tx.commit()
+    await retry_conflicts(client, partial(_rewrite_rows, client, codec, begin, thread, start))
+    state: dict[GraphKeys, GraphState | None] = {}
+    for key in await client.list_keys(thread, prefix=CHECKPOINTS):
+        graph, _ = GraphKeys.of_checkpoint(thread, key)
+        state[graph] = await _rewrite_checkpoint(client, codec, begin, graph, key, state.get(graph))
+    erase = partial(erase_values, client, thread, actor="langgraph", reason=AFTER_REWRITE)
+    retagged_at = await retag(client, codec, begin, thread, before_erasure=True)
+    await erase(prefixes=[THREAD_KEYS], before=start)
+    await erase(keys=[ATTRIBUTES_KEY], before=retagged_at)
+
+
+async def _rewrite_rows(
+    client: AsyncStatehouse, codec: Codec, begin: Begin, thread: str, start: int
+) -> None:
+    """Rewrite the pending writes and the reachable transcript entries from before `start`."""
+    transcript_rows = await client.scan_prefix(thread, TRANSCRIPTS)
+    unreachable = await _unreachable_entries(client, codec, thread, transcript_rows)
+    rows = [row for row in transcript_rows if row.key not in unreachable]
+    rows += await client.scan_prefix(thread, WRITES)
+    # Delete the chunks, so that a large checkpoint in flight cannot commit on top of old ones.
+    rows += await client.scan_prefix(thread, CHANNELS)
+    old = sorted((row for row in rows if row.commit_ts < start), key=lambda row: row.commit_ts)
+    for batch in batches(old, _size_bytes):
+        tx = begin()
+        for row in batch:
+            if row.key.startswith(CHANNELS):
+                tx.delete(thread, row.key, if_unchanged_since=row.served_at)
+            else:
+                tx.write(thread, row.key, row.value, if_unchanged_since=row.served_at)
+        await tx.commit()
+
+
+def _size_bytes(row: Any) -> int:
+    return len(row.key) + len(to_bytes(row.value))
+
+
+async def _unreachable_entries(
+    client: AsyncStatehouse, codec: Codec, thread: str, transcript_rows: list[Any]
+) -> set[str]:
+    unreachable: set[str] = set()
+    namespaces = (
+        name_or_segment(row.key.removeprefix(TRANSCRIPTS).partition("/")[0])
+        for row in transcript_rows
+    )
+    for ns, _ in groupby(namespaces):
+        graph, refs = GraphKeys(thread, ns), []
+        for record in await client.scan_prefix(thread, graph.checkpoints):
+            values = await _readable_values(client, codec, graph, record)
+            refs += transcripts.pointers(values.values())
+        unreachable |= transcripts.unreachable_entries(graph, refs, transcript_rows)
+    return unreachable
+
+
+async def _rewrite_checkpoint(
+    client: AsyncStatehouse,
+    metadata_codec: Codec,
+    begin: Begin,
+    graph: GraphKeys,
+    key: str,
+    state: GraphState | None,
+) -> GraphState | None:
+    """Commit a checkpoint again, unless it was deleted, and return the graph's new state."""
+    codec = RawCodec()
+    # After a conflict the state is out of date, so only the first attempt uses it.
+    unused_state = [state]
+
+    async def attempt() -> GraphState | None:
+        known = unused_state.pop() if unused_state else None
+        record: Any = await client.get_state(graph.thread, key)
+        if not record.exists:
+            return known
+        content = dict(record.value)
+        stored, parent_id = content.pop("values"), content.pop("parent")
+        metadata = content.pop("metadata")
+        values = await _readable_values(client, codec, graph, record)
+        lost = tuple(name for name in stored if name not in values)
+        content["channel_values"] = values
+        decoded = metadata_codec.metadata(metadata)
+        checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost, decoded)
+        begin_guarded = partial(_begin_unchanged, begin, graph.thread, record)
+        write = writer.CheckpointWrite(client, codec, graph, checkpoint, begin_guarded, known)
+        return (await writer.put(write))[1]
+
+    return await retry_conflicts(client, attempt)
+
+
+def _begin_unchanged(
+    begin: Begin, thread: str, record: Any
+) -> tuple[AsyncTransaction, dict[str, bytes]]:
+    tx = begin()
+    tx.require(thread, record.key, unchanged_since=record.served_at)
+    return tx, {}
+
+
+async def _readable_values(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
+) -> dict[str, Any]:
+    """Load a checkpoint's channel values, skipping those that were erased or trimmed."""
+    with suppress(LostValueError, TrimmedError):
+        rows = await client.scan_prefix(graph.thread, graph.channels, at=record.commit_ts)
+        channels = read_channels(codec, graph, record, rows)
+        return {name: value for name, (_, value) in channels.items()}
+    values = {}
+    for name in record.value["values"]:
+        with suppress(LostValueError):
+            values[name] = await load_channel(client, codec, graph, record, name)
+    return values

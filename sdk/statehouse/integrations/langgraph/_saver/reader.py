@@ -1,0 +1,300 @@
+"""Finds checkpoints and loads their channel values."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Any, Final, NamedTuple, cast
+
+from langgraph.checkpoint.base import (
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    writes_sort_key,
+)
+
+from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
+from statehouse._values.codec import encode
+from statehouse._values.layouts import check_layout_field
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations.langgraph._format.chunks import (
+    CHUNK_BYTES_MAX,
+    Layout,
+    chunk_keys,
+    join,
+    serialized,
+)
+from statehouse.integrations.langgraph._format.layout import (
+    LARGE_METADATA,
+    RESTORED_SEEDS,
+    RUN_TAGS,
+    UUID_USERS,
+    WHOLE_CHECKPOINT,
+    GraphKeys,
+    Serialized,
+    StoredWrite,
+    stored_writes,
+    unpack_records,
+)
+from statehouse.integrations.langgraph._saver import cached_rows
+from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows
+from statehouse.integrations.langgraph._saver.records import Codec
+
+Write = tuple[str, str, Any]
+"""Task id, channel and value."""
+
+
+class Ancestors(NamedTuple):
+    """The result of a walk from a checkpoint towards the root."""
+
+    records: list[Any]
+    """Nearest ancestor first."""
+    seeds: dict[str, Any]
+    """For each channel, the nearest record that has a value of it."""
+    is_broken: bool
+    """Whether the walk ended at a checkpoint that was deleted or erased."""
+    restored_at: dict[str, int]
+    """For each channel whose seed a branch stored again, the last commit that did."""
+
+
+ANCESTOR_BATCH_SIZE: Final = 100
+
+LOAD_BYTES_MAX: Final = 100_000_000
+"""The limit per read, estimated as if every chunk had the maximum size."""
+
+Match = tuple[GraphKeys, Any]
+"""A checkpoint's graph and record."""
+
+Channels = dict[str, tuple[Layout, Any]]
+"""The layout and the value of each channel."""
+
+
+def read_channels(
+    codec: Codec, graph: GraphKeys, record: Any, rows: Iterable[Any], names: Any = None
+) -> Channels:
+    """Decode a checkpoint's channels from the rows as of its commit."""
+    joined = join_channels(graph, record, rows, names)
+    return {name: (layout, codec.loads(layout.kind, data)) for name, layout, data in joined}
+
+
+def join_channels(
+    graph: GraphKeys,
+    record: Any,
+    rows: Iterable[Any],
+    names: Any = None,
+    before: Mapping[str, Layout] | None = None,
+) -> Iterator[tuple[str, Layout, bytes]]:
+    """Yield each channel's name, layout and serialized value. See `join` for `before`."""
+    for name, descriptor, parts in _chunks_of(graph, record, rows, names):
+        yield name, *join(descriptor, parts, None if before is None else before.get(name))
+
+
+def serialized_channel(graph: GraphKeys, record: Any, rows: Iterable[Any], name: str) -> Serialized:
+    """Return one channel's serialized value, without the cost of computing its layout."""
+    ((_, descriptor, parts),) = _chunks_of(graph, record, rows, [name])
+    return serialized(descriptor, parts)
+
+
+def _chunks_of(
+    graph: GraphKeys, record: Any, rows: Iterable[Any], names: Any
+) -> Iterator[tuple[str, list[Any], list[bytes]]]:
+    """Yield each channel's name, descriptor and chunks."""
+    check_layout_field(record.key, record.value)
+    parts = {row.key: row.value for row in rows if row.exists}
+    for name, descriptor in record.value["values"].items():
+        if names is not None and name not in names:
+            continue
+        keys = chunk_keys(graph.channel(name), descriptor)
+        if any(key not in parts for key in keys):
+            raise lost_value_error(graph, record, f"channel {name}")
+        yield name, descriptor, [parts[key] for key in keys]
+
+
+async def load_channel(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any, name: str, at: int = 0
+) -> Any:
+    """Load one channel of a checkpoint, by default as of its commit.
+
+    Raises LostValueError if it was erased or trimmed.
+    """
+    rows = await channel_rows(client, graph, record, name, at or record.commit_ts)
+    return codec.loads(*serialized_channel(graph, record, rows, name))
+
+
+async def channel_rows(
+    client: AsyncStatehouse,
+    graph: GraphKeys,
+    record: Any,
+    name: str,
+    at: int | None,
+    cached: Rows = NO_ROWS,
+) -> list[Any]:
+    """Read the keys of a checkpoint's channel at a point. Raises LostValueError if trimmed."""
+    # With the point in each query, the leader serves the read. A follower that served one at every
+    # turn would keep the whole cluster from replicating in batches. A scan would also fail on the
+    # trimmed chunks of other checkpoints.
+    keys, rows = chunk_keys(graph.channel(name), record.value["values"][name]), list[Any]()
+    try:
+        for batch in batches(keys, len):
+            gets = [Get(graph.thread, key, at=at) for key in batch]
+            rows += await cached_rows.read(client, cached, gets)
+    except TrimmedError as error:
+        raise lost_value_error(graph, record, f"channel {name}") from error
+    return rows
+
+
+async def load(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
+) -> CheckpointTuple:
+    """Load a checkpoint. Raises LostValueError if a value was erased or trimmed."""
+    try:
+        channels, writes = await client.read(*_scans(graph, record))
+    except TrimmedError as error:
+        raise lost_value_error(graph, record, "a value") from error
+    return _decode(codec, graph, record, channels, writes)
+
+
+async def load_first(
+    client: AsyncStatehouse, codec: Codec, matches: list[Match]
+) -> tuple[Iterator[CheckpointTuple], list[Match]]:
+    """Load as many leading checkpoints as fit in one read. Return them and the remaining ones.
+
+    They are deserialized lazily. Those with an erased or trimmed value are skipped.
+    """
+    batch = next(batches(matches, _size_upper_bound, operations=2, bytes_max=LOAD_BYTES_MAX))
+    while True:
+        try:
+            results = await client.read(*chain.from_iterable(_scans(*item) for item in batch))
+            break
+        except TrimmedError:
+            if len(batch) == 1:
+                # All earlier checkpoints of that graph are trimmed too.
+                return iter(()), [item for item in matches if item[0] != batch[0][0]]
+            batch = batch[: len(batch) // 2]
+    return _readable(codec, batch, results), matches[len(batch) :]
+
+
+def _scans(graph: GraphKeys, record: Any) -> tuple[Scan, Scan]:
+    """Return the scans for a checkpoint's values and for its pending writes."""
+    return (
+        Scan(graph.thread, graph.channels, at=record.commit_ts),
+        Scan(graph.thread, graph.writes(record.value["id"])),
+    )
+
+
+def _readable(codec: Codec, matches: list[Match], results: list[Any]) -> Iterator[CheckpointTuple]:
+    """Decode the checkpoints, skipping those with an erased or trimmed value."""
+    for item, channels, writes in zip(matches, results[::2], results[1::2], strict=True):
+        try:
+            checkpoint = _decode(codec, *item, channels, writes)
+        except LostValueError:
+            continue
+        yield checkpoint
+
+
+def _decode(
+    codec: Codec, graph: GraphKeys, record: Any, channels: Any, writes: Any
+) -> CheckpointTuple:
+    values = read_channels(codec, graph, record, channels)
+    return checkpoint_of(codec, graph, record, values, ordered_writes(codec, writes))
+
+
+def _size_upper_bound(match: Match) -> int:
+    """Return an upper bound on the size of a checkpoint's values."""
+    counts = (
+        count for descriptor in match[1].value["values"].values() for _, count in descriptor[2]
+    )
+    return (1 + sum(counts)) * CHUNK_BYTES_MAX
+
+
+def lost_value_error(graph: GraphKeys, record: Any, description: str) -> LostValueError:
+    """Return the error for a part of a checkpoint that is gone."""
+    return LostValueError(
+        f"thread {graph.thread}: {description} of checkpoint {record.value['id']} was erased or"
+        " trimmed; continue from another checkpoint"
+    )
+
+
+def checkpoint_of(
+    codec: Codec, graph: GraphKeys, record: Any, channels: Channels, writes: list[Write]
+) -> CheckpointTuple:
+    """Build LangGraph's `CheckpointTuple`."""
+    # The application may change what it gets, and the value of a cached row is shared.
+    content: Any = encode(record.value).decoded() if isinstance(record, Row) else dict(record.value)
+    del content["values"]
+    content.pop(RUN_TAGS, None)
+    content.pop(UUID_USERS, None)
+    content.pop(RESTORED_SEEDS, None)
+    graph = graph.named(content.pop("names", None))
+    parent_id, metadata = content.pop("parent"), content.pop("metadata")
+    values = {name: value for name, (_, value) in channels.items()}
+    large_metadata = values.pop(LARGE_METADATA, {})
+    return CheckpointTuple(
+        graph.config(content["id"]),
+        cast("Checkpoint", values.get(WHOLE_CHECKPOINT) or {**content, "channel_values": values}),
+        cast("CheckpointMetadata", {**codec.metadata(metadata), **large_metadata}),
+        graph.config(parent_id) if parent_id else None,
+        writes,
+    )
+
+
+def ordered_writes(codec: Codec, rows: Iterable[Any]) -> list[Write]:
+    """Return a checkpoint's pending writes in LangGraph's order."""
+    return [(write.task, write.channel, codec.loads(*write.value)) for write in sorted_writes(rows)]
+
+
+def sorted_writes(rows: Iterable[Any]) -> list[StoredWrite]:
+    """Like `ordered_writes`, but leave them serialized."""
+    writes = stored_writes(unpack_records(rows))
+    return sorted(writes, key=lambda write: writes_sort_key(write.path, write.task, write.idx))
+
+
+async def ancestors(
+    client: AsyncStatehouse,
+    codec: Codec | None,
+    graph: GraphKeys,
+    record: Any,
+    channels: Iterable[str],
+    expected: int = 0,
+    prefetched: Mapping[str, Any] = NO_ROWS,
+) -> Ancestors:
+    """Walk a checkpoint's parents until each channel has a value, or a cycle is found.
+
+    `expected` is the likely length of the walk. It only limits how far reads look ahead. Without
+    a codec, the walk ends at a checkpoint that is stored as a single value. `prefetched` has
+    records that were just read, by key.
+    """
+    records: list[Any] = []
+    seeds, remaining = dict[str, Any](), set(channels)
+    visited, restored_at = {record.value["id"]}, dict[str, int]()
+    while remaining and record.value["parent"] and record.value["parent"] not in visited:
+        for name in remaining.intersection(record.value.get(RESTORED_SEEDS, ())):
+            restored_at.setdefault(name, record.commit_ts)
+        visited.add(record.value["parent"])
+        key = graph.checkpoint(record.value["parent"])
+        if key not in prefetched:
+            # Ids increase over time, so most ancestors sort just before this key.
+            unread = expected - len(records)
+            limit = unread if 0 < unread < ANCESTOR_BATCH_SIZE else ANCESTOR_BATCH_SIZE
+            earlier_scan = Scan(graph.thread, graph.checkpoints, limit, True, after=key)
+            parent, others = await client.read(Get(graph.thread, key), earlier_scan)
+            prefetched = {row.key: row for row in (parent, *others) if row.exists}
+        if key not in prefetched:
+            return Ancestors(records, seeds, is_broken=True, restored_at=restored_at)
+        record = prefetched[key]
+        records.append(record)
+        stored = record.value["values"]
+        if WHOLE_CHECKPOINT in stored:
+            if codec is None:
+                break
+            stored = await unsplit_values(client, codec, graph, record)
+        seeds |= dict.fromkeys(remaining.intersection(stored), record)
+        remaining.difference_update(stored)
+    return Ancestors(records, seeds, is_broken=False, restored_at=restored_at)
+
+
+async def unsplit_values(
+    client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
+) -> Any:
+    """Load the channel values of a checkpoint that is stored as a single value."""
+    unsplit = await load_channel(client, codec, graph, record, WHOLE_CHECKPOINT)
+    return unsplit["channel_values"]

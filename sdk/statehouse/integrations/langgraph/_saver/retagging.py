@@ -1,0 +1,139 @@
+"""Rebuilds a thread's attributes from its checkpoints, after some of those were deleted."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
+from statehouse.conversations.source import Source
+from statehouse.conversations.tagging import (
+    FRAMEWORK,
+    STATUS,
+    UNORDERED,
+    USER_ATTRIBUTE,
+    USER_FIELD,
+    Labels,
+    attribute_value,
+    sort_key_of,
+    user_attributes,
+)
+from statehouse.integrations._base.conflicts import retry_conflicts
+from statehouse.integrations.langgraph._decoder import summary
+from statehouse.integrations.langgraph._format.layout import (
+    CHECKPOINTS,
+    RUN_TAGS,
+    STOPPED,
+    UUID_USERS,
+    GraphKeys,
+    time_of_id,
+)
+from statehouse.integrations.langgraph._saver.listing import metadata_of
+from statehouse.integrations.langgraph._saver.records import Codec
+from statehouse.integrations.langgraph._saver.tagging import NAME
+from statehouse.limits import ATTRIBUTES_MAX, TRANSACTION_ATTRIBUTE_UPDATES_MAX
+
+_USERS_PER_COPY: Final = ATTRIBUTES_MAX // 2
+_COPIES_PER_COMMIT: Final = (TRANSACTION_ATTRIBUTE_UPDATES_MAX - 1) // 2
+
+_Copy = tuple[str, tuple[str, ...]]
+"""The name of an attribute, and some users that it had."""
+
+
+async def retag(
+    client: AsyncStatehouse,
+    codec: Codec,
+    begin: Callable[[], AsyncTransaction],
+    thread: str,
+    *,
+    keep_users: bool = True,
+    before_erasure: bool = False,
+) -> int:
+    """Replace the attributes. A thread without checkpoints loses them, and is no longer listed.
+
+    Any other keeps its users, since its state still has the messages of pruned checkpoints. Without
+    `keep_users`, it does so only if it has a user field, or no checkpoint names a user. The history
+    always has them all.
+
+    Returns a commit_ts before which all versions of the attributes are obsolete. They may be erased
+    only with `before_erasure`, which copies the users that they name.
+    """
+    uncopied: list[_Copy] = []
+    first_commit_ts = 0
+
+    async def attempt() -> int:
+        tx = begin()
+        records, marker = await tx.read(Scan(thread, CHECKPOINTS), Get(thread, STOPPED))
+        attributes = await client.get_attributes(thread)
+        if records:
+            source = Source(client, thread, marker.served_at)
+            new, sort_key = await _attributes(source, codec, records, attributes, keep_users)
+            if before_erasure and not first_commit_ts:
+                uncopied[:] = await _past_users(client, thread, new)
+            # The same commit replaces these versions.
+            for name, users in uncopied[:_COPIES_PER_COMMIT]:
+                tx.set_attributes(thread, {FRAMEWORK: NAME, USER_ATTRIBUTE: name, name: users})
+                tx.set_attributes(thread, {FRAMEWORK: []})
+            tx.set_attributes(thread, new, sort_key=sort_key)
+        elif NAME in attributes.get(FRAMEWORK, ()):
+            tx.set_attributes(thread, {FRAMEWORK: []})
+        else:
+            tx.abort()
+            return 1 if attributes else int(marker.served_at)  # Any others are the application's.
+        return await tx.commit()
+
+    first_commit_ts = await retry_conflicts(client, attempt)
+    while uncopied := uncopied[_COPIES_PER_COMMIT:]:
+        await retry_conflicts(client, attempt)
+    return first_commit_ts
+
+
+async def _past_users(
+    client: AsyncStatehouse, thread: str, attributes: dict[str, list[str]]
+) -> list[_Copy]:
+    """Return the users that the history has, and these attributes lack."""
+    declared = await client.attribute_history(agent_id=thread, names=[USER_ATTRIBUTE])
+    names = user_attributes(declared[0].values if declared else {})
+    history = await client.attribute_history(agent_id=thread, names=names)
+    past: list[Mapping[str, Sequence[str]]] = [agent.values for agent in history]
+    # The attributes may lack a user, if the writer did not know that the name identifies one.
+    past += [labels.metadata for labels in await summary.past_labels(client, thread)]
+    copies = []
+    for name in names:
+        users = {attribute_value(user) for values in past for user in values.get(name, ()) if user}
+        lost = tuple(sorted(users.difference(attributes.get(name, ()))))
+        starts = range(0, len(lost), _USERS_PER_COPY)
+        copies += [(name, lost[start : start + _USERS_PER_COPY]) for start in starts]
+    return copies
+
+
+async def _attributes(
+    source: Source,
+    codec: Codec,
+    records: list[Any],
+    attributes: dict[str, list[str]],
+    keep_users: bool,
+) -> tuple[dict[str, list[str]], int | None]:
+    """Return a thread's new attributes and sort key."""
+    client: Any = source.client
+    metadata, tags, times = [], [], []
+    for record in records:
+        graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, record.key)
+        metadata.append(await metadata_of(client, codec, graph, record))
+        metadata.append(record.value.get(UUID_USERS, {}))
+        tags += record.value.get(RUN_TAGS, ())
+        times.append(time_of_id(checkpoint_id))
+    own = {FRAMEWORK: [NAME]} | ({} if all(times) else {UNORDERED: ["true"]})
+    if status := await summary.status(source):
+        own[STATUS] = [status]
+    sort_key = max(map(sort_key_of, filter(None, times)), default=None)
+    # Users that came from the state are not in the checkpoints' metadata, so they always stay.
+    if USER_FIELD in attributes:
+        own[USER_FIELD] = attributes[USER_FIELD]
+    if keep_users or USER_FIELD in attributes or not Labels.of(metadata).users:
+        names = user_attributes(attributes)
+        users = Labels.of_attributes({name: attributes.get(name, []) for name in names}).metadata
+        metadata[:0] = [{name: user} for name in users for user in users[name]]
+    labels = Labels.of(metadata, tags).attributes()
+    # The writer may have had another setting for the names of the user.
+    if declared := [*attributes.get(USER_ATTRIBUTE, ()), *labels.get(USER_ATTRIBUTE, ())]:
+        labels[USER_ATTRIBUTE] = declared
+    return own | labels, sort_key

@@ -1,0 +1,861 @@
+"""The LangGraph checkpointer.
+
+Each thread is stored in the agent with the same id. A checkpoint is one commit, which writes the
+checkpoint's record and the channels that changed. An old checkpoint's values are read as of its
+commit_ts, so nothing is stored twice.
+"""
+
+import copy
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
+from functools import partial, wraps
+from os import PathLike
+from random import Random
+from typing import Any, Final, Self, TypeVar, cast
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    get_checkpoint_id,
+    get_checkpoint_metadata,
+)
+from langgraph.checkpoint.serde.base import SerializerProtocol
+
+from statehouse import (
+    AgentNotFoundError,
+    AsyncStatehouse,
+    AsyncTransaction,
+    ConflictError,
+    Get,
+    InvalidRequestError,
+    PermissionDeniedError,
+    Scan,
+    StaleOwnerError,
+)
+from statehouse._values.cache import Cache
+from statehouse.conversations.tagging import Labels
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.bridge import location_of, run_blocking
+from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
+from statehouse.integrations._base.fence import Fence, Position, thread_deleted
+from statehouse.integrations.langgraph._format.layout import (
+    CHECKPOINTS,
+    RUN_TAGS,
+    STOPPED,
+    UUID_USERS,
+    GraphKeys,
+    Packed,
+)
+from statehouse.integrations.langgraph._format.sql_setup import SqlReplacement
+from statehouse.integrations.langgraph._format.thread_ids import thread_agent
+from statehouse.integrations.langgraph._format.user_field import UserField
+from statehouse.integrations.langgraph._runtime.context import is_run
+from statehouse.integrations.langgraph._runtime.contract import check_at_start, check_before_load
+from statehouse.integrations.langgraph._runtime.fences import (
+    FencedRun,
+    RunFences,
+    commit_for_run,
+    fence_at,
+    read_fence,
+    with_callers,
+)
+from statehouse.integrations.langgraph._runtime.step_inputs import Inputs, StepInputs
+from statehouse.integrations.langgraph._saver import (
+    checkpoint_ids,
+    deletion,
+    reasons,
+    transcripts,
+    undeclared,
+    writer,
+)
+from statehouse.integrations.langgraph._saver.amendment import Amendment, id_after, require_latest
+from statehouse.integrations.langgraph._saver.answer_tools import AnswerToolsWriter
+from statehouse.integrations.langgraph._saver.cache import (
+    CACHE_BYTES_DEFAULT,
+    GraphCache,
+    decode_latest,
+    read_latest,
+)
+from statehouse.integrations.langgraph._saver.claims import ThreadClaim
+from statehouse.integrations.langgraph._saver.current import label_latest
+from statehouse.integrations.langgraph._saver.deltas import delta_history
+from statehouse.integrations.langgraph._saver.group_commit import (
+    CheckpointCommit,
+    GroupCommit,
+    takes_results,
+    task_result,
+)
+from statehouse.integrations.langgraph._saver.listing import find
+from statehouse.integrations.langgraph._saver.reader import load, load_first
+from statehouse.integrations.langgraph._saver.records import Codec, pack_records
+from statehouse.integrations.langgraph._saver.tagging import Tagger, labels_of, uuid_users_in
+from statehouse.integrations.langgraph._saver.versions import next_version
+from statehouse.integrations.langgraph._saver.writer import GraphState
+
+Config = RunnableConfig
+
+_READ_ONLY_MAX: Final = 10_000
+
+
+_Write = TypeVar("_Write", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+
+def _explaining_lost_claim(write: _Write) -> _Write:
+    """Make a saver's write raise ThreadDeletedError if its claim ended with the thread."""
+
+    @wraps(write)
+    async def explained(self: Any, client: AsyncStatehouse, *arguments: Any, **options: Any) -> Any:
+        try:
+            return await write(self, client, *arguments, **options)
+        except StaleOwnerError:
+            if self._claim is not None and await self._claim.is_thread_removed(client):
+                raise thread_deleted(self._claim.agent_id) from None
+            raise
+
+    return cast("_Write", explained)
+
+
+class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
+    """A checkpointer for both `invoke` and `ainvoke`. Create one and share it.
+
+    Besides the errors that it lists, every method can raise the client's.
+
+    Args:
+        client: A client or a URL. A client that you pass in is never closed.
+        serde: The serializer. Defaults to LangGraph's.
+        user_field: The key of the graph's state that has the id of a thread's user, such as
+            `customer_id`, or a path into a dict or an object, such as `customer.id`. The id is a
+            string, an integer or a UUID. A thread is listed with every id that the field has had,
+            also in subgraphs, as if its runs had passed that as `user_id`. The ids are stored
+            without `serde`, and so are not encrypted.
+        head_file: Save the latest commit in this file, and reject a cluster that was rolled back
+            to before it.
+        erase_on_delete: Whether `delete_thread`, `delete_for_runs` and `prune` also erase from
+            history what they delete. Erasing a thread also erases its copies.
+        cache_bytes: The approximate memory for recently used threads, 128 MiB by default. Every
+            load is still checked with the cluster. 0 turns the cache off.
+        answer_tools: The tools whose arguments reach a customer, such as `["send_email"]`, or `[]`
+            if none do. A trace counts their calls as answers. With its first checkpoint, the saver
+            adds them to the namespace's list, which applies to all threads, old and new.
+        **options: Arguments of `Statehouse`, such as `namespace`. Not allowed with a client.
+
+    Raises:
+        InvalidRequestError: `head_file` is corrupt, `cache_bytes` is not a number of bytes,
+            `user_field` is malformed, `answer_tools` is not a list of names, or options were
+            combined with a client.
+        StatehouseError: The installed version of LangGraph is not supported. If the saver is
+            created on an event loop, its first read raises this instead.
+    """
+
+    _runs_graphs = True
+    """Whether its graphs run in this process, so that it relies on the installed LangGraph."""
+
+    def __init__(
+        self,
+        client: ClientOrUrl = None,
+        *,
+        serde: SerializerProtocol | None = None,
+        user_field: str | None = None,
+        head_file: str | PathLike[str] | None = None,
+        erase_on_delete: bool = False,
+        cache_bytes: int = CACHE_BYTES_DEFAULT,
+        answer_tools: Sequence[str] | None = None,
+        **options: Any,
+    ) -> None:
+        if not isinstance(cache_bytes, int) or cache_bytes < 0:
+            raise InvalidRequestError(f"cache_bytes is {cache_bytes!r}; use an int of at least 0")
+        if self._runs_graphs:
+            check_at_start()
+        super().__init__(serde=serde)
+        self._user_field = None if user_field is None else UserField(user_field)
+        """Where `StatehouseStore` finds the user of a running step."""
+        self._erase_on_delete = erase_on_delete
+        self._answer_tools = AnswerToolsWriter(answer_tools)
+        self._head_file = None if head_file is None else HeadFile(head_file)
+        self._clients = Clients(client, head_file=self._head_file, **options)
+        self._cache = GraphCache(Cache(cache_bytes))
+        self._read_only = Cache(_READ_ONLY_MAX)
+        """Recently loaded checkpoints of LangGraph.js, which could not read what Python adds."""
+        self._claim: ThreadClaim | None = None
+        self._amendment: Amendment | None = None
+        self._tagger = Tagger(self._user_field)
+        self._random = Random()
+        self._group_commit = GroupCommit()
+        self._step_inputs = StepInputs()
+        """Where `StatehouseStore` reports the reads of running steps."""
+        self._run_fences = RunFences()
+        """Where `StatehouseStore` finds the fence of a running step."""
+
+    @property
+    def _codec(self) -> Codec:
+        """The codec for the current `serde`, which LangGraph replaces in copies of a saver."""
+        return Codec(self.serde)
+
+    # -- Claims ---------------------------------------------------------------------------------
+
+    @contextmanager
+    def claim(self, thread_id: str, **options: Any) -> Iterator[Self]:
+        """Become the thread's only writer for the duration of a `with` block.
+
+        `forget` and `expire --erase` override the claim. The saver's writes then raise
+        `ThreadDeletedError`, and leaving the block raises nothing.
+
+        Args:
+            thread_id: The thread.
+            **options: `ttl`, `timeout` and `holder`; see `Statehouse.claim`.
+
+        Yields:
+            A saver that may write the thread. Other writers get `StaleOwnerError`.
+        """
+        with self._clients.blocking.claim(thread_agent(thread_id), **options) as lease:
+            claim = ThreadClaim(lease)
+            yield self._with_claim(claim)
+            try:
+                lease.release()
+            except StaleOwnerError:
+                if not self._clients.run(claim.is_thread_removed):
+                    raise
+
+    @asynccontextmanager
+    async def aclaim(self, thread_id: str, **options: Any) -> AsyncIterator[Self]:
+        """The asyncio version of `claim`.
+
+        Args:
+            thread_id: The thread.
+            **options: `ttl`, `timeout` and `holder`; see `AsyncStatehouse.claim`.
+
+        Yields:
+            A saver that may write the thread.
+        """
+        async with self._client.claim(thread_agent(thread_id), **options) as lease:
+            claim = ThreadClaim(lease)
+            yield self._with_claim(claim)
+            try:
+                await lease.release()
+            except StaleOwnerError:
+                if not await claim.is_thread_removed(self._client):
+                    raise
+
+    def _with_claim(self, claim: ThreadClaim) -> Self:
+        saver = copy.copy(self)
+        saver._claim = claim  # noqa: SLF001  # a copy of self
+        return saver
+
+    def _amending(self) -> Self:
+        """Return a saver for one update of `correct_threads`."""
+        saver = copy.copy(self)
+        saver._amendment = Amendment()  # noqa: SLF001  # a copy of self
+        return saver
+
+    def _begin(self, client: AsyncStatehouse, thread: str, **metadata: Any) -> AsyncTransaction:
+        tx = client.begin_transaction(actor="langgraph", **metadata)
+        if self._claim is not None and self._claim.agent_id == thread:
+            tx.require(self._claim.lease)
+        return tx
+
+    # -- writing --------------------------------------------------------------------------------
+
+    @_explaining_lost_claim
+    async def _put(
+        self,
+        client: AsyncStatehouse,
+        config: Config,
+        checkpoint: Any,
+        metadata: Any,
+        new_versions: Any,
+        commit: CheckpointCommit | None = None,
+    ) -> Config:
+        graph = GraphKeys.of(config)
+        full_metadata: dict[str, Any] = dict(get_checkpoint_metadata(config, metadata))
+        parent_id = config["configurable"].get("checkpoint_id")
+        self._check_writable(graph, parent_id)
+        if self._amendment is not None:
+            checkpoint = checkpoint | {"id": id_after(parent_id or "", checkpoint["id"])}
+        uuid_users = uuid_users_in(config, full_metadata)
+        labels = labels_of(graph, config, full_metadata | uuid_users)
+        content = _with_run_fields(checkpoint, labels.tags, uuid_users)
+        new = writer.Checkpoint(content, full_metadata, parent_id, new_versions)
+        new = new.with_small_metadata(self._codec)
+        inputs = self._checkpoint_inputs(config, graph, checkpoint["id"])
+        if not takes_results(full_metadata, checkpoint["channel_values"], inputs):
+            commit = None
+        begin = partial(self._begin_checkpoint, client, graph, new, inputs, commit)
+        write = writer.CheckpointWrite(client, self._codec, graph, new, begin, inputs=inputs)
+
+        run = self._run_fences.find(config)
+        attempt = partial(self._try_put, write, config, labels, run)
+        tx, state = await commit_for_run(client, run, attempt)
+
+        self._cache.put(graph, state)
+        if run:
+            run.note_checkpoint(graph, checkpoint["id"], tx.commit_ts)
+        await self._save_head(client, tx)
+        await self._answer_tools.store_once(client)
+        return graph.config(checkpoint["id"])
+
+    async def _try_put(
+        self, write: writer.CheckpointWrite, config: Config, labels: Labels, run: FencedRun | None
+    ) -> tuple[Any, GraphState]:
+        """Complete a write from the thread's present state, and commit it once."""
+        client, graph, new = write.client, write.graph, write.checkpoint
+        checkpoint_id, parent_id = new.content["id"], new.parent_id
+        state = self._state_at(client, graph, parent_id)
+        versions = await self._required_versions(client, config) if state is None else {}
+        # With a cached state, the commit requires its parent to be still the latest checkpoint.
+        # Any deletion or erasure of the thread breaks that, so it needs no fence as well.
+        fence = run.fence if run and state is None else None
+        if parent_id and (state is None or checkpoint_ids.precedes(checkpoint_id, parent_id)):
+            found = await checkpoint_ids.read_surroundings(client, graph, checkpoint_id, parent_id)
+            parent_fence = await fence_at(client, graph.thread, found.parent)
+            fence = fence or parent_fence
+            if run and not found.parent.exists:
+                # A run sends its next checkpoint even if the fence has rejected the previous one.
+                await run.fence.verify(client)
+            versions |= _required_by_deltas(graph, new, found, is_in_run=run is not None)
+            if winner := checkpoint_ids.check_order(graph, checkpoint_id, parent_id, found):
+                reason = "a concurrent run stores an older checkpoint"
+                await label_latest(self._begin(client, graph.thread, reason=reason), graph, winner)
+        fences = with_callers(fence, run)
+        tag = await self._tagger.for_checkpoint(
+            client,
+            graph,
+            checkpoint_id,
+            parent_id,
+            labels,
+            is_parent_latest=bool(state),
+            state_user=self._tagger.user_in(new.content["channel_values"]),
+        )
+        new = await undeclared.carry_over(client, graph, state, new)
+        write = replace(
+            write, checkpoint=new, state=state, tag=tag, versions=versions, fences=fences
+        )
+        try:
+            return await writer.put(write)
+        except ConflictError as error:
+            self._discard_outdated_state(graph, error)
+            await fences.check(client, error)
+            raise
+        except (LostValueError, ValueError):
+            # A transcript is read before the commit, and notices a missing parent first.
+            if parent_id:
+                await read_fence(client, graph, parent_id)
+            raise
+
+    def _begin_checkpoint(
+        self,
+        client: AsyncStatehouse,
+        graph: GraphKeys,
+        new: writer.Checkpoint,
+        inputs: Inputs,
+        commit: CheckpointCommit | None,
+    ) -> tuple[AsyncTransaction, dict[str, bytes]]:
+        """Return a checkpoint's transaction, and the task results that it must create, by key."""
+        records: dict[str, bytes] = {}
+        task_reasons = []
+        if self._amendment is not None:
+            records = self._amendment.records
+        elif commit is not None:
+            results = self._group_commit.take(commit, (graph, new.parent_id, self._claim))
+            # The first result of a task wins.
+            records = {result.key: result.record for result in reversed(results)}
+            task_reasons = [result.reason for result in results]
+        reason = reasons.with_tasks(task_reasons, reasons.of_checkpoint(new.content, new.metadata))
+        run_id = str(new.metadata.get("run_id") or "")
+        tx = self._begin(client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra)
+        return tx, records
+
+    def _discard_outdated_state(self, graph: GraphKeys, error: ConflictError) -> None:
+        # A task's interrupt often overtakes its checkpoint. That changes no chunk, and without the
+        # cached state the next attempt would store all of the graph's values again.
+        if {conflict.key for conflict in error.conflicts} != {STOPPED}:
+            self._cache.discard(graph)
+
+    def _state_at(
+        self, client: AsyncStatehouse, graph: GraphKeys, parent_id: str | None
+    ) -> GraphState | None:
+        """Return the cached state if it is the parent's. Only then may a child reuse its chunks."""
+        state, parent = self._cache.get(graph), (location_of(client).cluster_id, parent_id)
+        return state if state and (state.cluster_id, state.checkpoint_id) == parent else None
+
+    @_explaining_lost_claim
+    async def _put_writes(
+        self,
+        client: AsyncStatehouse,
+        config: Config,
+        writes: Any,
+        task_id: str,
+        task_path: str,
+        is_async: bool = False,
+    ) -> None:
+        graph = GraphKeys.of(config)
+        checkpoint_id = config["configurable"]["checkpoint_id"]
+        self._check_writable(graph, checkpoint_id)
+        inputs = self._task_inputs(config, graph, task_id)
+        packed = self._pack_writes(config, writes, task_id, task_path)
+        if not packed:
+            return
+        if self._amendment is not None:
+            self._amendment.records |= pack_records(packed)
+            return
+        reason = reasons.of_writes(writes, task_path)
+        if is_async:
+            result = None if inputs else task_result(reason, packed, task_path)
+            if await self._group_commit.offer(graph, (graph, checkpoint_id, self._claim), result):
+                return
+        written = dict(writes)
+        tag = self._tagger.for_task(graph, set(written), state_user=self._tagger.user_in(written))
+        run = self._run_fences.find(config)
+        fence = run.fence if run else await read_fence(client, graph, checkpoint_id)
+
+        def begin() -> AsyncTransaction:
+            tx = self._begin(client, graph.thread, reason=reason, extra=inputs.extra)
+            with_callers(fence, run).add_to(tx)
+            return tx
+
+        async def attempt() -> Any:
+            try:
+                return await writer.put_writes(begin, graph.thread, packed, inputs, tag)
+            except ConflictError as error:
+                await with_callers(fence, run).check(client, error)
+                raise
+
+        await self._save_head(client, await commit_for_run(client, run, attempt))
+
+    def _pack_writes(
+        self, config: Config, writes: Any, task_id: str, task_path: str
+    ) -> Sequence[Packed]:
+        prefix = GraphKeys.of(config).task_writes(config["configurable"]["checkpoint_id"], task_id)
+        numbered = [
+            (WRITES_IDX_MAP.get(channel, idx), channel, value)
+            for idx, (channel, value) in enumerate(writes)
+        ]
+        return writer.pack_writes(self._codec, prefix, numbered, task_path)
+
+    def _check_writable(self, graph: GraphKeys, checkpoint_id: str | None) -> None:
+        if self._read_only.get((graph, checkpoint_id)):
+            raise _javascript_thread_error()
+
+    async def _required_versions(self, client: AsyncStatehouse, config: Config) -> dict[str, int]:
+        """Return the versions of keys that a `put` requires, if its parent is not known."""
+        if self._amendment is None:
+            return await self._check_repeat(config)
+        parent_id = config["configurable"].get("checkpoint_id")
+        return await require_latest(client, GraphKeys.of(config), parent_id)
+
+    async def _check_repeat(self, config: Config) -> dict[str, int]:
+        """Return the versions of keys that a `put` requires, if its parent is not the latest.
+
+        None here: the client's own retries are deduplicated, and LangGraph makes no others.
+        """
+        return {}
+
+    def _checkpoint_inputs(self, config: Config, graph: GraphKeys, checkpoint_id: str) -> Inputs:
+        parent_id = config["configurable"].get("checkpoint_id")
+        return self._step_inputs.take_for_checkpoint(graph, checkpoint_id, parent_id)
+
+    def _task_inputs(self, config: Config, graph: GraphKeys, task_id: str) -> Inputs:
+        checkpoint_id = config["configurable"]["checkpoint_id"]
+        return self._step_inputs.take_for_task(graph, checkpoint_id, task_id)
+
+    async def _save_head(self, client: AsyncStatehouse, tx: AsyncTransaction) -> None:
+        if self._head_file is not None:
+            head = await client.head(tx.commit_ts)
+            await run_blocking(client, partial(self._head_file.advance, head))
+
+    # -- reading --------------------------------------------------------------------------------
+
+    async def _get_tuple(self, client: AsyncStatehouse, config: Config) -> CheckpointTuple | None:
+        """Read a checkpoint, and prepare for a run: every run begins with this call."""
+        if self._runs_graphs:
+            await check_before_load(client)
+        saved, served_at = await self._read_tuple(client, config)
+        graph = GraphKeys.of(config)
+        position = Position(served_at, graph.checkpoint(saved.checkpoint["id"]) if saved else "")
+        fence = Fence(client.namespace, graph.thread, position)
+        self._run_fences.begin(config, fence, location_of(client).cluster_id)
+        if saved is not None and not self._codec.can_continue(saved.checkpoint):
+            key = graph, saved.checkpoint["id"]
+            self._read_only.put(key, True, 1, self._read_only.generation)
+        self._step_inputs.location = location_of(client)
+        self._tagger.start_run(graph, (saved and saved.pending_writes) or ())
+        if saved is not None and saved.pending_writes:
+            self._step_inputs.resume(graph.thread, saved.checkpoint["id"])
+        return saved
+
+    async def _read_tuple(
+        self, client: AsyncStatehouse, config: Config
+    ) -> tuple[CheckpointTuple | None, int]:
+        """Return a checkpoint, and the commit_ts at which it was read."""
+        graph, checkpoint_id = GraphKeys.of(config), get_checkpoint_id(config)
+        if not checkpoint_id:
+            try:
+                return await self._read_latest(client, graph)
+            except (LostValueError, PermissionDeniedError):
+                self._cache.discard(graph)
+                raise
+        record, records = await client.read(
+            Get(graph.thread, graph.checkpoint(checkpoint_id)),
+            Scan(graph.thread, graph.checkpoints, limit=1, reverse=True),
+        )
+        if records:  # A branch from an old checkpoint must also sort after the latest one.
+            await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
+        if not record.exists and is_run(config):
+            # If it was erased, only the run's checkpoints would be rejected, not its tasks' writes.
+            await fence_at(client, graph.thread, record)
+        saved = await load(client, self._codec, graph, record) if record.exists else None
+        return saved, record.served_at
+
+    async def _read_latest(
+        self, client: AsyncStatehouse, graph: GraphKeys
+    ) -> tuple[CheckpointTuple | None, int]:
+        cached = self._cache.get(graph)
+        latest = await read_latest(client, graph, cached)
+        records, newest = latest.records, latest.newest
+        if newest.exists and (not records or newest.value > records[0].value["id"]):
+            raise LostValueError(
+                f"thread {graph.thread}: its latest checkpoint, {newest.value}, was erased or"
+                " trimmed; continue from another checkpoint, or delete the thread"
+            )
+        if not records:
+            self._cache.discard(graph)
+            return None, newest.served_at
+        await checkpoint_ids.wait_for_clock(client, records[0].value["id"])
+        if newest.commit_ts != records[0].commit_ts:  # Later checkpoints were deleted.
+            self._cache.discard(graph)
+            return await load(client, self._codec, graph, records[0]), newest.served_at
+        # Only a run that did not finish has pending writes, and needs a second read.
+        prefix, write_rows = graph.writes(newest.value), []
+        if latest.last_write_key >= prefix:
+            write_rows = await client.scan_prefix(graph.thread, prefix)
+        checkpoint, state = decode_latest(self._codec, graph, latest, write_rows, cached)
+        self._cache.put(graph, state)
+        return checkpoint, newest.served_at
+
+    # -- deleting and copying -------------------------------------------------------------------
+
+    async def _delete_thread(self, client: AsyncStatehouse, thread_id: str) -> None:
+        thread = thread_agent(thread_id)
+        # Removing the agent would release this saver's own claim.
+        holds_claim = self._claim is not None and self._claim.agent_id == thread
+        delete = deletion.delete_thread_keys if holds_claim else deletion.delete_thread
+        # Unlike an erasure, the deletion is rejected while another client holds a claim.
+        await delete(client, self._begin, thread)
+        self._cache.discard_contents(thread)
+        if self._erase_on_delete:
+            await deletion.erase_thread(client, thread)
+
+    async def _delete_for_runs(self, client: AsyncStatehouse, run_ids: Sequence[str]) -> None:
+        erase = self._erase_on_delete
+        await deletion.delete_for_runs(client, self._codec, self._begin, run_ids, erase)
+
+    async def _copy_thread(self, client: AsyncStatehouse, source_id: str, target_id: str) -> None:
+        source, target = thread_agent(source_id), thread_agent(target_id)
+        if await client.list_keys(source, prefix=CHECKPOINTS, limit=1):
+            with suppress(AgentNotFoundError):  # It was deleted meanwhile.
+                await client.fork(source, target, actor="langgraph")
+
+    async def _prune(
+        self, client: AsyncStatehouse, thread_ids: Sequence[str], strategy: str
+    ) -> None:
+        if isinstance(thread_ids, str):
+            # Each of its characters would be taken for a thread id.
+            raise TypeError("thread_ids must be a sequence of ids, not a str; nothing was deleted")
+        if strategy not in ("keep_latest", "delete"):
+            raise InvalidRequestError(f"strategy is {strategy!r}; use 'keep_latest' or 'delete'")
+        for thread_id in map(thread_agent, thread_ids):
+            if strategy == "delete":
+                await self._delete_thread(client, thread_id)
+            else:
+                erase = self._erase_on_delete
+                await deletion.prune(client, self._codec, self._begin, thread_id, erase)
+                if erase:
+                    self._cache.discard_contents(thread_id)
+
+    # -- BaseCheckpointSaver interface ----------------------------------------------------------
+
+    def get_tuple(self, config: Config) -> CheckpointTuple | None:
+        """Read a checkpoint with its pending writes.
+
+        Args:
+            config: The thread, and optionally the checkpoint. Defaults to the latest.
+
+        Returns:
+            The checkpoint, or None if it does not exist.
+
+        Raises:
+            LostValueError: A value was erased or trimmed.
+        """
+        return self._clients.run(self._get_tuple, config)
+
+    async def aget_tuple(self, config: Config) -> CheckpointTuple | None:
+        """The asyncio version of `get_tuple`."""
+        await self._group_commit.wait_for_writes(GraphKeys.of(config))
+        return await self._get_tuple(self._client, config)
+
+    def list(
+        self,
+        config: Config | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: Config | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        """List checkpoints, skipping those with an erased or trimmed value.
+
+        Args:
+            config: The thread, and optionally the graph and checkpoint. None means all threads.
+            filter: Metadata fields that must have these values. As in PostgreSQL, a list or an
+                object matches any that contains it, and True does not match 1.
+            before: Only checkpoints older than this one.
+            limit: The maximum number of checkpoints.
+
+        Yields:
+            The checkpoints, newest first.
+        """
+        matches = self._clients.run(find, self._codec, config, filter, before, limit)
+        while matches:
+            checkpoints, matches = self._clients.run(load_first, self._codec, matches)
+            yield from checkpoints
+
+    async def alist(
+        self,
+        config: Config | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: Config | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        """The asyncio version of `list`."""
+        matches = await find(self._client, self._codec, config, filter, before, limit)
+        while matches:
+            checkpoints, matches = await load_first(self._client, self._codec, matches)
+            for checkpoint in checkpoints:
+                yield checkpoint
+
+    def put(
+        self,
+        config: Config,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> Config:
+        """Store a checkpoint atomically.
+
+        Args:
+            config: The thread and the parent checkpoint.
+            checkpoint: The checkpoint with its channel values.
+            metadata: The checkpoint's metadata.
+            new_versions: The versions of the channels that changed.
+
+        Returns:
+            The config of the stored checkpoint.
+
+        Raises:
+            InvalidRequestError: The checkpoint's id is older than its parent's, or than one from a
+                clock that is ahead.
+            LostValueError: A `DeltaChannel` builds on the parent, and that was pruned.
+            StaleOwnerError: Another client has claimed the thread.
+            ThreadDeletedError: The thread was deleted, erased or expired after it was read.
+        """
+        return self._clients.run(self._put, config, checkpoint, metadata, new_versions)
+
+    async def aput(
+        self,
+        config: Config,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> Config:
+        """The asyncio version of `put`."""
+        with self._group_commit.checkpoint(GraphKeys.of(config)) as commit:
+            return await self._put(self._client, config, checkpoint, metadata, new_versions, commit)
+
+    def put_writes(
+        self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Store a task's pending writes atomically.
+
+        Args:
+            config: The checkpoint that they follow.
+            writes: Pairs of channel and value.
+            task_id: The task.
+            task_path: The task's path in the graph.
+
+        Raises:
+            StaleOwnerError: Another client has claimed the thread.
+            ThreadDeletedError: The thread was deleted, erased or expired after it was read.
+        """
+        self._clients.run(self._put_writes, config, writes, task_id, task_path)
+
+    async def aput_writes(
+        self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """The asyncio version of `put_writes`. May share the commit of a concurrent `aput`."""
+        with self._group_commit.writing(GraphKeys.of(config)):
+            await self._put_writes(self._client, config, writes, task_id, task_path, is_async=True)
+
+    def delete_thread(self, thread_id: str) -> None:
+        """Delete a thread, and remove its agent unless that has other keys.
+
+        Args:
+            thread_id: The thread.
+
+        Raises:
+            StaleOwnerError: Another client has claimed the thread.
+        """
+        self._clients.run(self._delete_thread, thread_id)
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        """The asyncio version of `delete_thread`."""
+        await self._delete_thread(self._client, thread_id)
+
+    def delete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Delete the checkpoints of runs, except those that later ones depend on.
+
+        Args:
+            run_ids: The runs, in any thread.
+
+        Raises:
+            InvalidRequestError: `erase_on_delete` is set, and an affected thread has a copy.
+        """
+        self._clients.run(self._delete_for_runs, run_ids)
+
+    async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """The asyncio version of `delete_for_runs`."""
+        await self._delete_for_runs(self._client, run_ids)
+
+    def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Copy a thread by forking its agent. Does nothing if it has no checkpoints.
+
+        Args:
+            source_thread_id: The existing thread.
+            target_thread_id: The new thread.
+        """
+        self._clients.run(self._copy_thread, source_thread_id, target_thread_id)
+
+    async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """The asyncio version of `copy_thread`."""
+        await self._copy_thread(self._client, source_thread_id, target_thread_id)
+
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Delete the old checkpoints of threads.
+
+        Args:
+            thread_ids: The threads.
+            strategy: "keep_latest" keeps the latest checkpoint of each graph and its dependencies,
+                but no subgraph call of a deleted checkpoint. "delete" deletes the threads.
+
+        Raises:
+            InvalidRequestError: The strategy is unknown, or pruning would erase history that a
+                copy of the thread needs.
+            TypeError: `thread_ids` is a single string.
+        """
+        self._clients.run(self._prune, thread_ids, strategy)
+
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """The asyncio version of `prune`."""
+        await self._prune(self._client, thread_ids, strategy)
+
+    def get_transcript(self, *, config: Config, ref: Any) -> Any:
+        """Read a message transcript. LangGraph calls this.
+
+        Args:
+            config: The thread and graph.
+            ref: The pointer in a checkpoint.
+
+        Returns:
+            The transcript up to that pointer.
+
+        Raises:
+            LostValueError: A value was erased or trimmed.
+        """
+        return self._clients.run(transcripts.read, self._codec, GraphKeys.of(config), ref)
+
+    async def aget_transcript(self, *, config: Config, ref: Any) -> Any:
+        """The asyncio version of `get_transcript`."""
+        return await transcripts.read(self._client, self._codec, GraphKeys.of(config), ref)
+
+    def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> Any:
+        """Read what is needed to rebuild delta channels. LangGraph calls this.
+
+        Args:
+            config: The thread, and optionally the checkpoint.
+            channels: The channel names.
+
+        Returns:
+            For each channel, its last stored value ("seed") and the "writes" since.
+
+        Raises:
+            LostValueError: A value was erased or trimmed.
+        """
+        return self._clients.run(delta_history, self._codec, self._cache, config, channels)
+
+    async def aget_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> Any:
+        """The asyncio version of `get_delta_channel_history`."""
+        return await delta_history(self._client, self._codec, self._cache, config, channels)
+
+    def get_next_version(self, current: Any, channel: None) -> str:
+        """Generate the next version of a channel. LangGraph calls this.
+
+        Args:
+            current: The current version, or None.
+            channel: Unused.
+
+        Returns:
+            A version that sorts after the current one, also in LangGraph's own savers.
+
+        Raises:
+            InvalidRequestError: The version is a number.
+        """
+        if isinstance(current, int | float):
+            raise InvalidRequestError(
+                f"the channel version {current!r} is a number, but this saver's are strings, which"
+                " LangGraph cannot compare with it. Nothing was written. If your code builds"
+                " checkpoints, take their versions from get_next_version; if this is a thread of"
+                " JavaScript, continue it in LangGraph.js"
+            )
+        return next_version(current, self._random.getrandbits(32))
+
+
+def _required_by_deltas(
+    graph: GraphKeys, new: writer.Checkpoint, found: checkpoint_ids.Surroundings, *, is_in_run: bool
+) -> dict[str, int]:
+    """Return the parent's key and version, if a checkpoint cannot be read without its parent.
+
+    Raises:
+        LostValueError: That parent is gone, so the checkpoint would leave the thread unreadable.
+    """
+    if new.deltas.issubset(new.content["channel_values"]):
+        return {}
+    if found.parent.exists:
+        return {found.parent.key: found.parent.version}
+    # After this error, a run still sends the rejected checkpoint's child.
+    should_have_parent = is_in_run or found.parent.committed_at is not None
+    if found.latest and should_have_parent:
+        raise LostValueError(
+            f"thread {graph.thread}: a DeltaChannel builds on checkpoint {new.parent_id}, which was"
+            " pruned or not stored. Nothing was written; continue from the latest checkpoint"
+        )
+    return {}
+
+
+def _with_run_fields(checkpoint: Any, tags: Sequence[str], uuid_users: Mapping[str, str]) -> Any:
+    """Add to a checkpoint what LangGraph leaves out of its metadata."""
+    if tags:
+        checkpoint = checkpoint | {RUN_TAGS: list(tags)}
+    if uuid_users:
+        checkpoint = checkpoint | {UUID_USERS: uuid_users}
+    return checkpoint
+
+
+def _javascript_thread_error() -> InvalidRequestError:
+    return InvalidRequestError(
+        "this thread was written by LangGraph.js, so Python can only read it. Nothing was written;"
+        " continue it in LangGraph.js, or use another thread id"
+    )

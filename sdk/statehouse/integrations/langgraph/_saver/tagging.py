@@ -1,0 +1,220 @@
+"""Keeps the attributes of a thread up to date, in the commits of its checkpoints and tasks.
+
+Listings rely on three invariants:
+
+- The attributes have the indexed metadata, the tags and the users of every checkpoint, or have
+  overflowed.
+- No checkpoint's id is more than `SORT_KEY_LAG_US_MAX` later than the sort key, unless the thread
+  is `UNORDERED`. The lag lets quick steps leave the attributes alone.
+- If a task of the outer graph's latest checkpoint failed or was interrupted, `status` says so.
+
+The attributes may claim more than is true, because listings check the threads that they select.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
+from statehouse.config import user_metadata
+from statehouse.conversations.tagging import (
+    FRAMEWORK,
+    STATUS,
+    UNORDERED,
+    Labels,
+    sort_key_of,
+)
+from statehouse.integrations.langgraph._format.layout import (
+    ERROR,
+    INTERRUPT,
+    STOPPED,
+    GraphKeys,
+    is_stop_key,
+    stop_of,
+    time_of_id,
+)
+from statehouse.integrations.langgraph._format.user_field import (
+    UserField,
+    state_user_name,
+    user_id_of,
+)
+
+_logger = logging.getLogger("statehouse")
+
+NAME: Final = "langgraph"
+SORT_KEY_LAG_US_MAX: Final = 10_000
+
+_REMEMBERED_MAX: Final = 10_000
+
+Tag = Callable[[AsyncTransaction], None]
+"""Adds the update of the attributes to a transaction."""
+
+
+def no_tag(tx: AsyncTransaction) -> None:
+    """The `Tag` of a commit that leaves the attributes alone."""
+
+
+def uuid_users_in(config: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Return the ids of the users that a run names by a UUID, which its `metadata` lacks."""
+    given = {**config["configurable"], **(config.get("metadata") or {}), **metadata}
+    return {name: str(given[name]) for name in user_metadata() if isinstance(given.get(name), UUID)}
+
+
+def labels_of(graph: GraphKeys, config: Mapping[str, Any], metadata: Mapping[str, Any]) -> Labels:
+    """Return the labels of a checkpoint. A subgraph's tags include LangGraph's own."""
+    return Labels.of([metadata], () if graph.ns else config.get("tags") or ())
+
+
+@dataclass(frozen=True, slots=True)
+class _Tagged:
+    """What a run has last stored in the attributes, and its graph's latest checkpoint."""
+
+    checkpoint_id: str
+    attributes: dict[str, list[str]]
+    sort_key: int
+
+
+class Tagger:
+    """Decides which commits of one saver update the attributes."""
+
+    def __init__(self, user_field: UserField | None = None) -> None:
+        self._user_field = user_field
+        self._has_warned_of_field = False
+        self._tagged: dict[GraphKeys, _Tagged] = {}
+        self._stopped: set[str] = set()
+        """Threads whose status the next checkpoint may have to clear."""
+
+    def start_run(self, graph: GraphKeys, pending_writes: Iterable[Any]) -> None:
+        """Note that a graph's checkpoint was read, as every run does first."""
+        self._tagged.pop(graph, None)
+        if not graph.ns and any(write[1] in (ERROR, INTERRUPT) for write in pending_writes):
+            self._note_stop(graph.thread)
+
+    def user_in(self, channel_values: Mapping[str, Any]) -> str | None:
+        """Return the id that the user field has in a checkpoint's values or a task's writes."""
+        if self._user_field is None:
+            return None
+        value = self._user_field.value_in(channel_values.get(self._user_field.channel))
+        user_id = user_id_of(value)
+        is_empty = value is None or isinstance(value, str)
+        if user_id is None and not is_empty and not self._has_warned_of_field:
+            # Raising would lose the checkpoint, and stop the customer's conversation.
+            self._has_warned_of_field = True
+            _logger.warning(
+                "the user field %r has a value of type %s, so its thread gets no user from it."
+                " Name a field that has a string, an integer or a UUID, such as 'customer.id'."
+                " This is logged once",
+                self._user_field.path,
+                type(value).__name__,
+            )
+        return user_id
+
+    async def for_checkpoint(
+        self,
+        client: AsyncStatehouse,
+        graph: GraphKeys,
+        checkpoint_id: str,
+        parent_id: str | None,
+        labels: Labels,
+        *,
+        is_parent_latest: bool,
+        state_user: str | None = None,
+    ) -> Tag:
+        """Return the update for one attempt to commit a checkpoint.
+
+        `is_parent_latest` means that the commit fails if the graph has changed since the parent.
+        `state_user` is the id that the user field has in this checkpoint.
+        """
+        if self._user_field is not None and state_user is not None:
+            attributes = self._user_field.attributes_for(state_user, labels=labels)
+        else:
+            attributes = labels.attributes()
+        time = time_of_id(checkpoint_id)
+        sort_key = sort_key_of(time) if time else None
+        is_unknown = parent_id is not None and not is_parent_latest
+        may_have_status = not graph.ns and (is_unknown or graph.thread in self._stopped)
+        last = self._tagged.get(graph) if is_parent_latest else None
+        if (
+            last is not None
+            and (last.checkpoint_id, last.attributes) == (parent_id, attributes)
+            and sort_key is not None
+            and sort_key <= last.sort_key + SORT_KEY_LAG_US_MAX
+            and not may_have_status
+        ):
+            self._tagged[graph] = _Tagged(checkpoint_id, attributes, last.sort_key)
+            return no_tag
+        if len(self._tagged) >= _REMEMBERED_MAX:
+            self._tagged.clear()
+        self._tagged[graph] = _Tagged(checkpoint_id, attributes, sort_key or 0)
+        own = {FRAMEWORK: [NAME]} | ({} if time else {UNORDERED: ["true"]})
+        cleared_at = await self._resumed_at(client, graph, checkpoint_id) if may_have_status else 0
+
+        def tag(tx: AsyncTransaction) -> None:
+            if cleared_at:
+                tx.require(graph.thread, STOPPED, unchanged_since=cleared_at)
+            status: dict[str, list[str]] = {STATUS: []} if cleared_at else {}
+            tx.update_attributes(graph.thread, set=own | status, add=attributes, sort_key=sort_key)
+
+        return tag
+
+    def for_task(
+        self,
+        graph: GraphKeys,
+        channels: set[str],
+        time: datetime | None = None,
+        *,
+        state_user: str | None = None,
+    ) -> Tag:
+        """Return the update for a task's writes. Parallel tasks add to the status in any order.
+
+        `state_user` is the id that the task wrote to the user field. It counts at once, because no
+        checkpoint gets it while a parallel task is interrupted or has failed.
+        """
+        added: dict[str, list[str]] = {}
+        if self._user_field is not None and state_user and not self._has_user(graph, state_user):
+            added = self._user_field.attributes_for(state_user)
+        status = None if graph.ns else stop_of(channels)
+        if status is not None:
+            added[STATUS] = [status]
+            self._note_stop(graph.thread)
+        if not added:
+            return no_tag
+        sort_key = sort_key_of(time) if time else None
+
+        def tag(tx: AsyncTransaction) -> None:
+            if status is not None:
+                tx.write(graph.thread, STOPPED, None)
+            tx.update_attributes(graph.thread, set={FRAMEWORK: NAME}, add=added, sort_key=sort_key)
+
+        return tag
+
+    def _has_user(self, graph: GraphKeys, user_id: str) -> bool:
+        """Return whether the current run's last checkpoint gave a thread this user."""
+        last = self._tagged.get(graph)
+        return last is not None and user_id in last.attributes.get(state_user_name(), ())
+
+    async def _resumed_at(
+        self, client: AsyncStatehouse, graph: GraphKeys, checkpoint_id: str
+    ) -> int:
+        """Return a commit_ts at which the status was that of an older checkpoint, or else 0.
+
+        LangGraph commits in the background, so a task's interrupt may precede its checkpoint.
+        """
+        self._stopped.discard(graph.thread)
+        marker, writes = await client.read(
+            Get(graph.thread, STOPPED),
+            Scan(graph.thread, graph.all_writes, after=graph.writes(checkpoint_id)),
+            preview_bytes=0,
+        )
+        if any(is_stop_key(row.key) for row in writes):
+            self._note_stop(graph.thread)
+            return 0
+        return int(marker.served_at)
+
+    def _note_stop(self, thread: str) -> None:
+        if len(self._stopped) >= _REMEMBERED_MAX:
+            self._stopped.clear()
+        self._stopped.add(thread)

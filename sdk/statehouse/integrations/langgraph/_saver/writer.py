@@ -1,0 +1,329 @@
+"""Commits checkpoints and pending writes, each in one transaction."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Self
+
+from statehouse import AsyncStatehouse, AsyncTransaction
+from statehouse._values.codec import Encoded, encode
+from statehouse.integrations._base.batching import to_bytes
+from statehouse.integrations._base.bridge import location_of, write_encoded
+from statehouse.integrations._base.fence import Fences
+from statehouse.integrations.langgraph._format.chunks import Layout, split
+from statehouse.integrations.langgraph._format.layout import (
+    LARGE_METADATA,
+    OWNERSHIP,
+    RESTORED_SEEDS,
+    GraphKeys,
+    Packed,
+    Serialized,
+    delta_channels,
+)
+from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS, Inputs
+from statehouse.integrations.langgraph._saver import current, message_lists, transcripts
+from statehouse.integrations.langgraph._saver.cached_rows import Row, Rows
+from statehouse.integrations.langgraph._saver.records import (
+    Codec,
+    pack_records,
+)
+from statehouse.integrations.langgraph._saver.tagging import Tag, no_tag
+
+Begin = Callable[[], AsyncTransaction]
+BeginWithResults = Callable[[], tuple[AsyncTransaction, dict[str, bytes]]]
+"""Also returns the records of task results that the transaction must create, by key."""
+
+StoredChannels = dict[str, tuple[bytes | None, Layout]]
+"""For each channel, the `Codec.plaintext_digest` of its value, and how the value is stored."""
+
+METADATA_BYTES_MAX: Final = 250_000
+_LANGGRAPH_METADATA_FIELDS: Final = (
+    "source",
+    "step",
+    "parents",
+    "run_id",
+    "counters_since_delta_snapshot",
+)
+"""LangGraph's own fields, which the saver reads from the record."""
+
+DELETES_MAX: Final = 500
+"""Per transaction, out of its 1,024 operations."""
+
+
+@dataclass(frozen=True, slots=True)
+class GraphState:
+    """What is stored for a graph as of its latest checkpoint."""
+
+    checkpoint_id: str
+    version: int
+    """The version of the key `GraphKeys.newest`, which changes with every checkpoint."""
+    current_at: int
+    """A commit_ts at which this was the state. Versions alone repeat if a thread is replaced."""
+    channels: StoredChannels
+    orphaned: tuple[str, ...] = ()
+    """Keys that the latest checkpoint does not reference. Older ones read them from history."""
+    rows: Rows = field(default_factory=dict)
+    """The checkpoint's record and some or all of the graph's chunks. May be empty."""
+    messages: Mapping[str, message_lists.Known] = field(default_factory=dict)
+    """The known messages of each channel."""
+    value_versions: frozenset[tuple[str, Any]] = frozenset()
+    """The name and LangGraph's version of each channel that the checkpoint has a value of."""
+    cluster_id: str = ""
+    """Where `version` and `current_at` apply. A restored cluster has a new id, and reuses both."""
+
+    def without_contents(self) -> Self:
+        """Return only what the next checkpoint needs in order to reuse the stored chunks."""
+        channels = {
+            name: (digest, layout.without_data())
+            for name, (digest, layout) in self.channels.items()
+        }
+        return replace(self, channels=channels, rows={}, messages={})
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A checkpoint to store. `changed` contains the channels that have a new version."""
+
+    content: Any
+    metadata: dict[str, Any]
+    parent_id: str | None
+    changed: Any
+    lost: tuple[str, ...] = ()
+    """Channels of a rewritten checkpoint whose values were already erased or trimmed."""
+    decoded_metadata: Mapping[str, Any] | None = None
+    """For a rewritten checkpoint, whose `metadata` is in its stored form."""
+
+    @property
+    def deltas(self) -> set[str]:
+        """The channels that LangGraph rebuilds from an earlier value and the writes since."""
+        return set(delta_channels(self.decoded_metadata or self.metadata))
+
+    def with_small_metadata(self, codec: Codec) -> Self:
+        """Move large metadata fields to a channel, so that unchanged ones are stored only once."""
+        if len(to_bytes(codec.plain(self.metadata))) <= METADATA_BYTES_MAX:
+            return self
+        small = {
+            name: field
+            for name, field in self.metadata.items()
+            if name in _LANGGRAPH_METADATA_FIELDS
+        }
+        large = {name: field for name, field in self.metadata.items() if name not in small}
+        values = self.content["channel_values"] | {LARGE_METADATA: large}
+        return replace(self, content=self.content | {"channel_values": values}, metadata=small)
+
+    def record(self, codec: Codec, channels: StoredChannels) -> dict[str, Any]:
+        """Build the checkpoint's record: everything except the channel values."""
+        omitted = ("channel_values", RESTORED_SEEDS)
+        record = {name: part for name, part in self.content.items() if name not in omitted}
+        values = {name: layout.descriptor() for name, (_, layout) in channels.items()}
+        # Lost channels reference a nonexistent chunk, so reading them still raises LostValueError.
+        values |= {name: ["lost", "", [["-lost", 1]]] for name in self.lost}
+        fields = {"parent": self.parent_id, "metadata": codec.plain(self.metadata)}
+        return record | {"values": values} | fields
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointWrite:
+    """One attempt to commit a checkpoint.
+
+    Attributes:
+        client: The client.
+        codec: Serializes the values.
+        graph: The graph or subgraph that the checkpoint belongs to.
+        checkpoint: The checkpoint.
+        begin: Starts the transaction. It is called after all reads, so that it can take along the
+            results of the tasks that have finished meanwhile.
+        state: What the graph has stored, if that is known. Unchanged chunks are then reused.
+        inputs: The commit's provenance.
+        tag: Sets the thread's attributes.
+        versions: The versions that keys of the thread must have.
+        fences: What the commit must pass.
+    """
+
+    client: AsyncStatehouse
+    codec: Codec
+    graph: GraphKeys
+    checkpoint: Checkpoint
+    begin: BeginWithResults
+    state: GraphState | None = None
+    inputs: Inputs = field(default_factory=Inputs)
+    tag: Tag = no_tag
+    versions: Mapping[str, int] = field(default_factory=dict)
+    fences: Fences = field(default_factory=Fences)
+
+
+async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
+    """Commit a checkpoint, and return the transaction and the graph's new state.
+
+    Raises ConflictError if another checkpoint was committed after `state` was read, a key in
+    `versions` has another version, or a fence rejects the commit.
+    """
+    client, codec, graph = write.client, write.codec, write.graph
+    state, new = write.state, write.checkpoint
+    thread, checkpoint_id = graph.thread, new.content["id"]
+
+    # Serialize what has changed.
+    values, appends = await transcripts.prepare(
+        client, codec, graph, new.parent_id, new.content, new.changed
+    )
+    channels, chunks, messages = _split_changed(codec, graph, state, values)
+    is_linear = state is not None and state.checkpoint_id == new.parent_id
+    unseeded = set() if is_linear else new.deltas.difference(values, new.lost)
+    seeds = await current.seeds_of(client, graph, checkpoint_id, new.parent_id, unseeded)
+    chunks |= seeds.chunks
+    entries = [append.entries for append in appends if append.entries]
+    records = pack_records(entries)
+
+    # Require that what this was computed from still holds.
+    tx, results = write.begin()
+    write.fences.add_to(tx)
+    write.inputs.add_to(tx, thread)
+    if state is None and new.parent_id is not None:
+        # If `state` is given, `explain` finds the parent through the version condition below.
+        tx.link(thread, graph.checkpoint(new.parent_id))
+    if state is not None:
+        tx.require(thread, graph.newest, version=state.version, unchanged_since=state.current_at)
+    for key, version in write.versions.items():
+        tx.require(thread, key, version=version)
+    for row in seeds.current:
+        tx.require(thread, row.key, unchanged_since=row.served_at)
+
+    # Write the checkpoint, its values and the tasks' results.
+    tx.write(thread, graph.newest, checkpoint_id)
+    names = {"names": graph.shortened_names} if graph.shortened_names else {}
+    names |= {RESTORED_SEEDS: sorted(seeds.restored)} if seeds.restored else {}
+    # Another thread may change the metadata, and the cache must hold what is stored.
+    record_key, record = (
+        graph.checkpoint(checkpoint_id),
+        encode(names | new.record(codec, channels)),
+    )
+    write_encoded(tx, thread, record_key, record)
+    for key, data in (chunks | records).items():
+        tx.write(thread, key, data)
+    for append in appends:
+        tx.require(thread, append.key, version=append.version, unchanged_since=append.read_at)
+        tx.write(thread, append.key, append.record)
+    for key, result in results.items():
+        tx.create(thread, key, result)
+
+    # Delete the chunks that are no longer used.
+    # Retention may trim deleted keys, and later checkpoints need those of delta channels.
+    previous_channels = {} if state is None else dict(state.channels)
+    previous_channels |= {name: (None, layout) for name, layout in seeds.restored.items()}
+    retained = {
+        name: previous_channels[name] for name in new.deltas if name in previous_channels
+    } | channels
+    referenced = keys_of(graph, retained)
+    orphaned = _orphaned_keys(graph, state, referenced)
+    for key in orphaned[:DELETES_MAX]:
+        tx.delete(thread, key)
+    write.tag(tx)
+    if state is None or new.parent_id is None:
+        tx.own(thread, OWNERSHIP)
+    commit_ts = await tx.commit()
+
+    # Describe what is stored now, for the next checkpoint.
+    rows = {} if state is None else dict(state.rows)
+    for key in () if state is None else (graph.checkpoint(state.checkpoint_id), *orphaned):
+        rows.pop(key, None)
+    written = {key: Encoded(data, is_json=False) for key, data in chunks.items()}
+    for key, value in (written | {record_key: record}).items():
+        rows[key] = Row.create(key, value, commit_ts, tx.committed_at_us or 0)
+    stored = checkpoint_id, tx.versions[0], commit_ts, retained, tuple(orphaned[DELETES_MAX:])
+    contents = rows, messages, value_versions(rows[record_key].value)
+    return tx, GraphState(*stored, *contents, location_of(client).cluster_id)
+
+
+def value_versions(record: Mapping[str, Any]) -> frozenset[tuple[str, Any]]:
+    """Return `GraphState.value_versions`, given a checkpoint's record."""
+    versions = record.get("channel_versions", {})
+    return frozenset((name, versions[name]) for name in record["values"] if name in versions)
+
+
+async def put_writes(
+    begin: Begin,
+    thread: str,
+    packed: Sequence[Packed],
+    inputs: Inputs = NO_INPUTS,
+    tag: Tag = no_tag,
+) -> Any:
+    """Commit the result of `pack_writes`, and return the transaction."""
+    tx = begin()
+    inputs.add_to(tx, thread)
+    for key, value in pack_records(packed).items():
+        # Errors and interrupts are overwritten. Otherwise the first wins.
+        write = tx.write if is_error_or_interrupt(key) else tx.create
+        write(thread, key, value)
+    tag(tx)
+    await tx.commit()
+    return tx
+
+
+def _split_changed(
+    codec: Codec,
+    graph: GraphKeys,
+    state: GraphState | None,
+    values: dict[str, Any],
+) -> tuple[StoredChannels, dict[str, bytes], dict[str, message_lists.Known]]:
+    """Return the new layout of all channels, the chunks to write by key, and the known messages.
+
+    Values are compared, not their versions: an application may edit one and keep its version.
+    """
+    before = {} if state is None else state.channels
+    known = {} if state is None else state.messages
+    channels, chunks, messages = {}, dict[str, bytes](), {}
+    for name, content in values.items():
+        is_serialized, previous = isinstance(content, Serialized), before.get(name)
+        digest = None if is_serialized else codec.plaintext_digest(content)
+        if previous and digest is not None and digest == previous[0]:
+            channels[name] = previous
+            continue
+        if is_serialized:
+            kind, data = content
+        else:
+            kind, data, messages[name] = message_lists.dumps(codec, content, known.get(name, {}))
+        layout, parts = split(kind, data, previous and previous[1])
+        channels[name] = digest, layout
+        if parts:
+            keys = layout.keys(graph.channel(name))[-len(parts) :]
+            chunks |= zip(keys, parts, strict=True)
+    return channels, chunks, messages
+
+
+def keys_of(graph: GraphKeys, channels: StoredChannels) -> set[str]:
+    """Return the keys that store these channels."""
+    return {
+        key for name, (_, layout) in channels.items() for key in layout.keys(graph.channel(name))
+    }
+
+
+def _orphaned_keys(graph: GraphKeys, state: GraphState | None, referenced: set[str]) -> list[str]:
+    """Return the keys that are no longer referenced."""
+    if state is None:
+        return []
+    before = keys_of(graph, state.channels).union(state.orphaned)
+    return sorted(before - referenced)
+
+
+def pack_writes(codec: Codec, prefix: str, writes: Sequence[Any], path: str) -> list[Packed]:
+    """Pack a task's writes into one record, except errors and interrupts, which may change.
+
+    `prefix` is the task's key prefix. Each write is an (index, channel, value) tuple.
+    The key contains the number of writes, because a task may add some and store them all again.
+    """
+    packed, index, parts = [], [], []
+    for number, channel, value in writes:
+        if number < 0:
+            packed.append(codec.pack(f"{prefix}{number}", value, channel=channel, path=path))
+            continue
+        kind, data = codec.serde.dumps_typed(value)
+        index.append([number, channel, kind, len(data)])
+        parts.append(data)
+    if index:
+        data = b"".join([to_bytes(index), b"\n", *parts])
+        packed.append(Packed(f"{prefix}+{len(index):08}", {"path": path}, data))
+    return packed
+
+
+def is_error_or_interrupt(key: str) -> bool:
+    """Return whether a key from `pack_writes` is that of a write with a negative index."""
+    return key.rpartition("/")[2].startswith("-")

@@ -1,0 +1,133 @@
+"""The store's filters and namespace patterns.
+
+They give the results of LangGraph's SQLite store, and also accept what only its PostgreSQL store
+supports: any field name, and `$eq` or `$ne` with a list or an object. `$in`, `$nin`, `$exists`
+and containment are from the PostgreSQL store of LangGraph.js.
+"""
+
+import json
+import operator
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from langgraph.store.base import MatchCondition
+
+from statehouse import InvalidRequestError
+from statehouse.integrations.langgraph._format.store_layout import Namespace
+from statehouse.integrations.langgraph._store.items import to_json
+
+Filter = Callable[[Mapping[str, Any]], bool]
+
+_COMPARISONS: Final = {
+    "$gt": operator.gt,
+    "$gte": operator.ge,
+    "$lt": operator.lt,
+    "$lte": operator.le,
+}
+_LIST_OPERATORS: Final = ("$in", "$nin")
+_CONTAINS: Final = "$contains"
+_OPERATORS: Final = ("$eq", "$ne", *_COMPARISONS, *_LIST_OPERATORS, "$exists", _CONTAINS)
+_MISSING: Final = object()
+_LEADING_NUMBER: Final = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
+
+
+def compile_filter(filter: Mapping[str, Any] | None) -> Filter:
+    """Return a function that tests an item's value.
+
+    Raises:
+        InvalidRequestError: An operator is unknown, or lacks its list.
+    """
+    conditions = [
+        (field, name, operand if isinstance(operand, float) else to_json(operand))
+        for field, clause in (filter or {}).items()
+        for name, operand in (clause if isinstance(clause, dict) else {"$eq": clause}).items()
+    ]
+    for field, name, operand in conditions:
+        if name in _LIST_OPERATORS and not isinstance(operand, list):
+            raise InvalidRequestError(f"{name} needs a list, got {operand!r:.60}")
+        if name not in _OPERATORS:
+            raise InvalidRequestError(
+                f"Unsupported operator: {name}. Use one of {', '.join(_OPERATORS)}, or"
+                f" '{field}.{name}' for a nested field"
+            )
+    return lambda value: all(
+        _is_match(value, field, name, operand) for field, name, operand in conditions
+    )
+
+
+def matches(condition: MatchCondition, namespace: Namespace) -> bool:
+    """Return whether a namespace has a prefix or suffix, in which "*" is any one label."""
+    extra_labels = len(namespace) - len(condition.path)
+    labels = namespace[extra_labels:] if condition.match_type == "suffix" else namespace
+    pairs = zip(condition.path, labels, strict=False)
+    return extra_labels >= 0 and all(pattern in ("*", label) for pattern, label in pairs)
+
+
+def field_at(value: Any, path: str, default: Any = None) -> Any:
+    """Return the field with this name, or else at this dotted path, or else the default."""
+    if path in value:
+        return value[path]
+    for name in path.split("."):
+        value = value.get(name, default) if isinstance(value, dict) else default
+    return value
+
+
+def contains(value: Any, part: Any) -> bool:
+    """Compare like `@>` in PostgreSQL. As in the index, 1 equals 1.0, but neither "1" nor True."""
+    if isinstance(value, dict) and isinstance(part, dict):
+        return all(name in value and contains(value[name], part[name]) for name in part)
+    if isinstance(value, list | tuple) and isinstance(part, list | tuple):
+        return all(any(contains(item, wanted) for item in value) for wanted in part)
+    return isinstance(value, bool) == isinstance(part, bool) and bool(value == part)
+
+
+def of_javascript(filter: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a filter of LangGraph.js, where an object without operators is a pattern."""
+
+    def is_pattern(clause: Any) -> bool:
+        return isinstance(clause, dict) and not any(name.startswith("$") for name in clause)
+
+    return {
+        field: {_CONTAINS: clause} if is_pattern(clause) else clause
+        for field, clause in filter.items()
+    }
+
+
+def _is_match(value: Mapping[str, Any], field: str, name: str, operand: Any) -> bool:
+    if name == "$exists":
+        return (field_at(value, field, _MISSING) is not _MISSING) == bool(operand)
+    return _evaluate_operator(field_at(value, field), name, operand)
+
+
+def _evaluate_operator(value: Any, name: str, operand: Any) -> bool:
+    if name == _CONTAINS:
+        return contains(value, operand)
+    if name == "$eq":
+        return bool(value == operand)
+    if name == "$ne":
+        return value is not None and bool(value != operand)
+    if name == "$in":
+        return value in operand
+    if name == "$nin":
+        return value is not None and value not in operand
+    if value is None or operand is None:
+        return False
+    if isinstance(operand, int | float):
+        return bool(_COMPARISONS[name](_as_number(value), operand))
+    return bool(_COMPARISONS[name](_sort_key(value), _sort_key(operand)))
+
+
+def _as_number(value: Any) -> float:
+    """Convert as SQLite's CAST does: text counts as its leading number, or as 0."""
+    if isinstance(value, int | float):
+        return value
+    match = _LEADING_NUMBER.match(value) if isinstance(value, str) else None
+    return float(match[0]) if match else 0
+
+
+def _sort_key(value: Any) -> tuple[bool, Any]:
+    """Numbers sort before text. Lists and objects sort as their JSON text."""
+    if isinstance(value, list | dict):
+        value = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return isinstance(value, str), value

@@ -1,0 +1,146 @@
+"""Lists the store's namespaces, by skipping from the keys of one to those of the next.
+
+The order is that of the SQL stores: by the labels joined with dots. It differs slightly from the
+order of the keys, so a listing stops only when no unread key can belong on its page.
+"""
+
+import re
+from collections.abc import AsyncIterator
+from typing import Final
+
+from langgraph.store.base import ListNamespacesOp
+
+from statehouse import AsyncStatehouse, Scan
+from statehouse._values.names import is_shortened
+from statehouse.integrations.langgraph._format.store_layout import (
+    AGENTS,
+    Namespace,
+    agent_of,
+    has_names_in_record,
+    is_item,
+    item_names,
+    key_prefix,
+)
+from statehouse.integrations.langgraph._store.filters import matches
+from statehouse.integrations.langgraph._store.items import StoredItem
+
+_DELIMITER: Final = ":"
+"""Ends the namespace in an item's key."""
+_PAGE_MAX: Final = 1000
+
+
+async def list_namespaces(client: AsyncStatehouse, op: ListNamespacesOp) -> list[Namespace]:
+    """Return a page of the namespaces that have items."""
+    listing = _Listing(client, op)
+    async for agent_id in listing.agents():
+        # All namespaces of this agent and of the later ones begin with at least its label.
+        if not is_shortened(agent_id) and listing.is_full_before(agent_id.removeprefix(AGENTS)):
+            break
+        await listing.read_agent(agent_id)
+    return sorted(listing.found, key=_rank)[op.offset : op.offset + op.limit]
+
+
+class _Listing:
+    """Collects matching namespaces, truncated to `max_depth`, until the page is certain."""
+
+    def __init__(self, client: AsyncStatehouse, op: ListNamespacesOp) -> None:
+        self._client = client
+        self._op = op
+        self._count: int = op.offset + op.limit
+        self._scope = _literal_prefix(op)
+        self.found: set[Namespace] = set()
+
+    async def agents(self) -> AsyncIterator[str]:
+        """Yield the agents that may have a match, in order."""
+        if self._scope:
+            yield agent_of(self._scope)
+            return
+        after, limit = "", min(self._count + 1, _PAGE_MAX)
+        while page := await self._client.list_agents(prefix=AGENTS, limit=limit, after=after):
+            for agent_id in page:
+                yield agent_id
+            if len(page) < limit:
+                return
+            after, limit = page[-1], min(2 * limit, _PAGE_MAX)
+
+    def is_full_before(self, bound: str) -> bool:
+        """Return whether the page is complete without the namespaces from `bound` on."""
+        if len(self.found) < self._count:
+            return False
+        return sum(".".join(namespace) < bound for namespace in self.found) >= self._count
+
+    async def read_agent(self, agent_id: str) -> None:
+        """Add at least those of an agent's namespaces that can be on the page."""
+        prefix, after, limit = key_prefix(self._scope), "", min(self._count + 1, _PAGE_MAX)
+        while True:
+            paths = await self._client.list_keys(
+                agent_id, prefix=prefix, delimiter=_DELIMITER, after=after, limit=limit
+            )
+            namespaces = [await self._add(agent_id, path) for path in paths]
+            if len(paths) < limit:
+                return
+            last, depth = namespaces[-1], self._op.max_depth
+            if last and await self._is_page_certain(agent_id, paths[-1], last):
+                return
+            # ";" follows ":", and "0" follows "/".
+            after = paths[-1][:-1] + ";" if paths[-1].endswith(_DELIMITER) else paths[-1]
+            if last and depth is not None and len(last) >= depth and last[:depth] in self.found:
+                subtree = key_prefix(last[:depth])
+                if len(subtree) <= len(prefix):
+                    return
+                if not has_names_in_record(agent_id, paths[-1]) and subtree.endswith("/"):
+                    after = subtree[:-1] + "0"
+                    continue
+            limit = min(2 * limit, _PAGE_MAX)
+
+    async def _add(self, agent_id: str, path: str) -> Namespace | None:
+        """Add the namespace of the keys that begin with a path, if it matches, and return it."""
+        if not is_item(path):
+            return None
+        namespace = item_names(agent_id, path, {})[0]
+        if has_names_in_record(agent_id, path):
+            rows = await self._client.scan_prefix(agent_id, path, limit=1)
+            if not rows:
+                return None
+            namespace = StoredItem(agent_id, rows[0]).names[0]
+        if all(matches(condition, namespace) for condition in self._op.match_conditions or ()):
+            self.found.add(namespace[: self._op.max_depth])
+        return namespace
+
+    async def _is_page_certain(self, agent_id: str, path: str, namespace: Namespace) -> bool:
+        """Return whether the keys after a path cannot change the page.
+
+        Up to its first escaped character, a path sorts like its namespace, with two exceptions:
+        `a/:` follows `a/0/:`, and `a/` follows `a-b/`. Those keys are looked up.
+        """
+        plain = path.partition("%")[0].removesuffix(_DELIMITER)
+        bound = min(
+            f"{namespace[0]}.{plain.replace('/', '.')}".rstrip("."),
+            _rank(namespace[: self._op.max_depth])[0],
+        )
+        if not self.is_full_before(bound):
+            return False
+        ends = [0, *(match.end() for match in re.finditer("/", plain))]
+        parents = [plain[:end] + _DELIMITER for end in ends if path[end:] < _DELIMITER]
+        shorter = [f"{plain[: match.start()]}/" for match in re.finditer("[ -]", plain)]
+        scans = [Scan(agent_id, start, limit=1) for start in parents + shorter]
+        if len(scans) > _PAGE_MAX:
+            return False
+        results = await self._client.read(*scans, preview_bytes=0) if scans else []
+        for parent, rows in zip(parents, results, strict=False):
+            if rows:
+                await self._add(agent_id, parent)
+        return not any(results[len(parents) :])
+
+
+def _rank(namespace: Namespace) -> tuple[str, Namespace]:
+    return ".".join(namespace), namespace
+
+
+def _literal_prefix(op: ListNamespacesOp) -> Namespace:
+    """Return labels that every matching namespace begins with."""
+    for condition in op.match_conditions or ():
+        if condition.match_type == "prefix":
+            path = tuple(condition.path)
+            return path[: path.index("*")] if "*" in path else path
+    return ()

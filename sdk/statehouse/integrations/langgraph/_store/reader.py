@@ -1,0 +1,70 @@
+"""Runs the reads of a batch of store operations."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from langgraph.store.base import GetOp, PutOp, SearchOp
+
+from statehouse import AsyncStatehouse, Get
+from statehouse.conversations import recency
+from statehouse.conversations.recency import Updated
+from statehouse.integrations._base.batching import batches, query_bytes
+from statehouse.integrations.langgraph._format.store_layout import (
+    AGENTS,
+    agent_of,
+    is_item,
+    item_address,
+    key_prefix,
+)
+from statehouse.integrations.langgraph._store.filters import compile_filter
+from statehouse.integrations.langgraph._store.items import StoredItem
+
+
+async def read_items(client: AsyncStatehouse, ops: Sequence[Any]) -> list[list[StoredItem]]:
+    """Return the item of each get and put, which may not exist."""
+    queries = [
+        Get(*item_address(op.namespace, op.key)) if isinstance(op, GetOp | PutOp) else None
+        for op in ops
+    ]
+    items: dict[Get | None, list[StoredItem]] = {None: []}
+    for batch in batches(filter(None, dict.fromkeys(queries)), query_bytes):
+        for query, row in zip(batch, await client.read(*batch), strict=True):
+            items[query] = [StoredItem(query.agent_id, row)]
+    return [items[query] for query in queries]
+
+
+async def newest(client: AsyncStatehouse, op: SearchOp) -> list[StoredItem]:
+    """Return a page of the items that a search selects, most recently updated first."""
+    namespace, count = tuple(op.namespace_prefix), op.offset + op.limit
+    is_match = compile_filter(op.filter)
+
+    async def select(agent_id: str, rows: list[Any]) -> list[Updated[StoredItem]]:
+        items = [StoredItem(agent_id, row) for row in rows if is_item(row.key)]
+        # Keys are shortened, so items of other namespaces may have the same prefix.
+        items = [item for item in items if item.names[0][: len(namespace)] == namespace]
+        if op.filter:
+            items = [item for item in items if is_match(item.value)]
+        return [Updated(item.updated_at, item.row, item) for item in items]
+
+    agents = (
+        [agent_of(namespace)] if namespace else await client.list_agents(prefix=AGENTS, live=True)
+    )
+    found: list[Updated[StoredItem]] = []
+    for agent_id in agents:
+        found += await recency.newest(
+            client,
+            agent_id,
+            key_prefix(namespace),
+            count,
+            partial(select, agent_id),
+            # Without a filter, nearly every row is an item of the result.
+            rows_per_object=2 if op.filter else 1,
+        )
+    found.sort(key=lambda updated: updated.sort_key.negated_timestamp)
+    return [updated.item for updated in found[op.offset : count]]
+
+
+def has_query(op: SearchOp) -> bool:
+    """Return whether a search ranks items, instead of listing the newest."""
+    return bool(op.query and op.query.strip())

@@ -1,0 +1,218 @@
+"""Commits the writes of a batch of store operations, and renews the TTL of items that were read."""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+from langgraph.store.base import PutOp
+
+from statehouse import (
+    AlreadyCommittedError,
+    AsyncStatehouse,
+    AsyncTransaction,
+    Embedding,
+    Get,
+    IdempotencyKeyError,
+    PermissionDeniedError,
+    StateResult,
+)
+from statehouse._values import codec
+from statehouse._values.names import fit_name
+from statehouse._values.retry_key import RetryKey
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations._base.fence import Fences, commit_memory
+from statehouse.integrations.langgraph._format.store_layout import STORE_ACTOR, USERS, item_address
+from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep
+from statehouse.integrations.langgraph._store.items import (
+    StoredItem,
+    server_ttl,
+    stored_form,
+    to_json,
+)
+from statehouse.limits import ATTACHMENT_BYTES_MAX
+
+
+class Change(NamedTuple):
+    """A put or a delete, with the item that it replaces, which may not exist."""
+
+    op: PutOp
+    old: StoredItem
+    value: dict[str, Any] | None
+    """None for a delete."""
+    details: dict[str, Any]
+    embedding: Embedding | None = None
+
+    @property
+    def address(self) -> tuple[str, str]:
+        """The item's agent id and key."""
+        return item_address(self.op.namespace, self.op.key)
+
+
+@dataclass(slots=True)
+class Attempt:
+    """One attempt at a batch.
+
+    Attributes:
+        idempotency_key: The same in all attempts, if the batch may be repeated.
+        has_written: Whether a commit has succeeded, even if the attempt failed later.
+    """
+
+    idempotency_key: str | None = None
+    has_written: bool = False
+
+    def key_of(self, name: str) -> str | None:
+        """Return the idempotency key for one of the batch's commits."""
+        key = self.idempotency_key
+        if isinstance(key, RetryKey):
+            return key.part(name)
+        return None if key is None else fit_name(f"langgraph/store/{name}/{key}")
+
+
+def change_of(op: PutOp, old: StoredItem) -> Change:
+    """Prepare a put. Raises TypeError if its value is not JSON serializable."""
+    if op.value is None:
+        return Change(op, old, None, {})
+    details: dict[str, Any] = {}
+    if op.ttl is not None:
+        details["has_ttl"] = True
+    if op.index is not None:
+        details["index"] = op.index and list(op.index)  # For a backfill.
+    return Change(op, old, to_json(dict(op.value)), details)
+
+
+@dataclass(frozen=True, slots=True)
+class Writer:
+    """Commits the changes of one batch, on behalf of a step."""
+
+    client: AsyncStatehouse
+    step: CallingStep
+    attempt: Attempt
+
+    async def write(self, changes: Sequence[Change], erase: bool) -> None:
+        """Commit the last change of each item. Large batches take several commits.
+
+        With `erase`, deleted items are erased first, even if the batch writes them again.
+        """
+        last_changes = {change.address: change for change in changes}
+        # This rejects a value that is too large before anything is erased or written.
+        parts = list(batches(last_changes.values(), _size_bytes))
+        for number, change in enumerate(changes if erase else ()):
+            if change.value is None:
+                is_rewritten = last_changes[change.address].value is not None
+                await self._erase(change, f"erase {number}", is_rewritten)
+        for number, part in enumerate(parts):
+            if needed := [
+                change
+                for change in part
+                if change.value is not None or (change.old.row.exists and not erase)
+            ]:
+                await self._commit(needed, f"write {number}")
+
+    async def _erase(self, change: Change, name: str, is_rewritten: bool) -> None:
+        before = 0
+        if self.attempt.idempotency_key is not None:
+            if change.old.row.committed_at is None and not is_rewritten:
+                return
+            # An erasure has no idempotency key. A deletion that has one sets its bound, so that a
+            # repeat spares the values that were written since.
+            before = await self._commit([change], name)
+        agent_id, key = change.address
+        await erase_values(
+            self.client, agent_id, keys=[key], before=before, actor=STORE_ACTOR, reason="store"
+        )
+        self.attempt.has_written = True
+
+    async def _commit(self, changes: Sequence[Change], name: str) -> int:
+        """Commit once. `name` identifies this commit of the batch in every attempt."""
+        # A run may still delete memories once its thread is gone, as when it forgets its user.
+        namespaces = [change.op.namespace for change in changes if change.value is not None]
+        fences = self.step.fences_of(namespaces) if namespaces else ()
+        # A retry key counts its conflicts, so every try must use the same object.
+        key = self.attempt.key_of(name)
+        return await commit_memory(self.client, fences, partial(self._try, changes, key))
+
+    async def _try(self, changes: Sequence[Change], key: str | None, fences: Fences) -> int:
+        tx = self.client.begin_transaction(
+            actor=STORE_ACTOR,
+            reason="store",
+            extra=self.step.names(),
+            idempotency_key=key,
+        )
+        try:
+            async with tx:
+                self.step.link(tx)
+                fences.add_to(tx)
+                for change in changes:
+                    _buffer(tx, change, self.step.users)
+                commit_ts = await tx.commit()
+        except (AlreadyCommittedError, IdempotencyKeyError) as error:
+            # A repeat finds other items than the first attempt, so its records can differ.
+            commit_ts = error.commit_ts
+            if not await self._were_applied(changes, commit_ts):
+                raise
+        self.attempt.has_written = True
+        self.step.wrote(commit_ts)
+        return commit_ts
+
+    async def _were_applied(self, changes: Sequence[Change], commit_ts: int) -> bool:
+        """Return whether the items had these values after a commit, as far as they are readable."""
+        rows = await self.client.read(*(Get(*change.address, at=commit_ts) for change in changes))
+        items = [StoredItem("", row) for row in rows]
+        return all(
+            item.row.erased or change.value == (item.value if item.row.exists else None)
+            for change, item in zip(changes, items, strict=True)
+        )
+
+
+async def refresh(client: AsyncStatehouse, items: Iterable[StoredItem]) -> None:
+    """Restart the TTL of items, with one touch per agent.
+
+    A pinned client, or a user who may only read, gets the items without renewing them.
+    """
+    if client.commit_ts is not None:
+        return
+    keys_by_agent: dict[str, set[str]] = {}
+    for item in items:
+        keys_by_agent.setdefault(item.agent_id, set()).add(item.row.key)
+    for agent_id, keys in keys_by_agent.items():
+        with suppress(PermissionDeniedError):
+            await client.touch(agent_id, *sorted(keys))
+
+
+async def attach(client: AsyncStatehouse, items: Iterable[tuple[StoredItem, bytes]]) -> int:
+    """Replace attachments, and return how many: those that fit, of items that have not changed."""
+    by_agent: dict[str, list[tuple[StateResult, bytes]]] = {}
+    for item, attachment in items:
+        if len(attachment) <= ATTACHMENT_BYTES_MAX:
+            by_agent.setdefault(item.agent_id, []).append((item.row, attachment))
+    written = 0
+    for agent_id, attachments in by_agent.items():
+        keys = await client.attach(
+            agent_id, attachments, actor=STORE_ACTOR, reason="embedding backfill"
+        )
+        written += len(keys)
+    return written
+
+
+def _buffer(tx: AsyncTransaction, change: Change, users: Sequence[str]) -> None:
+    op, old, value, details, embedding = change
+    if value is None:
+        tx.delete(*change.address)
+        return
+    if old.row.exists:
+        details = {"created_at": old.created_at.isoformat()} | details
+    if users:
+        # The thread may leave the disk first. Unlike a commit's metadata, this is erasable.
+        details = details | {USERS: users}
+    stored = stored_form(op.namespace, op.key, value, details, embedding)
+    tx.put(*change.address, stored, ttl=server_ttl(op.ttl))
+
+
+def _size_bytes(change: Change) -> int:
+    """This ignores the item that is replaced, so that every attempt splits a batch alike."""
+    op, _, value, details, embedding = change
+    stored = None if value is None else stored_form(op.namespace, op.key, value, details, embedding)
+    return len("".join(change.address).encode()) + codec.encode(stored).size_bytes

@@ -1,0 +1,1 @@
+"""Imports from LangGraph's SQL tables, exports to them, and gives imported threads their users."""

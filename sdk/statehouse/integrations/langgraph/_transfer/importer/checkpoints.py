@@ -1,0 +1,319 @@
+"""Copies the checkpoints of one thread, and compares the copy with its source.
+
+Each checkpoint and each task is a commit of its own, as if the thread had run in Statehouse. The
+source is read, and the copy is read back, a page at a time. Most threads are one page.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import groupby
+from typing import Any, Final, Literal
+
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, TrimmedError
+from statehouse.conversations.content import as_dict
+from statehouse.conversations.model import IMPORT_REASON
+from statehouse.conversations.tagging import Labels
+from statehouse.errors import LostValueError
+from statehouse.integrations._base.migration import Counts
+from statehouse.integrations.langgraph._decoder.serialization import loads
+from statehouse.integrations.langgraph._format.layout import (
+    ERROR,
+    IMPORTED_NODE,
+    INTERRUPT,
+    ORIGIN,
+    RESTORED_SEEDS,
+    WHOLE_CHECKPOINT,
+    GraphKeys,
+    StoredWrite,
+    stored_writes,
+    time_of_id,
+    unpack_records,
+)
+from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
+from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._saver.reader import read_channels
+from statehouse.integrations.langgraph._saver.records import RawCodec
+from statehouse.integrations.langgraph._saver.tagging import Tag, Tagger
+from statehouse.integrations.langgraph._transfer.importer.origins import Origin
+from statehouse.integrations.langgraph._transfer.importer.tables import (
+    Original,
+    Outline,
+    SaverTables,
+)
+from statehouse.integrations.langgraph._transfer.importer.tasks import nodes_by_task
+
+_CODEC: Final = RawCodec()
+
+Mode = Literal["append", "mirror", "compare"]
+"""What to do with a thread:
+
+- append: Add what is missing, and report what differs.
+- mirror: Add what is missing, and raise DivergedError if anything differs.
+- compare: Write nothing, because the thread was continued in Statehouse.
+"""
+
+
+class DivergedError(Exception):
+    """The source has changed what was already copied, so appending cannot bring it up to date."""
+
+
+@dataclass(slots=True)
+class _Copy:
+    """What Statehouse has of a checkpoint. `channels` is None if retention has trimmed them."""
+
+    record: Any = None
+    writes: list[StoredWrite] = field(default_factory=list)
+    channels: list[Any] | None = None
+
+    def differs_from(self, original: Original) -> bool:
+        """Return whether both have the checkpoint, with different contents."""
+        checkpoint = original.checkpoint
+        if checkpoint is None or not self.record:
+            return False
+        # Compare the record without what the saver adds to it, and then the channels' values.
+        added = ("names", RESTORED_SEEDS)
+        fields = {name: part for name, part in self.record.value.items() if name not in added}
+        if fields | {"values": {}} != checkpoint.record(_CODEC, {}):
+            return True
+        if self.channels is None:
+            return False
+        channels = read_channels(_CODEC, original.graph, self.record, self.channels)
+        values = {name: value for name, (_, value) in channels.items()}
+        return bool(values != checkpoint.content["channel_values"])
+
+    def lacks_checkpoint_of(self, original: Original) -> bool:
+        return original.checkpoint is not None and not self.record
+
+
+@dataclass(kw_only=True)
+class ThreadCopier:
+    """One attempt to copy a thread, oldest checkpoint first.
+
+    Attributes:
+        counts: Receives the result, unless the attempt raises.
+        is_new: Whether Statehouse has nothing of the thread.
+        unchanged_since: The last commit of this attempt, or the one at which the thread was read.
+            Each commit fails after any other, so it neither undoes an erasure nor disturbs a run.
+    """
+
+    client: AsyncStatehouse
+    source: SaverTables
+    outline: Outline
+    origin: Origin
+    counts: Counts
+    mode: Mode
+    is_new: bool
+    unchanged_since: int
+    user_field: UserField | None
+
+    def __post_init__(self) -> None:
+        self._states: dict[GraphKeys, writer.GraphState] = {}
+        self._tagger = Tagger(self.user_field)
+        self._result = Counts()
+        self._uncopied = 0
+        self._has_written = False
+
+    async def run(self) -> None:
+        """Copy the thread. If it is then complete, record the fingerprint of its source.
+
+        Raises:
+            ConflictError: Another client has written or erased the thread.
+            DivergedError: See `Mode`.
+        """
+        for ids in self.outline.pages():
+            with self.source.database.snapshot():
+                originals = self.source.read(ids)
+            await self._copy_page(originals)
+        if self._uncopied:
+            self._result.skipped.append(
+                f"thread {self.outline.thread_id}: it was continued in Statehouse, or an earlier"
+                f" import copied steps that this source lacks, so {self._uncopied} checkpoints were"
+                " not copied"
+            )
+        if self.mode != "compare" and not self._result.skipped:
+            origin = replace(self.origin, fingerprint=self.outline.summary.fingerprint)
+            tx = self._begin()
+            tx.write(self.outline.agent_id, ORIGIN, origin.to_dict())
+            await tx.commit()
+        self.counts.new += self._result.new
+        self.counts.present += self._result.present
+        self.counts.skipped += self._result.skipped
+
+    async def _copy_page(self, originals: list[Original]) -> None:
+        copies = [_Copy() for _ in originals] if self.is_new else await self._read(originals)
+        written = []
+        for original, copy in zip(originals, copies, strict=True):
+            with self._skip_invalid(original):
+                self._check_copyable(original, copy)
+                if self._is_complete(original, copy):
+                    self._result.present += original.checkpoint is not None
+                elif self.mode == "compare":
+                    self._uncopied += 1
+                else:
+                    await self._write(original, copy)
+                    written.append(original)
+        for original, copy in zip(written, await self._read(written), strict=True):
+            with self._skip_invalid(original):
+                if copy.lacks_checkpoint_of(original) or copy.differs_from(original):
+                    raise ValueError("its copy differs from the source, or was deleted meanwhile")
+                if copy.writes != original.writes:
+                    raise self._divergence("Statehouse has different pending writes for it")
+                self._result.new += original.checkpoint is not None
+
+    @contextmanager
+    def _skip_invalid(self, original: Original) -> Iterator[None]:
+        try:
+            yield
+        except (ValueError, LostValueError) as error:
+            self._result.skipped.append(
+                f"thread {self.outline.thread_id}: checkpoint {original.id}: {error}"
+            )
+
+    def _check_copyable(self, original: Original, copy: _Copy) -> None:
+        if original.error is not None:
+            raise original.error
+        if copy.differs_from(original):
+            message = "Statehouse has it with different bytes"
+            if self.mode == "append":
+                message += "; to replace it, delete the thread there and import again"
+            raise self._divergence(message)
+
+    def _divergence(self, message: str) -> Exception:
+        return DivergedError(message) if self.mode == "mirror" else ValueError(message)
+
+    def _is_complete(self, original: Original, copy: _Copy) -> bool:
+        if original.checkpoint is None and not original.writes:
+            return True  # It was deleted in the source just now, which the next import will find.
+        if copy.lacks_checkpoint_of(original):
+            return False
+        if self.mode == "compare":
+            # Resuming a thread replaces its interrupts and errors, so only positions are compared.
+            return positions(original.writes) <= positions(copy.writes)
+        return original.writes == copy.writes
+
+    async def _read(self, originals: list[Original]) -> list[_Copy]:
+        """Read checkpoints as the saver does, in one call for records and one for values."""
+        agent_id = self.outline.agent_id
+        queries: list[Get | Scan] = []
+        for original in originals:
+            queries.append(Get(agent_id, original.graph.checkpoint(original.id)))
+            queries.append(Scan(agent_id, original.graph.writes(original.id)))
+        results = await self.client.read(*queries)
+        copies, scans = [], []
+        for original, record, rows in zip(originals, results[::2], results[1::2], strict=True):
+            copies.append(_Copy(record, writes_in(rows)))
+            if record.exists:
+                scans.append(Scan(agent_id, original.graph.channels, at=record.commit_ts))
+        existing = [copy for copy in copies if copy.record]
+        for copy, channels in zip(existing, await self._read_channels(scans), strict=True):
+            copy.channels = channels
+        return copies
+
+    async def _read_channels(self, scans: list[Scan]) -> list[Any]:
+        try:
+            return await self.client.read(*scans)
+        except TrimmedError:
+            if len(scans) == 1:
+                return [None]
+        return [rows for scan in scans for rows in await self._read_channels([scan])]
+
+    async def _write(self, original: Original, copy: _Copy) -> None:
+        if original.checkpoint is not None and not copy.record:
+            await self._put(original.graph, original.checkpoint)
+        nodes = {}
+        if original.checkpoint is not None and not all(write.path for write in original.writes):
+            nodes = nodes_by_task(original.graph.ns, original.checkpoint)
+        already_stored = set(copy.writes)
+        for _, group in groupby(sorted(original.writes, key=_attempt_of), key=_attempt_of):
+            writes = list(group)
+            if not already_stored.issuperset(writes):
+                await self._put_writes(original, writes, node=nodes.get(writes[0].task, ""))
+
+    async def _put(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> None:
+        # `delete_for_runs` finds checkpoints by the run id of their commits.
+        run_id = str(checkpoint.metadata.get("run_id") or "")
+        state = self._states.pop(graph, None)
+        tag = await self._tagger.for_checkpoint(
+            self.client,
+            graph,
+            checkpoint.content["id"],
+            checkpoint.parent_id,
+            Labels.of([checkpoint.metadata]),
+            is_parent_latest=state is not None,
+            state_user=self._state_user(checkpoint.content["channel_values"]),
+        )
+        write = writer.CheckpointWrite(
+            client=self.client,
+            codec=_CODEC,
+            graph=graph,
+            checkpoint=checkpoint,
+            begin=lambda: (self._begin(run_id=run_id), {}),
+            state=state,
+            tag=partial(self._tag_with_origin, tag),
+        )
+        tx, state = await writer.put(write)
+        self._states = {graph: state}  # The graphs are copied one after the other.
+        self._note_commit(tx)
+
+    async def _put_writes(self, original: Original, writes: list[StoredWrite], node: str) -> None:
+        """Commit the writes of one attempt of a task."""
+        graph, path, task = original.graph, writes[0].path, writes[0].task
+        numbered = [(write.idx, write.channel, write.value) for write in writes]
+        packed = [
+            replace(record, header=record.header | {IMPORTED_NODE: node})
+            for record in writer.pack_writes(
+                _CODEC, graph.task_writes(original.id, task), numbered, path
+            )
+        ]
+        written = {write.channel: write.value for write in original.writes if write.task == task}
+        tag = self._tagger.for_task(
+            graph, set(written), time_of_id(original.id), state_user=self._state_user(written)
+        )
+        tag = partial(self._tag_with_origin, tag)
+        self._note_commit(await writer.put_writes(self._begin, graph.thread, packed, tag=tag))
+
+    def _begin(self, **metadata: Any) -> AsyncTransaction:
+        tx = self.client.begin_transaction(actor="langgraph", reason=IMPORT_REASON, **metadata)
+        tx.require(self.outline.agent_id, unchanged_since=self.unchanged_since)
+        return tx
+
+    def _tag_with_origin(self, tag: Tag, tx: AsyncTransaction) -> None:
+        """Name the source in the first commit, so that an unfinished copy can be deleted too."""
+        tag(tx)
+        if not self._has_written and (self.is_new or self.mode == "mirror"):
+            tx.write(self.outline.agent_id, ORIGIN, self.origin.to_dict())
+
+    def _note_commit(self, tx: Any) -> None:
+        self.unchanged_since = tx.commit_ts
+        self._has_written = True
+
+    def _state_user(self, values: Mapping[str, Any]) -> str | None:
+        """Return the id in the user field. Only its channel is decoded, and only as plain data."""
+        if self.user_field is None:
+            return None
+        channel = self.user_field.channel
+        if WHOLE_CHECKPOINT in values:
+            whole = as_dict(loads(*values[WHOLE_CHECKPOINT]))
+            channel_value = as_dict(whole.get("channel_values")).get(channel)
+        elif channel in values:
+            channel_value = loads(*values[channel])
+        else:
+            return None
+        return user_id_of(self.user_field.value_in(channel_value))
+
+
+def writes_in(rows: Iterable[Any]) -> list[StoredWrite]:
+    """Return the pending writes in the rows of one checkpoint, in LangGraph's order."""
+    return sorted(stored_writes(unpack_records(rows)))
+
+
+def positions(writes: list[StoredWrite]) -> set[tuple[str, int]]:
+    """Return what identifies each of a checkpoint's pending writes."""
+    return {(write.task, write.idx) for write in writes}
+
+
+def _attempt_of(write: StoredWrite) -> tuple[str, str, bool]:
+    """Order a task's errors and interrupts before its result, which a later attempt wrote."""
+    return write.path, write.task, write.channel not in (ERROR, INTERRUPT)
