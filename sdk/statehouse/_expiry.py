@@ -24,6 +24,8 @@ from statehouse._forget import failures
 from statehouse._forget.model import ProgressCallback
 from statehouse._forget.threads import ThreadSelector
 from statehouse.conversations import Conversation, Thread, find_threads, read
+from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations.clients import (
     Client,
     each,
@@ -31,9 +33,7 @@ from statehouse.conversations.clients import (
     raising_abort_cause,
     resolved,
 )
-from statehouse.conversations.filters import ThreadFilter
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
-from statehouse.conversations.overview import UNREADABLE
 from statehouse.errors import (
     AgentNotFoundError,
     ConflictError,

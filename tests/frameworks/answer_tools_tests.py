@@ -18,8 +18,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.postgres import PostgresStore
 from langgraph.types import Command, interrupt
 from statehouse.cli.main import run
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.tool_outcomes import call_outcomes
+from statehouse.conversations._chat_history.tool_outcomes import call_outcomes
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 

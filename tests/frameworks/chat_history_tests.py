@@ -25,7 +25,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, interrupt
 from statehouse._session import read_limit
-from statehouse.conversations.answer_tools import set_answer_tools
+from statehouse.conversations._settings.answer_tools import set_answer_tools
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import Grant, Statehouse, conversations

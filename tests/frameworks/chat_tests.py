@@ -18,7 +18,7 @@ from mistralai.client import models as mistral
 from openai.types.responses import ResponseFunctionToolCall
 from statehouse._forget.model import Request
 from statehouse._forget.procedure import forget, preview
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations.chat import AsyncChat, Chat
 from statehouse.integrations.openai_agents import StatehouseSession
 

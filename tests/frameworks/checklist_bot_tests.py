@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 
 from statehouse import conversations, provenance
 from tests.frameworks.checklist_bot import CLOSED, POLICY, REFUSAL, deployed, memories_of

@@ -35,16 +35,17 @@ from statehouse.console.nodes import Nodes
 from statehouse.console.pages import text_search
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import Console, RequestContext
-from statehouse.conversations import Source, find_threads, overview
-from statehouse.conversations.clients import for_both_clients
-from statehouse.conversations.model import Message
-from statehouse.conversations.text_search import (
+from statehouse.conversations import Source, find_threads
+from statehouse.conversations._threads import overview
+from statehouse.conversations._threads.text_search import (
     Candidate,
     TextQuery,
     candidates,
     search_thread,
     threads_to_search,
 )
+from statehouse.conversations.clients import for_both_clients
+from statehouse.conversations.model import Message
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore

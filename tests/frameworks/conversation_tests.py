@@ -16,8 +16,8 @@ from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Overwrite, interrupt
-from statehouse.conversations import overview
-from statehouse.conversations.text_search import Candidate, TextQuery, search_thread
+from statehouse.conversations._threads import overview
+from statehouse.conversations._threads.text_search import Candidate, TextQuery, search_thread
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.openai_agents import StatehouseSession
 

@@ -17,8 +17,9 @@ from pydantic_ai import Agent
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.models.test import TestModel as PydanticModel
 from statehouse.cli.main import run
-from statehouse.conversations import find_threads, overview
-from statehouse.conversations.tagging import tag_thread
+from statehouse.conversations import find_threads
+from statehouse.conversations._decoding.tagging import tag_thread
+from statehouse.conversations._threads import overview
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver

@@ -26,7 +26,7 @@ from statehouse._forget import procedure
 from statehouse._forget.model import Request
 from statehouse._session.session import Session
 from statehouse.conversations import find_threads, read
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations._base.database import open_sqlite
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.chat import AsyncChat

@@ -34,9 +34,9 @@ from statehouse.cli.main import run
 from statehouse.console.pages import forget as forget_page
 from statehouse.console.request_context import Console, RequestContext
 from statehouse.conversations import find_threads
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._decoding.tagging import Labels, attribute_value, grouped
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.model import CALLING_THREAD
-from statehouse.conversations.tagging import Labels, attribute_value, grouped
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 from statehouse.integrations.importers.cli import main as import_command

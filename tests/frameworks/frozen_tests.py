@@ -16,7 +16,7 @@ from pydantic_ai.models.function import FunctionModel
 from statehouse._forget.model import Request
 from statehouse._forget.procedure import preview
 from statehouse.cli.main import run as statehousectl
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
 from statehouse.integrations.anthropic_memory import StatehouseMemoryTool
 from statehouse.integrations.chat import Chat

@@ -16,7 +16,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Send
 from langmem import ReflectionExecutor, create_memory_store_manager
 from statehouse.cli.main import run
-from statehouse.conversations import causes
+from statehouse.conversations._attribution import causes
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import runs
 

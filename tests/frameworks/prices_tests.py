@@ -3,8 +3,8 @@
 from datetime import UTC, datetime
 
 import pytest
+from statehouse.conversations._threads.prices import cost_of_messages, estimate_cost
 from statehouse.conversations.model import Message, TokenUsage
-from statehouse.conversations.prices import cost_of_messages, estimate_cost
 
 AT = datetime(2025, 10, 1, tzinfo=UTC)
 

@@ -21,7 +21,7 @@ from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ToolCallPart
 from statehouse.cli import main
 from statehouse.conversations import find_threads
-from statehouse.conversations.threads import count_threads
+from statehouse.conversations._threads.threads import count_threads
 from statehouse.integrations.claude import StatehouseSessionStore
 from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.langgraph import StatehouseSaver

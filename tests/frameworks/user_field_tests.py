@@ -21,8 +21,8 @@ from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 from statehouse.cli.main import run
-from statehouse.conversations.filters import ThreadFilter
-from statehouse.conversations.tagging import attribute_value
+from statehouse.conversations._decoding.tagging import attribute_value
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.user_field import UserField

@@ -2,7 +2,7 @@
 
 import pytest
 from statehouse.conversations import find_threads
-from statehouse.conversations.tagging import attribute_value
+from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.integrations.chat import Chat
 from statehouse.models.attributes import AttributeHistory
 from statehouse.testing import Server

@@ -20,7 +20,7 @@ from typing import Any, Final
 from langchain_core.runnables import RunnableConfig
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import BaseStore
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from scripts.bench import checkout, machine

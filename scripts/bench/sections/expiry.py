@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from langgraph.graph import START, MessagesState, StateGraph
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import NEWEST
 from statehouse_server.core.keys import Table

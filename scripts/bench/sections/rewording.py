@@ -17,7 +17,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from statehouse.conversations.sentences import split_sentences
+from statehouse.conversations._text.sentences import split_sentences
 from statehouse.integrations.langgraph import ModelJudge, correct_threads
 from statehouse.provenance import Trace
 

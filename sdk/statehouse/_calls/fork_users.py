@@ -24,7 +24,7 @@ from statehouse.models.history import ForkPoint
 
 _log = logging.getLogger("statehouse")
 
-# The attributes of a thread are described in `conversations/tagging.py`.
+# The attributes of a thread are described in `conversations/_decoding/tagging.py`.
 _FRAMEWORK: Final = "framework"
 _USER_ATTRIBUTE: Final = "user_attribute"
 _USER_FIELD: Final = "user_field"

@@ -23,8 +23,8 @@ from statehouse._forget.model import (
     user_conditions,
 )
 from statehouse.config import user_metadata
+from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels
 from statehouse.conversations.clients import Client, resolved
-from statehouse.conversations.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels
 
 _ASSIGN_ADVICE: Final = (
     "If a field of their state names the user, assign them with"

@@ -17,9 +17,9 @@ from collections.abc import AsyncIterator, Collection, Mapping
 
 from statehouse._forget.model import Address, Item, batched
 from statehouse._values.names import fit_name
+from statehouse.conversations._decoding.tagging import attribute_value
+from statehouse.conversations._threads.generations import replay_generations
 from statehouse.conversations.clients import Client, each, resolved
-from statehouse.conversations.generations import replay_generations
-from statehouse.conversations.tagging import attribute_value
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.integrations.google_adk.layout import ADK_AGENTS, adk_user_of
 from statehouse.integrations.langgraph._format import store_layout

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from statehouse._text_matching import ONE_BYTE_NUMBERS, letters_and_digits
 from statehouse.config import user_metadata
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
 from statehouse.integrations.langgraph._format import store_layout
 from statehouse.models.state import Model

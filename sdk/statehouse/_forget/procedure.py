@@ -48,8 +48,8 @@ from statehouse._forget import check, failures, gaps
 from statehouse._forget.attempts import Erasure, erasure_extra
 from statehouse._forget.model import UNREADABLE, Address, Item, ProgressCallback, Report, Request
 from statehouse._forget.plan import Planner
+from statehouse.conversations._settings.traced_words import erase_verdicts_about
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.conversations.traced_words import erase_verdicts_about
 from statehouse.errors import (
     InvalidRequestError,
     ManagedKeyError,

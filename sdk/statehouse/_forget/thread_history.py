@@ -11,9 +11,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from statehouse.config import user_metadata
-from statehouse.conversations.clients import Client, resolved
-from statehouse.conversations.generations import readable_versions
-from statehouse.conversations.tagging import (
+from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
     LABELS,
     OVERFLOW,
@@ -24,6 +22,8 @@ from statehouse.conversations.tagging import (
     grouped,
     merged_labels,
 )
+from statehouse.conversations._threads.generations import readable_versions
+from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph._decoder.summary import past_labels
 

@@ -52,16 +52,16 @@ from statehouse._forget.thread_history import (
     users_in,
 )
 from statehouse.config import user_metadata
-from statehouse.conversations.clients import Client, each, resolved
-from statehouse.conversations.filters import ThreadFilter
-from statehouse.conversations.tagging import (
+from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
     LABELS,
     OVERFLOW,
     Labels,
     attribute_value,
 )
-from statehouse.conversations.threads import find_threads
+from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.conversations._threads.threads import find_threads
+from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, LARGE_METADATA
 from statehouse.limits import SEARCH_AGENTS_MAX

@@ -15,7 +15,7 @@ from statehouse.cli import output
 from statehouse.cli.settings import Settings
 from statehouse.errors import PermissionDeniedError
 from statehouse.provenance import Place, Question, Sentence, Trace
-from statehouse.provenance.matching import SENTENCES_MAX
+from statehouse.provenance._verdicts.matching import SENTENCES_MAX
 
 if TYPE_CHECKING:
     from statehouse.integrations.langgraph import ModelJudge

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import click
 
-from statehouse.conversations.filters import ThreadFilter
+from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import InvalidRequestError
 
 _PARAMETERS: Final = (

@@ -13,7 +13,7 @@ from statehouse._values.formatting import counted, format_ts, one_line
 from statehouse.cli import output, questions
 from statehouse.cli.model import load_judge, model_option
 from statehouse.cli.settings import Point, Settings, at_option, command, key_address
-from statehouse.conversations.causes import UNRECORDED_NOTICE
+from statehouse.conversations._attribution.causes import UNRECORDED_NOTICE
 from statehouse.conversations.users import no_user_notice
 from statehouse.provenance import Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
 

@@ -1,7 +1,7 @@
 """The tokens and the cost of a conversation's run."""
 
 from statehouse.conversations import ConversationRun
-from statehouse.conversations.prices import cost_of_messages
+from statehouse.conversations._threads.prices import cost_of_messages
 
 
 def tokens_of(run: ConversationRun) -> int:

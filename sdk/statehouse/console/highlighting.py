@@ -10,9 +10,9 @@ from markupsafe import Markup, escape
 from statehouse import ABSENT
 from statehouse.console import budget
 from statehouse.conversations import Placeholder
-from statehouse.conversations.causes import text_of
-from statehouse.conversations.wording import Wording
-from statehouse.provenance.matching import Matcher
+from statehouse.conversations._attribution.causes import text_of
+from statehouse.conversations._text.wording import Wording
+from statehouse.provenance._verdicts.matching import Matcher
 
 _TOKEN: Final = re.compile(r"\w+|\W")
 _COMPARISONS_PER_STEP: Final = 16

@@ -14,7 +14,7 @@ from statehouse.console import budget
 from statehouse.console.formatting import TEXT_LENGTH_MAX
 from statehouse.console.markdown_budget import CHARACTERS_PER_STEP, count_steps
 from statehouse.conversations import Message
-from statehouse.conversations.images import MARKER
+from statehouse.conversations._formats.images import MARKER
 
 IMAGES_SHOWN: Final = 10
 """Maximum number of images shown for one message."""

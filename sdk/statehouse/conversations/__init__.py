@@ -12,10 +12,15 @@ Stored data is untrusted. Nothing here imports a framework, or imports or calls 
 data names. A value that cannot be decoded becomes a `Placeholder`.
 """
 
-from statehouse.conversations.answer_tools import set_answer_tools
-from statehouse.conversations.attribution import impact, written_by
-from statehouse.conversations.decoders import Decoder, is_framework_key
-from statehouse.conversations.history import chat_history
+from statehouse.conversations._attribution.attribution import impact, written_by
+from statehouse.conversations._chat_history.history import chat_history
+from statehouse.conversations._decoding.decoders import Decoder, is_framework_key
+from statehouse.conversations._decoding.sessions import Entry, SessionDecoder
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import tag_thread
+from statehouse.conversations._settings.answer_tools import set_answer_tools
+from statehouse.conversations._threads.reading import decode_commits, list_paths, read
+from statehouse.conversations._threads.threads import find_threads
 from statehouse.conversations.model import (
     AbandonedBranch,
     AgentCommit,
@@ -35,11 +40,6 @@ from statehouse.conversations.model import (
     TokenUsage,
     ToolCall,
 )
-from statehouse.conversations.reading import decode_commits, list_paths, read
-from statehouse.conversations.sessions import Entry, SessionDecoder
-from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import tag_thread
-from statehouse.conversations.threads import find_threads
 from statehouse.conversations.users import User
 
 __all__ = [

@@ -5,7 +5,18 @@ Each function takes a client first. With a `Statehouse` it returns its result; w
 you pass.
 """
 
-from statehouse.provenance.judging import Judge, JudgedText
+from statehouse.provenance._repair.remaining import Remaining, RemainingThread, find_remaining
+from statehouse.provenance._repair.repair import (
+    Change,
+    RepairPlan,
+    RepairResult,
+    apply_repair,
+    plan_repair,
+    revert_repair,
+)
+from statehouse.provenance._repair.rewriting import SentenceChange, TextChange
+from statehouse.provenance._verdicts.judging import Judge, JudgedText
+from statehouse.provenance._verdicts.store import clear_verdicts
 from statehouse.provenance.model import (
     SCOPE,
     AffectedThread,
@@ -23,18 +34,7 @@ from statehouse.provenance.model import (
     Trace,
 )
 from statehouse.provenance.readers import Reader, describe_readers
-from statehouse.provenance.remaining import Remaining, RemainingThread, find_remaining
-from statehouse.provenance.repair import (
-    Change,
-    RepairPlan,
-    RepairResult,
-    apply_repair,
-    plan_repair,
-    revert_repair,
-)
-from statehouse.provenance.rewriting import SentenceChange, TextChange
 from statehouse.provenance.tracing import continue_trace, store_verdicts, trace
-from statehouse.provenance.verdict_store import clear_verdicts
 
 __all__ = [
     "SCOPE",

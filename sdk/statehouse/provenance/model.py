@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 from statehouse.conversations.model import Message
 from statehouse.errors import InvalidRequestError
 from statehouse.models.state import Model, as_json, value_to_dict
-from statehouse.provenance.matching import DecidedBy, Matcher
+from statehouse.provenance._verdicts.matching import DecidedBy, Matcher
 
 Exposure = Literal["told", "unknown", "waiting", "read"]
 OriginKind = Literal["message", "tool", "model", "write", "unknown"]

@@ -7,12 +7,12 @@ from typing import Any
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.model import AgentCommit
 from statehouse.models.events import Read
-from statehouse.provenance.gaps import Gaps
+from statehouse.provenance._history.gaps import Gaps
+from statehouse.provenance._history.thread_cache import ThreadCache
+from statehouse.provenance._history.turns import Agent, ThreadTurn
+from statehouse.provenance._history.versions import event_at, read_values, versions_written_by
 from statehouse.provenance.model import MemoryVersion
 from statehouse.provenance.progress import ignore_progress
-from statehouse.provenance.thread_cache import ThreadCache
-from statehouse.provenance.turns import Agent, ThreadTurn
-from statehouse.provenance.versions import event_at, read_values, versions_written_by
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,29 +27,29 @@ orders the questions. See docs/design/history.md#tracing-a-text for the reasons 
 
 from collections.abc import Iterable, Mapping
 
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._text.sentences import is_label
 from statehouse.conversations.clients import Client, for_both_clients, resolved
-from statehouse.conversations.sentences import is_label
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
-from statehouse.provenance.confirmed import ConfirmedTexts
-from statehouse.provenance.findings import Findings
-from statehouse.provenance.history_cache import HistoryCache
-from statehouse.provenance.judging import Judge, Unjudged, ask_judge
-from statehouse.provenance.matching import DIGEST, Matcher, Splitter, Verdicts
-from statehouse.provenance.model import TextOrigin, Trace
-from statehouse.provenance.origins import describe_origin, unchecked_sources
-from statehouse.provenance.paths import texts_found_by_search
-from statehouse.provenance.progress import StageProgress
-from statehouse.provenance.questions import (
+from statehouse.provenance._history.cache import HistoryCache
+from statehouse.provenance._history.turns import Agent, ThreadTurn
+from statehouse.provenance._verdicts.judging import Judge, Unjudged, ask_judge
+from statehouse.provenance._verdicts.matching import DIGEST, Matcher, Splitter, Verdicts
+from statehouse.provenance._verdicts.store import read_verdicts, write_verdicts
+from statehouse.provenance._walk.confirmed import ConfirmedTexts
+from statehouse.provenance._walk.findings import Findings
+from statehouse.provenance._walk.origins import describe_origin, unchecked_sources
+from statehouse.provenance._walk.paths import texts_found_by_search
+from statehouse.provenance._walk.questions import (
     count_sentences,
     list_questions,
     list_sentences,
     shortened_message,
     without_mere_questions,
 )
-from statehouse.provenance.ranking import Ranking
-from statehouse.provenance.sources import Sources
-from statehouse.provenance.start import (
+from statehouse.provenance._walk.ranking import Ranking
+from statehouse.provenance._walk.sources import Sources
+from statehouse.provenance._walk.start import (
     Start,
     check_start,
     memory_key,
@@ -57,11 +57,11 @@ from statehouse.provenance.start import (
     start_in_memory,
     start_in_thread,
 )
-from statehouse.provenance.trace_cache import MatchingVersion, TraceCache
-from statehouse.provenance.trimming import note_trimmed_history
-from statehouse.provenance.turns import Agent, ThreadTurn
-from statehouse.provenance.verdict_store import read_verdicts, write_verdicts
-from statehouse.provenance.walk import Walk
+from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance._walk.trimming import note_trimmed_history
+from statehouse.provenance._walk.walk import Walk
+from statehouse.provenance.model import TextOrigin, Trace
+from statehouse.provenance.progress import StageProgress
 
 
 @for_both_clients

@@ -20,14 +20,14 @@ from statehouse._text_matching import Phrase, as_read, letters_and_digits, norma
 from statehouse.console import budget, formatting, request_context
 from statehouse.console.highlighting import highlighted, word_diff
 from statehouse.console.markdown import excerpt, markdown
-from statehouse.conversations.causes import MemoryLine, text_of
-from statehouse.conversations.content import tool_call
+from statehouse.conversations._attribution.causes import MemoryLine, text_of
+from statehouse.conversations._formats.content import tool_call
+from statehouse.conversations._text.wording import Wording, replace_text
+from statehouse.conversations._threads.text_search import TextQuery
 from statehouse.conversations.credentials import with_redacted_field
-from statehouse.conversations.text_search import TextQuery
-from statehouse.conversations.wording import Wording, replace_text
 from statehouse.integrations.langgraph._decoder.serialization import loads
-from statehouse.provenance.matching import Matcher, Splitter, Verdicts
-from statehouse.provenance.rewriting import Rewriter
+from statehouse.provenance._repair.rewriting import Rewriter
+from statehouse.provenance._verdicts.matching import Matcher, Splitter, Verdicts
 
 from tests.helpers.work import Backtracker, TooMuchWorkError, lines_executed
 

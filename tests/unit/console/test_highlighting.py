@@ -1,7 +1,7 @@
 """Marking a wording or a change in a value's text."""
 
 from statehouse.console.highlighting import highlighted, word_diff
-from statehouse.conversations.wording import Wording
+from statehouse.conversations._text.wording import Wording
 
 from statehouse import ABSENT
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from statehouse.console.markdown import excerpt, image, markdown
-from statehouse.conversations.content import text_of
-from statehouse.conversations.images import images_of
+from statehouse.conversations._formats.content import text_of
+from statehouse.conversations._formats.images import images_of
 
 PNG = "data:image/png;base64,iVBORw0K+/=="
 ALLOWED_ATTRIBUTES = {

@@ -5,7 +5,7 @@ import pytest
 from statehouse.gateway.call import Caller
 from statehouse.gateway.calls import history
 from statehouse.provenance import tracing
-from statehouse.provenance.ranking import Ranking
+from statehouse.provenance._walk.ranking import Ranking
 from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, TooLargeError

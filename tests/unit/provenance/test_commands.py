@@ -7,7 +7,7 @@ import re
 
 import pytest
 from statehouse.cli.main import run
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.integrations.langgraph import StatehouseStore
 
 TEXT = ("--text", "1000 dollars")

@@ -2,7 +2,7 @@
 
 import pytest
 from langchain_core.messages import AIMessage, ToolMessage
-from statehouse.conversations.answer_tools import SETTINGS_AGENT, set_answer_tools
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT, set_answer_tools
 from statehouse.provenance import (
     apply_repair,
     continue_trace,

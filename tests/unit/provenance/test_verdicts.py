@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableLambda
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.sentences import split_sentences
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._text.sentences import split_sentences
 from statehouse.integrations.langgraph import correct_threads
 from statehouse.provenance import (
     apply_repair,

@@ -1,7 +1,7 @@
 """Sessions and chats keep the turns that they went back on. LangGraph is in tests/frameworks."""
 
 import pytest
-from statehouse.conversations.text_search import TextQuery, search_conversation
+from statehouse.conversations._threads.text_search import TextQuery, search_conversation
 from statehouse.integrations.chat import Chat
 
 from statehouse import conversations

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from statehouse.conversations import Step
-from statehouse.conversations.formats import messages_of
+from statehouse.conversations._formats.formats import messages_of
 from statehouse.integrations.chat.decoder import ChatDecoder
 
 from tests.helpers.chat_messages import FORMATS

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from statehouse.conversations.source import Source
+from statehouse.conversations._decoding.source import Source
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph._decoder.serialization import loads, message_of, split_items
 from statehouse.testing import Server

@@ -4,7 +4,8 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pytest
-from statehouse.conversations import find_threads, tag_thread, threads
+from statehouse.conversations import find_threads, tag_thread
+from statehouse.conversations._threads import threads
 from statehouse.testing import Server
 from statehouse_proto.v2.state_pb2 import FindAgentsRequest
 

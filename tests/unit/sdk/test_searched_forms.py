@@ -22,7 +22,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic import BaseModel
 from statehouse._calls.text_search import _SearchPosition
-from statehouse.conversations.text_search import TextQuery, search_conversation
+from statehouse.conversations._threads.text_search import TextQuery, search_conversation
 from statehouse.errors import UpgradeNeededError
 from statehouse.integrations.langgraph import StatehouseSaver
 

@@ -21,8 +21,8 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Send
 from statehouse._text_matching import letters_and_digits, pieces_for_node, term_pattern
-from statehouse.conversations.text_search import TextQuery, search_conversation
-from statehouse.conversations.wording import Wording
+from statehouse.conversations._text.wording import Wording
+from statehouse.conversations._threads.text_search import TextQuery, search_conversation
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.limits import SEARCH_TEXTS_MAX
@@ -86,8 +86,10 @@ def check_thread(client, agent_id, monkeypatch):
     needed_by = {}
     with monkeypatch.context() as patch:
         # Hundreds of queries share one read.
-        patch.setattr("statehouse.conversations.text_search.read", lambda *_, **__: conversation)
-        patch.setattr("statehouse.conversations.text_search.list_paths", lambda *_: [""])
+        patch.setattr(
+            "statehouse.conversations._threads.text_search.read", lambda *_, **__: conversation
+        )
+        patch.setattr("statehouse.conversations._threads.text_search.list_paths", lambda *_: [""])
         for text in set(queries_from(conversation)):
             try:
                 query = TextQuery(text)

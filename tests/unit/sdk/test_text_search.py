@@ -1,7 +1,7 @@
 """What a text query matches, and its excerpts."""
 
 import pytest
-from statehouse.conversations.text_search import TextQuery
+from statehouse.conversations._threads.text_search import TextQuery
 
 from statehouse import InvalidRequestError
 

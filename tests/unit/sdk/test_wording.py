@@ -1,7 +1,7 @@
 """A wording matches whole words, and is replaced only inside strings."""
 
 import pytest
-from statehouse.conversations.wording import Wording, replace_text
+from statehouse.conversations._text.wording import Wording, replace_text
 
 from statehouse import InvalidRequestError
 

@@ -27,8 +27,8 @@ from statehouse.console.formatting import number_in
 from statehouse.console.forms import metadata, parsed_value, read_form, wait_until_visible
 from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
-from statehouse.conversations.attribution import CORRECTION
-from statehouse.conversations.redaction import for_display
+from statehouse.conversations._attribution.attribution import CORRECTION
+from statehouse.conversations._threads.redaction import for_display
 from statehouse.models.diff import same
 
 ERASE_WAIT_S: Final = 3.0

@@ -13,7 +13,7 @@ from statehouse.console.pages.threads import has_threads
 from statehouse.console.queries import NamespaceView
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations import find_threads
-from statehouse.conversations.tagging import Labels
+from statehouse.conversations._decoding.tagging import Labels
 
 _QUERY_LENGTH_MAX: Final = 2000
 _COMMIT: Final = re.compile(r"commit +([0-9]{1,18})", re.IGNORECASE)

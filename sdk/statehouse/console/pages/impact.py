@@ -9,7 +9,8 @@ from statehouse import Read, provenance
 from statehouse.console import totals
 from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
-from statehouse.conversations import AgentCommit, overview
+from statehouse.conversations import AgentCommit
+from statehouse.conversations._threads import overview
 
 READERS_PER_PAGE: Final = 100
 

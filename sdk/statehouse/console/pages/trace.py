@@ -18,12 +18,12 @@ from statehouse.console import diagram, formatting
 from statehouse.console.forms import read_fields
 from statehouse.console.investigations import Investigation
 from statehouse.console.request_context import RequestContext
+from statehouse.conversations._text.wording import Wording
+from statehouse.conversations._threads.redaction import for_display
 from statehouse.conversations.clients import each
-from statehouse.conversations.redaction import for_display
-from statehouse.conversations.wording import Wording
 from statehouse.models.events import ErasureChange
 from statehouse.provenance import Change, Copy, Question, Trace
-from statehouse.provenance.matching import SENTENCES_MAX
+from statehouse.provenance._verdicts.matching import SENTENCES_MAX
 
 WAIT_S: Final = 1.0
 """How long a page waits for the result before it shows the progress instead."""

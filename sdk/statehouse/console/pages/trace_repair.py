@@ -12,7 +12,7 @@ from statehouse.console.investigations import Investigation, Preview, Repair
 from statehouse.console.pages import trace as trace_page
 from statehouse.console.request_context import RequestContext
 from statehouse.provenance import Change, RepairPlan
-from statehouse.provenance.repair import Action
+from statehouse.provenance._repair.repair import Action
 
 _FIELDS_MAX: Final = 100_000
 _EDITABLE_BYTES_MAX: Final = FORM_BYTES_MAX // 4

@@ -9,10 +9,19 @@ from itertools import groupby, takewhile
 from typing import Any, ClassVar, Final
 
 from statehouse._values.names import NAMES, is_shortened
-from statehouse.conversations.approvals import pending_in, requests_in, responses_in
+from statehouse.conversations._decoding.sessions import (
+    Entry,
+    EntryBranch,
+    EntryPage,
+    SessionDecoder,
+    events_of_page,
+    read_value,
+)
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.approvals import pending_in, requests_in, responses_in
+from statehouse.conversations._formats.content import as_dict, as_text
+from statehouse.conversations._formats.formats import messages_of
 from statehouse.conversations.clients import each
-from statehouse.conversations.content import as_dict, as_text
-from statehouse.conversations.formats import messages_of
 from statehouse.conversations.model import (
     INPUT,
     Conversation,
@@ -23,15 +32,6 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
-from statehouse.conversations.sessions import (
-    Entry,
-    EntryBranch,
-    EntryPage,
-    SessionDecoder,
-    events_of_page,
-    read_value,
-)
-from statehouse.conversations.source import Source
 from statehouse.errors import InvalidRequestError, TrimmedError
 from statehouse.integrations.chat.deleted import DeletedItem, deleted_items
 from statehouse.integrations.chat.layout import (

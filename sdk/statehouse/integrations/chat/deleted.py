@@ -7,9 +7,9 @@ last messages and appends new ones. The deleted messages stay in the agent's his
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from statehouse.conversations._decoding.sessions import Entry, read_value
+from statehouse.conversations._decoding.source import Source
 from statehouse.conversations.model import Placeholder
-from statehouse.conversations.sessions import Entry, read_value
-from statehouse.conversations.source import Source
 from statehouse.integrations.chat.layout import COMPACTED, ITEMS
 from statehouse.models.events import ReplayEvent
 

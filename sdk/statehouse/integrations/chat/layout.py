@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final, Self
 
 from statehouse._values.embedding import fields_of, pack
-from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, as_list, as_text
+from statehouse.conversations._formats.content import MALFORMED_ERRORS, as_dict, as_list, as_text
 
 FRAMEWORK: Final = "chat"
 ITEMS: Final = "item/"

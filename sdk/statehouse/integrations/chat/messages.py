@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from statehouse import InvalidValueError, StateResult, TypeMismatchError
 from statehouse._values.layouts import check_layout
-from statehouse.conversations.content import MALFORMED_ERRORS
+from statehouse.conversations._formats.content import MALFORMED_ERRORS
 from statehouse.integrations.chat.layout import Details
 
 Path = tuple[str | int, ...]

@@ -5,7 +5,15 @@ from dataclasses import replace
 from typing import Any, Final
 
 from statehouse._values.names import name_or_segment
-from statehouse.conversations.content import (
+from statehouse.conversations._decoding.sessions import (
+    Entry,
+    EntryBranch,
+    EntryPage,
+    SessionDecoder,
+    last_name,
+)
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.content import (
     as_dict,
     as_text,
     as_time,
@@ -18,7 +26,7 @@ from statehouse.conversations.content import (
     tool_results_of,
     usage_of,
 )
-from statehouse.conversations.images import images_of
+from statehouse.conversations._formats.images import images_of
 from statehouse.conversations.model import (
     Conversation,
     Interrupt,
@@ -27,14 +35,6 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
-from statehouse.conversations.sessions import (
-    Entry,
-    EntryBranch,
-    EntryPage,
-    SessionDecoder,
-    last_name,
-)
-from statehouse.conversations.source import Source
 from statehouse.integrations.claude.layout import claude_subpath, claude_subpath_of
 
 _AGENT_PREFIX: Final = "claude/"

@@ -6,8 +6,16 @@ from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import unquote
 
-from statehouse.conversations.clients import each
-from statehouse.conversations.content import (
+from statehouse.conversations._decoding.sessions import (
+    Entry,
+    EntryBranch,
+    EntryPage,
+    SessionDecoder,
+    last_name,
+    read_value,
+)
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.content import (
     as_dict,
     as_list,
     as_text,
@@ -17,8 +25,9 @@ from statehouse.conversations.content import (
     tool_call,
     usage_of,
 )
+from statehouse.conversations._formats.images import MARKER, image_url, images_of
+from statehouse.conversations.clients import each
 from statehouse.conversations.credentials import with_redacted_field
-from statehouse.conversations.images import MARKER, image_url, images_of
 from statehouse.conversations.model import (
     Conversation,
     Interrupt,
@@ -28,15 +37,6 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
-from statehouse.conversations.sessions import (
-    Entry,
-    EntryBranch,
-    EntryPage,
-    SessionDecoder,
-    last_name,
-    read_value,
-)
-from statehouse.conversations.source import Source
 from statehouse.errors import PermissionDeniedError, TrimmedError
 from statehouse.integrations.google_adk.layout import ADK_STATE, adk_state_of
 

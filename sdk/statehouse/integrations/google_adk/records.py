@@ -23,7 +23,7 @@ from statehouse import AsyncStatehouse, AsyncTransaction, Get, Ownership, Scan, 
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path
 from statehouse.conversations import tag_thread
-from statehouse.conversations.content import decoded
+from statehouse.conversations._formats.content import decoded
 from statehouse.integrations._base.agent_names import store_names
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.items import append_items

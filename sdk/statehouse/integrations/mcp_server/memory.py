@@ -31,7 +31,7 @@ from statehouse import (
 )
 from statehouse._search.text import text_of
 from statehouse._values.layouts import check_layout
-from statehouse.conversations.recency import Updated, newest
+from statehouse.conversations._threads.recency import Updated, newest
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.deletion import PENDING, finish_erasures, schedule_erasure
 from statehouse.integrations.mcp_server.index import NameIndex

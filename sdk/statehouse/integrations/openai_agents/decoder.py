@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import ClassVar
 
-from statehouse.conversations.content import as_dict, as_text
+from statehouse.conversations._decoding.sessions import Entry
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.content import as_dict, as_text
 from statehouse.conversations.model import Conversation, Interrupt, Placeholder, Thread
-from statehouse.conversations.sessions import Entry
-from statehouse.conversations.source import Source
 from statehouse.integrations.chat.decoder import ChatDecoder
 from statehouse.integrations.chat.layout import ITEMS
 

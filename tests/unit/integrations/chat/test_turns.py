@@ -1,8 +1,8 @@
 """Turns that overlap keep their own questions and answers, and approvals make a chat wait."""
 
 import pytest
-from statehouse.conversations.causes import question_before
-from statehouse.conversations.overview import stop_of
+from statehouse.conversations._attribution.causes import question_before
+from statehouse.conversations._threads.overview import stop_of
 from statehouse.integrations.chat import Chat
 
 from statehouse import conversations

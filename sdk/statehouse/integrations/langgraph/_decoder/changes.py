@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import dropwhile, takewhile
 from typing import Any, Final
 
-from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, unreadable
+from statehouse.conversations._formats.content import MALFORMED_ERRORS, as_dict, unreadable
 from statehouse.conversations.model import Message, Placeholder
 from statehouse.integrations.langgraph._decoder.functional import PREVIOUS, split_messages
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, Task

@@ -12,9 +12,15 @@ from uuid import UUID
 import msgspec
 
 from statehouse._values.layouts import check_layout_field
-from statehouse.conversations.content import MALFORMED_ERRORS, as_dict, as_list, as_text, as_time
+from statehouse.conversations._decoding.source import Rows, Source
+from statehouse.conversations._formats.content import (
+    MALFORMED_ERRORS,
+    as_dict,
+    as_list,
+    as_text,
+    as_time,
+)
 from statehouse.conversations.model import Placeholder
-from statehouse.conversations.source import Rows, Source
 from statehouse.integrations.langgraph._decoder.serialization import loads, opaque, written_items
 from statehouse.integrations.langgraph._format.chunks import chunk_keys
 from statehouse.integrations.langgraph._format.layout import (

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
 
-from statehouse.conversations.content import as_dict, as_list
+from statehouse.conversations._formats.content import as_dict, as_list
 from statehouse.conversations.credentials import REDACTED, is_credential
 from statehouse.conversations.model import Interrupt, Thread
 

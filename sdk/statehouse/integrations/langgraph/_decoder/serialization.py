@@ -12,8 +12,8 @@ from uuid import UUID
 
 import msgspec
 
-from statehouse.conversations.captions import Caption
-from statehouse.conversations.content import (
+from statehouse.conversations._formats.captions import Caption
+from statehouse.conversations._formats.content import (
     MALFORMED_ERRORS,
     as_dict,
     as_list,
@@ -27,7 +27,7 @@ from statehouse.conversations.content import (
     unreadable,
     usage_of,
 )
-from statehouse.conversations.images import images_of
+from statehouse.conversations._formats.images import images_of
 from statehouse.conversations.model import Message, Placeholder, Role
 from statehouse.integrations.langgraph._format.layout import PLAIN_JSON, SERIALIZED_LIST, Serialized
 

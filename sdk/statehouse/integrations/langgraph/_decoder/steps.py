@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
-from statehouse.conversations.content import as_dict, as_list, as_text, unreadable
+from statehouse.conversations._formats.content import as_dict, as_list, as_text, unreadable
 from statehouse.conversations.model import (
     EARLIER,
     FORK,

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from statehouse._values.names import is_shortened
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import Labels, ThreadStatus
+from statehouse.conversations._formats.content import as_dict
+from statehouse.conversations._threads.generations import readable_versions
 from statehouse.conversations.clients import Client, resolved
-from statehouse.conversations.content import as_dict
-from statehouse.conversations.generations import readable_versions
 from statehouse.conversations.model import Placeholder
-from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import Labels, ThreadStatus
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,

@@ -10,6 +10,8 @@ from statehouse import Metadata, TrimmedError
 from statehouse._values.names import is_shortened, name_or_segment
 from statehouse.config import user_metadata
 from statehouse.conversations import Decoder
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, ThreadStatus
 from statehouse.conversations.clients import resolved
 from statehouse.conversations.model import (
     EARLIER,
@@ -22,8 +24,6 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
-from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import USER_FIELD, Labels, ThreadStatus
 from statehouse.integrations.langgraph._decoder import summary
 from statehouse.integrations.langgraph._decoder.branches import abandoned_branches
 from statehouse.integrations.langgraph._decoder.changes import Edge, MessageChannel

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any, Final
 
-from statehouse.conversations.content import as_dict, as_list, as_text
+from statehouse.conversations._formats.content import as_dict, as_list, as_text
 from statehouse.conversations.model import Message
 from statehouse.integrations.langgraph._decoder.changes import MessageChannel
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader

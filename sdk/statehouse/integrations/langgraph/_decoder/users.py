@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from statehouse.conversations._decoding.source import Source
 from statehouse.conversations.model import Placeholder
-from statehouse.conversations.source import Source
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of

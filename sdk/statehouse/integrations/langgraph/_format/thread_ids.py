@@ -3,7 +3,7 @@
 from typing import Final
 
 from statehouse._values.names import fit_name, hashed_name
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 
 _RESERVED_PREFIXES: Final = ("chat/", "claude/", "google-adk/", "openai-agents/", "store/")
 

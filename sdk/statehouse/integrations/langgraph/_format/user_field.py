@@ -16,8 +16,8 @@ from typing import Any, Self
 from uuid import UUID
 
 from statehouse.config import user_metadata
+from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, as_label, attribute_value
 from statehouse.conversations.model import Placeholder
-from statehouse.conversations.tagging import USER_FIELD, Labels, as_label, attribute_value
 from statehouse.errors import InvalidRequestError
 from statehouse.limits import ATTRIBUTE_VALUE_BYTES_MAX
 

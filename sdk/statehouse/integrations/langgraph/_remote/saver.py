@@ -30,7 +30,7 @@ from statehouse import (
 from statehouse._values.cache import Cache, Partition
 from statehouse._values.names import fit_name
 from statehouse._values.retry_key import RetryKey
-from statehouse.conversations.content import as_dict
+from statehouse.conversations._formats.content import as_dict
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations._base.fence import Position

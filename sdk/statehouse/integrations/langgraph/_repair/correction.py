@@ -25,8 +25,8 @@ from statehouse import (
     TrimmedError,
     conversations,
 )
+from statehouse.conversations._text.wording import Wording, replace_text
 from statehouse.conversations.clients import raising_abort_cause, resolved
-from statehouse.conversations.wording import Wording, replace_text
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.bridge import run_inline
 from statehouse.integrations.langgraph._format.layout import SENDS

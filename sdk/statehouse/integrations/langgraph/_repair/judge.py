@@ -21,7 +21,7 @@ from langsmith import tracing_context
 
 from statehouse._shared.extras import MissingDependencyError
 from statehouse._values.formatting import counted
-from statehouse.conversations.wording import find_quotation
+from statehouse.conversations._text.wording import find_quotation
 from statehouse.errors import InvalidRequestError
 
 _TEXT_CHARS_MAX: Final = 20_000

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from statehouse import AsyncStatehouse, PermissionDeniedError, StatehouseError
-from statehouse.conversations.answer_tools import (
+from statehouse.conversations._settings.answer_tools import (
     SETTINGS_AGENT,
     add_answer_tools,
     checked_tool_names,

@@ -8,7 +8,7 @@ from typing import Any, Final
 from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Scan
-from statehouse.conversations.tagging import (
+from statehouse.conversations._decoding.tagging import (
     CONDITIONS_MAX,
     FRAMEWORK,
     OVERFLOW,

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
-from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import (
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
     STATUS,
     UNORDERED,

@@ -39,7 +39,7 @@ from statehouse import (
     StaleOwnerError,
 )
 from statehouse._values.cache import Cache
-from statehouse.conversations.tagging import Labels
+from statehouse.conversations._decoding.tagging import Labels
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.bridge import location_of, run_blocking
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile

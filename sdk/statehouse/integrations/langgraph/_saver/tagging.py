@@ -20,7 +20,7 @@ from uuid import UUID
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
 from statehouse.config import user_metadata
-from statehouse.conversations.tagging import (
+from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
     STATUS,
     UNORDERED,

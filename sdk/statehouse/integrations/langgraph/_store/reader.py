@@ -7,8 +7,8 @@ from typing import Any
 from langgraph.store.base import GetOp, PutOp, SearchOp
 
 from statehouse import AsyncStatehouse, Get
-from statehouse.conversations import recency
-from statehouse.conversations.recency import Updated
+from statehouse.conversations._threads import recency
+from statehouse.conversations._threads.recency import Updated
 from statehouse.integrations._base.batching import batches, query_bytes
 from statehouse.integrations.langgraph._format.store_layout import (
     AGENTS,

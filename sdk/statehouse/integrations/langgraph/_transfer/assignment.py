@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels, attribute_value
 from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
 from statehouse.conversations.model import ASSIGNMENT_REASON
-from statehouse.conversations.source import Source
-from statehouse.conversations.tagging import FRAMEWORK, Labels, attribute_value
 from statehouse.errors import ConflictError, NotFoundError
 from statehouse.integrations.langgraph._decoder.users import read_state_users
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_DELETED

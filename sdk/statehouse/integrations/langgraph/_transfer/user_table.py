@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations.model import Thread
-from statehouse.conversations.tagging import Labels
 from statehouse.errors import InvalidRequestError
 from statehouse.integrations.langgraph._format.user_field import state_user_name
 

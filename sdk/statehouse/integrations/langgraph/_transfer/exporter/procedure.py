@@ -5,7 +5,7 @@ from typing import Any
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from statehouse import AsyncStatehouse
-from statehouse.conversations.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts, Migration
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS

@@ -12,9 +12,9 @@ from itertools import groupby
 from typing import Any, Final, Literal
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, TrimmedError
-from statehouse.conversations.content import as_dict
+from statehouse.conversations._decoding.tagging import Labels
+from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations.model import IMPORT_REASON
-from statehouse.conversations.tagging import Labels
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph._decoder.serialization import loads

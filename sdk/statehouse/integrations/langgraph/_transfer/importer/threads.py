@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field, replace
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
-from statehouse.conversations.tagging import FRAMEWORK, Labels
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, ORIGIN, WRITES, GraphKeys
 from statehouse.integrations.langgraph._format.store_layout import AGENTS

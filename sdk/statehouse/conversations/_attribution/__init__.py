@@ -1,0 +1,1 @@
+"""Connects a memory with the steps that wrote it and read it."""

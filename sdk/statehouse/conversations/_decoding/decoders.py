@@ -1,0 +1,222 @@
+"""The interface of decoders, and the list of those that are installed.
+
+Each integration stores its framework's data in its own layout of keys. Its decoder turns that data
+into the types of `model`, so that the console, the CLI and tracing need not know any layout.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from functools import cache
+from pkgutil import resolve_name
+from typing import Any, Final
+
+from statehouse._shared.threads import wait_for_thread
+from statehouse._values.names import NAMES
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import LABELS, Labels, ThreadStatus
+from statehouse.conversations.model import Conversation, Interrupt, Message, Step, Thread
+from statehouse.models.events import Metadata, ReplayEvent
+
+_ENTRY_POINT_GROUP: Final = "statehouse.decoders"
+
+_BUILT_IN: Final = (
+    "statehouse.integrations.langgraph._decoder.thread:LangGraphDecoder",
+    "statehouse.integrations.chat.decoder:ChatDecoder",
+    "statehouse.integrations.openai_agents.decoder:OpenAIAgentsDecoder",
+    "statehouse.integrations.google_adk.decoder:GoogleAdkDecoder",
+    "statehouse.integrations.claude.decoder:ClaudeDecoder",
+    "statehouse.integrations.pydantic_ai.decoder:PydanticAIDecoder",
+)
+
+
+class Decoder(ABC):
+    """Reads the data of one integration. Stored data is untrusted.
+
+    Register a subclass as an entry point in the group `statehouse.decoders`. It is created once,
+    without arguments, and must import without its framework.
+
+    Attributes:
+        framework: The value of `Conversation.framework`.
+        hides_bookkeeping: Whether a replay leaves out the integration's commits that recorded no
+            step. If this is false, a replay shows the keys that they wrote.
+        turns_overlap: Whether the steps of concurrent turns interleave, so that only their
+            `run_id` tells them apart.
+        records_approvals: Whether its steps show which tool calls were approved and ran.
+    """
+
+    framework: str
+    hides_bookkeeping: bool = True
+    turns_overlap: bool = False
+    records_approvals: bool = False
+
+    @abstractmethod
+    def owns(self, agent_id: str, key: str) -> bool:
+        """Return whether a key is the integration's, given that the integration wrote the agent."""
+
+    @abstractmethod
+    async def paths(self, source: Source) -> list[str]:
+        """Return the path of each conversation in an agent; none if it has another layout."""
+
+    @abstractmethod
+    async def read(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Read one page of a conversation.
+
+        Args:
+            source: The agent and the commit to read.
+            paths: The result of `paths` for that source.
+            path: The conversation to read, which is one of `paths`.
+            limit: About how many of the latest steps to read. None reads them all.
+            before: `Conversation.earlier` of the following page, or None for the last page.
+        """
+
+    @abstractmethod
+    async def steps(
+        self, source: Source, commits: Mapping[int, Sequence[str]]
+    ) -> dict[int, list[Step]]:
+        """Return the steps that each commit recorded, given its keys. Both are by commit_ts."""
+
+    async def read_with_abandoned(
+        self, source: Source, paths: list[str], path: str, limit: int | None, before: str | None
+    ) -> Conversation:
+        """Like `read`, and fill in `abandoned`. Each abandoned step must be on exactly one page."""
+        return await self.read(source, paths, path, limit, before)
+
+    async def read_history(
+        self,
+        source: Source,
+        limit: int,
+        before: str | None,
+        *,
+        with_abandoned: bool,
+        with_subgraphs: bool,
+    ) -> Conversation:
+        """Read a page of the main conversation for `chat_history`, which uses only its steps.
+
+        They must have every message that was added, and may lack removals from earlier turns.
+        They must set `has_input` and `ends_run`. The cost should not depend on the conversation's
+        length. Subgraphs are needed only `with_subgraphs`.
+        """
+        if with_abandoned:
+            return await self.read_with_abandoned(source, [""], "", limit, before)
+        return await self.read(source, [""], "", limit, before)
+
+    async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
+        """Return, by name, the values that the framework would load but `read` leaves out."""
+        return {}
+
+    async def initial_state(self, source: Source) -> Mapping[str, Any]:
+        """Return the state that a thread was created with, if no step shows it. It is searched."""
+        return {}
+
+    async def assumes_reducer(self, source: Source, path: str) -> bool:
+        """Return whether the latest messages that `read` returns rest on an assumption.
+
+        They do if only updates are stored, which a function of the application (a reducer)
+        combines. A decoder cannot run that function, so it assumes the framework's usual one.
+        """
+        return False
+
+    def calling_steps(self, write: Metadata, steps: Sequence[Step]) -> Sequence[Step]:
+        """Return the steps that can have made a write outside the thread, such as to a memory.
+
+        Args:
+            write: The metadata of the write's commit, which links to a commit of the thread.
+            steps: The steps that this commit of the thread recorded.
+        """
+        return steps
+
+    def records_reads(self, commits: Sequence[ReplayEvent]) -> bool:
+        """Return whether a thread's commits record which memories it read.
+
+        If they do not, a trace reports a gap, and searches for the words instead.
+        """
+        return False
+
+    def steps_wrote_other_keys(self, commit: Metadata) -> bool:
+        """Return whether the application's keys in a commit were written by the commit's steps."""
+        return True
+
+    def redacted(self, key: str, value: Any) -> Any:
+        """Return a stored value for display, without the credentials in a run's metadata.
+
+        It is called for every record with `metadata` in its key or value, whichever agent has it.
+        The value may be a `Preview`.
+        """
+        return value
+
+    async def thread_id(self, source: Source) -> str:
+        """Return the framework's id of the thread in an agent. Called for every listed thread."""
+        return source.agent_id
+
+    async def opening(self, source: Source, path: str) -> Sequence[Message]:
+        """Return the first few messages, for the title. Called for every listed thread."""
+        return ()
+
+    async def resume_code(
+        self, source: Source, thread: Thread, questions: Sequence[Interrupt]
+    ) -> str:
+        """Return Python code that resumes a waiting or failed thread. Quote data with `repr`."""
+        return ""
+
+    async def labels(self, source: Source) -> Labels | None:
+        """Return all metadata and tags of a thread, or None if `tag_thread` has stored them."""
+        return None
+
+    async def status(self, source: Source, tagged: ThreadStatus | None) -> ThreadStatus | None:
+        """Return a thread's actual status, given the one in its attributes, which may be outdated.
+
+        It is called only for a thread whose attributes have a status or have overflowed.
+        """
+        return tagged
+
+
+@cache
+def installed() -> tuple[Decoder, ...]:
+    """Return the built-in decoders, then those of other packages.
+
+    Callers try them in this order, so another package cannot take over a built-in framework.
+    """
+    from importlib.metadata import entry_points  # Slow to import.
+
+    # Listing entry points reads files, which must not happen on an application's event loop.
+    registered = wait_for_thread(lambda: entry_points(group=_ENTRY_POINT_GROUP))
+    registered_names = sorted(entry_point.value for entry_point in registered)
+    decoders = []
+    for class_name in (*_BUILT_IN, *registered_names):
+        decoder_class = resolve_name(class_name)
+        decoders.append(decoder_class())
+    return tuple(decoders)
+
+
+def decoder_of(framework: str | None) -> Decoder | None:
+    """Return a framework's decoder, or None if none is installed."""
+    for decoder in installed():
+        if decoder.framework == framework:
+            return decoder
+    return None
+
+
+def is_framework_key(agent_id: str, key: str, framework: str | None) -> bool:
+    """Return whether a key holds an integration's data, as opposed to the application's own.
+
+    Args:
+        agent_id: The agent.
+        key: The key.
+        framework: The agent's framework, as in its `Conversation`, or None if it has none.
+    """
+    is_shared_by_all_integrations = key.startswith((NAMES, LABELS))
+    if is_shared_by_all_integrations:
+        return True
+    decoder = decoder_of(framework)
+    return decoder is not None and decoder.owns(agent_id, key)
+
+
+def fits_any_layout(agent_id: str, key: str) -> bool:
+    """Return whether any integration uses keys with such a name.
+
+    This does not prove that one wrote the key, because an application can use the same names.
+    `detection` decides that.
+    """
+    return any(is_framework_key(agent_id, key, decoder.framework) for decoder in installed())

@@ -1,0 +1,1 @@
+"""What a namespace stores about all its threads: its answer tools, and the words traced in it."""

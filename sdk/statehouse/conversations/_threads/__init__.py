@@ -1,0 +1,1 @@
+"""Lists, reads and searches the threads of all frameworks."""

@@ -1,0 +1,155 @@
+"""What a list shows of a thread: its title, its labels, and why it stopped.
+
+Each function reads only one end of the thread, so its cost does not depend on the thread's length.
+"""
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from statehouse.conversations._decoding.decoders import decoder_of
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import UNINDEXED, Labels
+from statehouse.conversations._threads.threads import find_threads, position_of, stored_labels
+from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.model import Conversation, Interrupt, Step, Thread
+from statehouse.errors import (
+    NotFoundError,
+    PermissionDeniedError,
+    PointOutOfRangeError,
+    TrimmedError,
+)
+
+UNREADABLE: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
+"""The errors that concern only one thread. A list shows that thread without its details."""
+
+_LAST_STEPS: Final = 8
+"""How many of a stopped thread's latest steps are read to find its questions and errors."""
+
+
+@dataclass(frozen=True, slots=True)
+class StopDetails:
+    """Why a thread is waiting or has failed, and how to resume it.
+
+    Attributes:
+        questions: The interrupts that wait for an answer.
+        errors: The errors of its last run.
+        code: Python code that resumes it. Stored data appears in it only as literals.
+    """
+
+    questions: tuple[Interrupt, ...] = ()
+    errors: tuple[str, ...] = ()
+    code: str = ""
+
+
+@for_both_clients
+async def title_of(client: Client, thread: Thread, at: int) -> str:
+    """Return the text of a thread's first user message, or "" if it has none that can be read."""
+    title = first_message(
+        client, framework=thread.framework, agent_id=thread.agent_id, path="", at=at
+    )
+    return await resolved(title)
+
+
+@for_both_clients
+async def first_message(client: Client, framework: str, agent_id: str, path: str, at: int) -> str:
+    """Return the title of a conversation that is given by its agent and path; see `title_of`."""
+    decoder = decoder_of(framework)
+    if decoder is None:
+        return ""
+    source = Source(client=client, agent_id=agent_id, commit_ts=at)
+    try:
+        messages = await decoder.opening(source, path)
+    except UNREADABLE:
+        return ""
+    for message in messages:
+        if message.role == "user" and message.text:
+            return message.text
+    return ""
+
+
+@for_both_clients
+async def labels_of(client: Client, agent_id: str, at: int) -> Labels:
+    """Return the metadata and tags that a thread is listed with, or none if it cannot be read."""
+    try:
+        attributes = await resolved(client.get_attributes(agent_id, at=at))
+        if UNINDEXED in attributes:
+            source = Source(client=client, agent_id=agent_id, commit_ts=at)
+            labels = await stored_labels(source, attributes)
+        else:
+            labels = Labels.of_attributes(attributes)
+    except UNREADABLE:
+        return Labels()
+    except PointOutOfRangeError:  # Nothing has been committed yet.
+        return Labels()
+    return labels.redacted()
+
+
+@for_both_clients
+async def find_stopped(client: Client, /, *, limit: int, **filters: Any) -> list[Thread]:
+    """Find the threads that are waiting or have failed. The filters are those of `find_threads`."""
+    statuses = ["waiting", "failed"]
+    if filters.get("status"):
+        statuses = [filters["status"]]
+    # By agent, because a thread whose status changes between the two queries is found twice.
+    threads: dict[str, Thread] = {}
+    for status in statuses:
+        query: dict[str, Any] = filters | {"status": status}
+        for thread in await resolved(find_threads(client, limit=limit, **query)):
+            threads[thread.agent_id] = thread
+    return sorted(threads.values(), key=position_of, reverse=True)[:limit]
+
+
+@for_both_clients
+async def stop_of(client: Client, thread: Thread, at: int) -> StopDetails:
+    """Return why a thread is waiting or has failed. The result is empty if it cannot be read."""
+    decoder = decoder_of(thread.framework)
+    if decoder is None:
+        return StopDetails()
+    source = Source(client=client, agent_id=thread.agent_id, commit_ts=at)
+    try:
+        # Subgraphs are not read, because their errors and interrupts are also their callers'.
+        last_page = await decoder.read(source, [""], "", _LAST_STEPS, None)
+        questions = last_page.interrupts
+        if not questions and thread.status == "waiting":
+            questions = _unanswered_tool_calls(last_page)
+        code = await decoder.resume_code(source, thread, questions)
+    except UNREADABLE:
+        return StopDetails()
+    errors = _last_errors(last_page) if thread.status == "failed" else ()
+    return StopDetails(questions=questions, errors=errors, code=code)
+
+
+def _unanswered_tool_calls(conversation: Conversation) -> tuple[Interrupt, ...]:
+    """Return the tool calls that have no result, each as a question.
+
+    Some frameworks store no interrupts, so a call without a result is all that shows what a waiting
+    thread waits for. For example, a session of the OpenAI Agents SDK that ends with a call of
+    `refund` waits for the approval of that call.
+    """
+    answered_ids = {message.tool_call_id for message in conversation.messages}
+    questions = []
+    for message in conversation.messages:
+        for call in message.tool_calls:
+            if call.id in answered_ids:
+                continue
+            questions.append(Interrupt(id=call.id, value=call.to_dict()))
+    return tuple(questions)
+
+
+def _last_errors(conversation: Conversation) -> tuple[str, ...]:
+    """Return the distinct errors that stopped a conversation's last run."""
+    failed_steps = [step for step in conversation.steps if step.status == "failed"]
+    if not failed_steps:
+        return ()
+    # Tasks that run in parallel have the same start time, so the errors are those of the tasks that
+    # started with the last failed one. Only a task's last attempt counts, because a retry may have
+    # succeeded. For example, if `search` and `lookup` both failed and a retry of `search` then
+    # completed, only the error of `lookup` remains.
+    started_at = failed_steps[-1].started_at
+    last_attempts: dict[str, Step] = {}
+    for step in conversation.steps:
+        if step.started_at == started_at:
+            task_id, _, _ = step.id.partition("@")  # An attempt's id is TASK@COMMIT.
+            last_attempts[task_id] = step
+    errors = [step.error for step in last_attempts.values() if step.error]
+    return tuple(dict.fromkeys(errors))

@@ -1,0 +1,169 @@
+"""Selects the decoder for an agent, and reads its conversations."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from statehouse.conversations._decoding.decoders import installed
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._threads.detection import detect, is_written_by
+from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.model import Conversation, DecodedCommit
+from statehouse.errors import InvalidRequestError, NotFoundError
+from statehouse.models.events import ReplayEvent
+from statehouse.models.explanation import ExplainedCommit
+from statehouse.models.state import At
+
+_PATHS_IN_ERROR_MAX: Final = 5
+
+
+@for_both_clients
+async def read(
+    client: Client,
+    agent_id: str,
+    at: At | None = None,
+    *,
+    path: str | None = None,
+    limit: int | None = None,
+    before: str | None = None,
+    with_abandoned: bool = True,
+) -> Conversation:
+    """Read a thread or session that a framework integration stored.
+
+    This needs neither the framework nor the application's classes. Values that are encrypted,
+    erased, trimmed or malformed appear as a `Placeholder`.
+
+    Args:
+        client: The client.
+        agent_id: The agent, such as a LangGraph thread's id.
+        at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
+        path: One of `list_paths`. Defaults to the agent's main or only conversation.
+        limit: Read only about this many of the latest steps of the current branch.
+        before: Read the previous page: pass `earlier` here and `commit_ts` as `at`.
+        with_abandoned: Whether to read the page's abandoned branches too, whatever their length.
+
+    Returns:
+        The messages, steps, runs and other state.
+
+    Raises:
+        NotFoundError: The agent has no such conversation at that point.
+        PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+        TrimmedError: Retention has removed the point.
+    """
+    check_positive(limit=limit)
+    source = await _source(client, agent_id, at)
+    decoder, paths = await detect(source)
+    if decoder is None:
+        raise NotFoundError(
+            f"agent {agent_id!r} has no conversation at commit_ts {source.commit_ts}; only the"
+            " framework integrations write conversations"
+        )
+    if path is None:
+        path = paths[0] if len(paths) == 1 else ""
+    if path not in paths:
+        examples = ", ".join(map(repr, paths[:_PATHS_IN_ERROR_MAX]))
+        raise NotFoundError(
+            f"agent {agent_id!r} has no conversation {path!r}; pass one of list_paths() as"
+            f" path, such as {examples}"
+        )
+    if with_abandoned:
+        return await decoder.read_with_abandoned(source, paths, path, limit, before)
+    return await decoder.read(source, paths, path, limit, before)
+
+
+@for_both_clients
+async def list_paths(
+    client: Client,
+    agent_id: str,
+    at: At | None = None,
+) -> list[str]:
+    """List the conversations in an agent.
+
+    Args:
+        client: The client.
+        agent_id: The agent.
+        at: Read at this commit_ts, timezone-aware datetime or label. Defaults to now.
+
+    Returns:
+        The values for `read(path=...)`: "" for the main conversation, and the names of subgraphs
+        and subagents. Empty if no framework integration wrote the agent.
+
+    Raises:
+        PointOutOfRangeError: The point is after the latest commit, or a time before the first.
+        TrimmedError: Retention has removed the point.
+    """
+    _decoder, paths = await detect(await _source(client, agent_id, at))
+    return paths
+
+
+@for_both_clients
+async def decode_commits(
+    client: Client,
+    agent_id: str,
+    commits: Iterable[ReplayEvent | ExplainedCommit],
+) -> dict[int, DecodedCommit]:
+    """Decode commits of a framework integration into steps, on any branch or subgraph.
+
+    Args:
+        client: The client.
+        agent_id: The agent.
+        commits: Events of its replay, or commits of an explanation. Their values are not used.
+
+    Returns:
+        The commits that an integration made, by commit_ts.
+
+    Raises:
+        UnavailableError: The cluster did not respond within the client's timeout.
+    """
+    keys_by_commit = {}
+    for commit in commits:
+        keys_by_commit[commit.commit_ts] = [operation.key for operation in commit.operations]
+    return await decode_keys(client, agent_id, keys_by_commit)
+
+
+async def decode_keys(
+    client: Client,
+    agent_id: str,
+    commits: Mapping[int, Sequence[str]],
+) -> dict[int, DecodedCommit]:
+    """Decode the commits that an integration made, given the keys that each wrote."""
+    decoded: dict[int, DecodedCommit] = {}
+    for decoder in installed():
+        owned_keys: dict[int, list[str]] = {}
+        for commit_ts, keys in commits.items():
+            if commit_ts in decoded:
+                continue  # The first decoder that matches wins.
+            for key in keys:
+                if decoder.owns(agent_id, key):
+                    owned_keys.setdefault(commit_ts, []).append(key)
+        if not owned_keys:
+            continue
+
+        # An application can use the same names for its keys, so check who wrote the agent. The
+        # thread may have been deleted since, even by the first of these commits.
+        source = await _source(client, agent_id, None)
+        first, last = min(owned_keys), max(owned_keys)
+        if not await is_written_by(source, decoder, last, first, first - 1):
+            continue
+
+        steps = await decoder.steps(source, owned_keys)
+        for commit_ts, keys in owned_keys.items():
+            if commit_ts in steps or decoder.hides_bookkeeping:
+                decoded[commit_ts] = DecodedCommit(
+                    framework=decoder.framework,
+                    keys=tuple(keys),
+                    steps=tuple(steps.get(commit_ts, ())),
+                )
+    return dict(sorted(decoded.items()))
+
+
+def check_positive(**numbers: int | None) -> None:
+    """Raise InvalidRequestError unless each argument is None or an integer of at least 1."""
+    for name, number in numbers.items():
+        if number is not None and (type(number) is not int or number < 1):
+            raise InvalidRequestError(f"{name} must be at least 1, got {number!r}")
+
+
+async def _source(client: Client, agent_id: str, at: At | None) -> Source:
+    """Resolve a point to a commit, so that all reads of one call see the same state."""
+    pinned: Any = client.as_of(at, agent_id)
+    return Source(client, agent_id, (await resolved(pinned)).commit_ts)

@@ -1,0 +1,461 @@
+"""Finds text in conversations, newest first. There is no index.
+
+Decoding a thread takes many reads, so a search of all threads has two stages:
+
+1. `candidates` lists the threads. For each page of them, it asks the node which ones ever stored
+   all words of the query. That rules out most threads.
+2. `search_thread` decodes one of the others, and applies the query to each of its texts.
+
+The first stage must never rule out a thread in which the second would find something.
+`statehouse._text_matching` has the rules of both.
+"""
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple, get_args
+
+from statehouse._text_matching import as_read, is_always_stored, pieces_for_node, term_pattern
+from statehouse.conversations._decoding.decoders import decoder_of
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._formats.captions import Caption
+from statehouse.conversations._threads.overview import UNREADABLE
+from statehouse.conversations._threads.reading import list_paths, read
+from statehouse.conversations._threads.threads import find_threads, position_of
+from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.model import (
+    Conversation,
+    Message,
+    Placeholder,
+    PlaceholderReason,
+    Step,
+    Thread,
+)
+from statehouse.errors import InvalidRequestError
+from statehouse.limits import SEARCH_TEXTS_MAX
+
+_TERMS_MAX: Final = 32
+_STEPS_PER_READ: Final = 200
+_THREADS_PER_READ: Final = 100
+_EXCERPT_LENGTH: Final = 240
+_EXCERPT_LEAD: Final = 60
+"""An excerpt starts this many characters before the first match."""
+_TERM: Final = re.compile(r'"(?P<phrase>[^"]*)"|(?P<word>[^\s"]+)')
+_PLACEHOLDER: Final = re.compile(rf"<(?:{'|'.join(get_args(PlaceholderReason))})(?:: [^<>]*)?>")
+"""Matches a `Placeholder` that has become a part of a longer text."""
+
+Excerpt = tuple[tuple[str, bool], ...]
+"""Pieces of a text, each with whether it matches."""
+
+
+class TextQuery:
+    """Words and "quoted phrases" that must all occur in one text, in any case.
+
+    Attributes:
+        words: The pieces of the terms to search for with `find_text`, ignoring punctuation.
+        stored_words: Those of them that the stored form of any matching conversation has.
+
+    Raises:
+        InvalidRequestError: There are no words, or too many.
+    """
+
+    def __init__(self, text: str) -> None:
+        text = as_read(text)
+        terms = set()
+        for match in _TERM.finditer(text):
+            if term := (match["word"] or match["phrase"]).strip():
+                terms.add(term)
+        if not 0 < len(terms) <= _TERMS_MAX:
+            raise InvalidRequestError(f"a search needs 1 to {_TERMS_MAX} words or phrases")
+        self._each_term = [term_pattern([term]) for term in sorted(terms)]
+        self._any_term = term_pattern(terms)
+        self._whole = text.strip('"').casefold()
+        # Leaving out a word is safe: the node then rules out fewer threads.
+        self.words = pieces_for_node(terms)[:SEARCH_TEXTS_MAX]
+        captions = [caption.value for caption in Caption]
+        self.stored_words = [word for word in self.words if is_always_stored(word, captions)]
+
+    def equals(self, text: str) -> bool:
+        """Return whether the query is this whole text."""
+        return as_read(text).casefold() == self._whole
+
+    def excerpt(self, text: str) -> Excerpt:
+        """Return the text around the first match, or nothing unless every term occurs."""
+        # Nobody wrote the words in `<unsupported: 12 bytes>`, so a search for "bytes" skips them.
+        text = as_read(_PLACEHOLDER.sub(" … ", text))
+        if not all(term.search(text) for term in self._each_term):
+            return ()
+        first = next(self._any_term.finditer(text))
+        start = max(first.start() - _EXCERPT_LEAD, 0)
+        end = max(start + _EXCERPT_LENGTH, first.end())
+        return self._highlighted(text, start, end)
+
+    def _highlighted(self, text: str, start: int, end: int) -> Excerpt:
+        pieces = []
+        if start > 0:
+            pieces.append(("…", False))
+        position = start
+        for match in self._any_term.finditer(text, start, end):
+            if position < match.start():
+                pieces.append((text[position : match.start()], False))
+            pieces.append((match[0], True))
+            position = match.end()
+        rest = text[position:end]
+        if end < len(text):
+            rest += "…"
+        if rest:
+            pieces.append((rest, False))
+        return tuple(pieces)
+
+
+@dataclass(frozen=True, slots=True)
+class MatchedText:
+    """A text that matches a query.
+
+    Attributes:
+        source: What has the text: a message's role, `state`, `error`, `question`, `answer` or
+            `thread`.
+        excerpt: The text around the match.
+        step: The step that shows it. None for a thread's id, metadata, tags and initial state.
+    """
+
+    source: str
+    excerpt: Excerpt
+    step: Step | None = None
+
+    @property
+    def text(self) -> str:
+        """The excerpt without its highlights."""
+        return "".join(text for text, _ in self.excerpt)
+
+
+@dataclass(slots=True)
+class Matches:
+    """The result of searching one conversation.
+
+    Attributes:
+        hits: The texts that match, newest first.
+        has_more: Whether the limit left some out.
+        is_partial: Whether something could not be read, for example because it is encrypted.
+    """
+
+    hits: list[MatchedText] = field(default_factory=list)
+    has_more: bool = False
+    is_partial: bool = False
+
+
+class Candidate(NamedTuple):
+    """A thread to search. Unless `may_match`, its conversation lacks a word of the query."""
+
+    thread: Thread
+    may_match: bool = True
+
+
+class ScanProgress(NamedTuple):
+    """How many stored versions of the next threads the node has searched so far."""
+
+    versions: int
+
+
+# -- Stage 1: which threads may match
+
+
+async def candidates(
+    client: Client, query: TextQuery, cursor: str | None = None, **filters: Any
+) -> AsyncGenerator[Candidate | ScanProgress, None]:
+    """Yield a candidate for each of `threads_to_search`, and progress while the node searches."""
+    async with aclosing(threads_to_search(client, cursor, **filters)) as threads:
+        while page := await _next_page(threads):
+            scan = _NodeScan(query.stored_words, {thread.agent_id for thread in page})
+            async with aclosing(scan.run(client)) as progress_reports:
+                async for progress in progress_reports:
+                    yield progress
+            for thread in page:
+                yield Candidate(thread, may_match=scan.may_match(thread.agent_id))
+
+
+async def _next_page(threads: AsyncIterator[Thread]) -> list[Thread]:
+    page = []
+    async for thread in threads:
+        page.append(thread)
+        if len(page) == _THREADS_PER_READ:
+            break
+    return page
+
+
+class _NodeScan:
+    """Asks the node which of some agents ever stored all of some words."""
+
+    def __init__(self, words: list[str], agent_ids: set[str]) -> None:
+        self._words = words
+        self._agent_ids = agent_ids
+        self._words_found: dict[str, set[str]] = defaultdict(set)
+        self._unsearched_agents: set[str] = set()
+
+    async def run(self, client: Client) -> AsyncGenerator[ScanProgress, None]:
+        if not self._words:
+            return
+        # A conversation's earlier steps are read from earlier versions, so history is included.
+        search = client.find_text(
+            self._words,
+            agent_ids=self._agent_ids,
+            history=True,
+            commits=False,
+            ignore_punctuation=True,
+        )
+        versions = 0
+        async with aclosing(each(search)) as pages:
+            async for page in pages:
+                for match in page.matches:
+                    words = [self._words[index] for index in match.texts]
+                    self._words_found[match.agent_id].update(words)
+                for version in page.unsearchable:
+                    # Embedded data, such as an image, has no text for the decoder either.
+                    if version.reason == "opaque":
+                        self._unsearched_agents.add(version.agent_id)
+                if page.is_limited:
+                    # The node does not say which agents it skipped.
+                    self._unsearched_agents.update(self._agent_ids)
+                versions += page.searched
+                yield ScanProgress(versions)
+
+    def may_match(self, agent_id: str) -> bool:
+        """After `run`: return whether an agent has all the words, or could not be searched."""
+        has_all_words = self._words_found[agent_id].issuperset(self._words)
+        return has_all_words or agent_id in self._unsearched_agents
+
+
+async def threads_to_search(
+    client: Client, cursor: str | None = None, **filters: Any
+) -> AsyncGenerator[Thread, None]:
+    """Yield the threads that match the filters of `find_threads`, each once, newest first.
+
+    A thread that becomes active during the scan moves to the front of the list, which the scan has
+    passed. So a second pass yields the threads that are newer than the newest at the start.
+    """
+    first_page = await resolved(find_threads(client, limit=1, **filters))
+    if not first_page:
+        return
+    newest_at_start = position_of(first_page[0])
+    seen = set()
+    async for thread in _all_threads(client, cursor, filters):
+        seen.add(thread.agent_id)
+        yield thread
+    async for thread in _all_threads(client, None, filters):
+        if position_of(thread) <= newest_at_start:
+            return
+        if thread.agent_id not in seen:
+            yield thread
+
+
+async def _all_threads(
+    client: Client, cursor: str | None, filters: dict[str, Any]
+) -> AsyncGenerator[Thread, None]:
+    while True:
+        page = await resolved(
+            find_threads(client, limit=_THREADS_PER_READ, cursor=cursor, **filters)
+        )
+        for thread in page:
+            yield thread
+        if len(page) < _THREADS_PER_READ:
+            return
+        cursor = page[-1].cursor
+
+
+# -- Stage 2: the texts of one thread
+
+
+@for_both_clients
+async def search_thread(
+    client: Client, candidate: Candidate, query: TextQuery, limit: int
+) -> Matches:
+    """Search a thread from `candidates`, including its id, metadata and tags."""
+    thread = candidate.thread
+    matches = Matches()
+    if candidate.may_match:
+        try:
+            matches = await resolved(search_conversation(client, thread.agent_id, "", query, limit))
+        except UNREADABLE:
+            matches.is_partial = True
+    if not matches.hits and (label := _matching_label(thread, query)):
+        matches.hits.append(MatchedText("thread", excerpt=((label, True),)))
+    return matches
+
+
+def _matching_label(thread: Thread, query: TextQuery) -> str | None:
+    """Return the thread's id, metadata value or tag that is the whole query, if there is one.
+
+    A part of a label does not count, because any short number, such as 42, occurs in some UUID.
+    """
+    labels = [thread.thread_id]
+    for values in thread.metadata.values():
+        labels += values
+    labels += thread.tags
+    for label in labels:
+        if query.equals(label):
+            return label
+    return None
+
+
+@for_both_clients
+async def search_conversation(
+    client: Client, agent_id: str, path: str | None, query: TextQuery, limit: int
+) -> Matches:
+    """Search the messages, tool calls, state, errors, questions and answers of a conversation."""
+    collector = _Collector(query, limit)
+    matches = collector.matches
+    searched_paths = {""}
+    page = await _read_page(client, agent_id, path, at=None, before=None)
+    while True:
+        steps = list(_newest_first(page.all_steps))
+        collector.search_steps(steps)
+        if matches.has_more:
+            return matches
+        for step in steps:
+            searched_paths.update(subgraph.path for subgraph in step.subgraphs)
+        if not page.earlier:
+            break
+        page = await _read_page(client, agent_id, path, at=page.commit_ts, before=page.earlier)
+    if decoder := decoder_of(page.framework):
+        initial_state = await decoder.initial_state(Source(client, agent_id, page.commit_ts))
+        collector.search_initial_state(initial_state)
+    is_main_conversation = not page.path
+    if is_main_conversation and not matches.hits:
+        # No step leads to a subagent that has not returned yet, so its messages were not searched.
+        stored_paths = await resolved(list_paths(client, agent_id, page.commit_ts))
+        if not searched_paths.issuperset(stored_paths):
+            matches.is_partial = True
+    return matches
+
+
+async def _read_page(
+    client: Client, agent_id: str, path: str | None, *, at: int | None, before: str | None
+) -> Conversation:
+    """Read the steps before a cursor, each with all the steps of its subgraphs."""
+    page: Conversation = await resolved(
+        read(client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before)
+    )
+    # The limit also cuts subgraphs, and no other page has their earlier steps.
+    if _has_cut_subgraph(page):
+        page = await resolved(
+            read(client, agent_id, page.commit_ts, path=path, limit=None, before=before)
+        )
+    return page
+
+
+def _has_cut_subgraph(page: Conversation) -> bool:
+    for step in _newest_first(page.all_steps):
+        if any(subgraph.earlier for subgraph in step.subgraphs):
+            return True
+    return False
+
+
+def _newest_first(steps: Sequence[Step]) -> Iterator[Step]:
+    """Yield steps in reverse, each after those of its subgraphs."""
+    for step in reversed(steps):
+        for subgraph in reversed(step.subgraphs):
+            yield from _newest_first(subgraph.steps)
+        yield step
+
+
+class _Passage(NamedTuple):
+    """One text of a conversation. All terms of a query must occur in the same passage."""
+
+    identity: str
+    """Tells it apart from others with the same text, such as the id of a message."""
+    source: str
+    """As in `MatchedText`."""
+    text: str
+    is_partial: bool = False
+    """Whether it, or a part of it, could not be read."""
+
+    @classmethod
+    def of_value(cls, identity: str, source: str, value: Any) -> "_Passage":
+        return cls(identity, source, _text_of_value(value), is_partial=_has_placeholder(value))
+
+
+class _Collector:
+    """Gathers the passages that match a query, up to a limit."""
+
+    def __init__(self, query: TextQuery, limit: int) -> None:
+        self.matches = Matches()
+        self._query = query
+        self._limit = limit
+        self._listed: set[tuple[str, str]] = set()
+
+    def search_steps(self, steps: Sequence[Step]) -> None:
+        for step in steps:
+            for passage in _passages_of(step):
+                self._search(passage, step)
+                if self.matches.has_more:
+                    return
+
+    def search_initial_state(self, state: Mapping[str, Any]) -> None:
+        for name, value in state.items():
+            self._search(_Passage.of_value(name, "state", value), step=None)
+
+    def _search(self, passage: _Passage, step: Step | None) -> None:
+        if passage.is_partial:
+            self.matches.is_partial = True
+        # A step repeats the messages, errors and questions of its subgraphs.
+        if (passage.identity, passage.text) in self._listed:
+            return
+        excerpt = self._query.excerpt(passage.text)
+        if not excerpt:
+            return
+        if len(self.matches.hits) == self._limit:
+            self.matches.has_more = True
+            return
+        self._listed.add((passage.identity, passage.text))
+        self.matches.hits.append(MatchedText(passage.source, excerpt, step))
+
+
+def _passages_of(step: Step) -> Iterator[_Passage]:
+    """Yield the texts of a step, in reverse of the order in which they came about."""
+    if step.error:
+        yield _Passage.of_value("error", "error", step.error)
+    for interrupt in step.interrupts:
+        yield _Passage.of_value(interrupt.id or step.id, "question", interrupt.value)
+    for name, value in step.updates.items():
+        yield _Passage.of_value(name, "state", value)
+    for message in reversed(step.messages):
+        is_unreadable = isinstance(message.text, Placeholder)
+        text = _text_of_message(message)
+        yield _Passage(message.id or step.id, message.role, text, is_partial=is_unreadable)
+    for answer in reversed(step.answers):
+        yield _Passage.of_value(step.id, "answer", answer)
+
+
+def _text_of_message(message: Message) -> str:
+    """Return all that a message says. It adds only punctuation, which the node is not asked for."""
+    lines = []
+    if message.role == "tool" and message.name:
+        lines.append(f"{message.name}:")
+    lines += [message.reasoning, message.text, message.artifact]
+    for call in message.tool_calls:
+        lines.append(f"{call.name}({_text_of_value(call.arguments)})")
+    return "\n".join(lines)
+
+
+def _text_of_value(value: Any) -> str:
+    """Return a value much like JSON, but with plain strings, so that a phrase can span lines."""
+    match value:
+        case str():
+            return value
+        case dict():
+            fields = [f"{name}: {_text_of_value(item)}" for name, item in value.items()]
+            return "{" + ", ".join(fields) + "}"
+        case list():
+            return "[" + ", ".join(map(_text_of_value, value)) + "]"
+    return json.dumps(value)
+
+
+def _has_placeholder(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_placeholder, value.values()))
+    if isinstance(value, list):
+        return any(map(_has_placeholder, value))
+    return isinstance(value, Placeholder)

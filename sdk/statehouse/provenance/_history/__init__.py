@@ -1,0 +1,1 @@
+"""Reads the turns and the versions of memories that a trace visits."""

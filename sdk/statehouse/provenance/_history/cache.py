@@ -1,0 +1,345 @@
+"""What one trace has read from the node. None of it depends on a verdict, so it is read once.
+
+Several walks may use it at the same time in one event loop. So an entry is added only when it is
+complete, and the worst that can happen is that two walks read the same thing.
+"""
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import aclosing
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from statehouse.conversations._attribution.attribution import Key
+from statehouse.conversations._settings.answer_tools import read_answer_tools
+from statehouse.conversations._text.wording import Wording
+from statehouse.conversations.clients import Client, each, resolved
+from statehouse.conversations.model import Placeholder
+from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+from statehouse.integrations.langgraph._format import store_layout as layout
+from statehouse.models.events import Metadata, Read, ReplayEvent
+from statehouse.models.history import KeyVersion
+from statehouse.provenance._history.gaps import Gaps
+from statehouse.provenance._history.thread_cache import ThreadCache
+from statehouse.provenance._history.turns import Agent
+from statehouse.provenance._history.versions import (
+    THREAD_FIELDS,
+    address_of,
+    event_at,
+    read_values,
+    versions_written_by,
+)
+from statehouse.provenance.model import MemoryVersion
+from statehouse.provenance.progress import StageProgress, ignore_progress
+
+VERSIONS_PER_SCAN: Final = 1024
+"""How many more versions the node accepts in one scan for the readers of a version."""
+
+
+class StoreCommit(NamedTuple):
+    """A commit that wrote memories, and names the thread that made it."""
+
+    commit_ts: int
+    metadata: Metadata
+    versions: list[Read]
+
+
+class TrimmedHistory(NamedTuple):
+    """The commit_ts from which nothing is trimmed, and the time of the first commit from there."""
+
+    complete_from: int
+    complete_since: datetime | None
+
+
+class HistoryCache:
+    """Reads history up to one commit on demand, and each part of it at most once.
+
+    Attributes:
+        end_ts: The last commit that the trace considers.
+        gaps: What could not be read so far.
+        threads: The threads.
+        followed: The versions whose readers a finished walk has read.
+    """
+
+    def __init__(self, client: Client, wording: Wording, *, end_ts: int) -> None:
+        self._client = client
+        self._wording = wording
+        self._progress: StageProgress = ignore_progress
+        self.end_ts = end_ts
+        self.gaps = Gaps()
+        self.threads = ThreadCache(client, end_ts=end_ts, gaps=self.gaps, progress=self.progress)
+        self.followed: set[Read] = set()
+        self._answer_tools: dict[str, frozenset[str] | None] = {}
+        self._agents_with_words: dict[str, dict[Agent, list[Read]]] = {}
+        self._trimmed: dict[tuple[str, str], TrimmedHistory | None] = {}
+        self._versions_with_words: dict[str, set[tuple[int, Key]]] = {}
+        self._store_commits: dict[str, dict[str, list[StoreCommit]]] = {}
+        self._written: dict[tuple[str, int], list[Read]] = {}
+        self._key_histories: dict[tuple[Key, int], list[KeyVersion]] = {}
+        self._exists: dict[Key, bool] = {}
+        # None for a version that the caller may not read.
+        self._values: dict[tuple[Key, int, int], MemoryVersion | None] = {}
+        self._readers: dict[Read, list[ReplayEvent]] = {}
+
+    def use(self, client: Client, progress: StageProgress | None) -> None:
+        """Make the next reads with this client, and report them to `progress` if there is one."""
+        self._client = client
+        self.threads.use(client)
+        if progress is not None:
+            self._progress = progress
+
+    def progress(self, stage: str, done: int, total: int) -> None:
+        """Report progress."""
+        self._progress(stage, done, total)
+
+    def client(self, namespace: str) -> Client:
+        """Return a client for a namespace."""
+        return self._client.with_options(namespace=namespace)
+
+    async def answer_tools(self, namespace: str) -> frozenset[str] | None:
+        """Return the tools that reach a namespace's customers, or None if nobody named them.
+
+        Raises:
+            PermissionDeniedError: The caller may not read the namespace's settings.
+        """
+        if namespace not in self._answer_tools:
+            self._answer_tools[namespace] = await read_answer_tools(self.client(namespace))
+        return self._answer_tools[namespace]
+
+    # -- Searching for the words
+
+    async def agents_with_words(self, namespace: str) -> dict[Agent, list[Read]]:
+        """Return the agents outside the store that may ever have had the words, and where.
+
+        The node reads the namespace's whole history for this, so a trace avoids it if it can.
+        """
+        if namespace in self._agents_with_words:
+            return self._agents_with_words[namespace]
+        found: dict[Agent, list[Read]] = defaultdict(list)
+        searched = 0
+        search = self.client(namespace).find_text(
+            self._wording.texts,
+            history=True,
+            commits=False,
+            ignore_punctuation=self._wording.ignores_punctuation,
+        )
+        async with aclosing(each(search)) as pages:
+            async for page in pages:
+                searched += page.searched
+                self.progress("searching threads", searched, 0)
+                for match in page.matches:
+                    is_in_store = match.agent_id.startswith(layout.AGENTS)
+                    if match.place == "value" and not match.is_inherited and not is_in_store:
+                        agent = Agent(namespace, match.agent_id)
+                        found[agent].append(Read(*agent, match.key, match.version, match.commit_ts))
+                for skipped in page.unsearchable:
+                    is_in_store = skipped.agent_id.startswith(layout.AGENTS)
+                    if skipped.reason == "opaque" and not is_in_store:
+                        self.gaps.add("encryption", skipped.agent_id)
+        agents = {agent: found[agent] for agent in sorted(found)}
+        self._agents_with_words[namespace] = agents
+        return agents
+
+    async def versions_with_words(self, namespace: str) -> set[tuple[int, Key]]:
+        """Return the commit_ts and key of each memory's version in which the node finds them."""
+        if namespace in self._versions_with_words:
+            return self._versions_with_words[namespace]
+        client = self.client(namespace)
+        access = await resolved(client.auth.check_access("read"))
+        if not access.allowed:
+            self.gaps.add("permissions")
+        candidates = set()
+        searched = 0
+        search = client.find_text(
+            self._wording.texts,
+            history=True,
+            prefix=layout.AGENTS,
+            commits=False,
+            ignore_punctuation=self._wording.ignores_punctuation,
+        )
+        async with aclosing(each(search)) as pages:
+            async for page in pages:
+                searched += page.searched
+                self.progress("searching memories", searched, 0)
+                for match in page.matches:
+                    if match.place == "value" and layout.is_item(match.key):
+                        address = Key(namespace, match.agent_id, match.key)
+                        candidates.add((match.commit_ts, address))
+                for skipped in page.unsearchable:
+                    if skipped.reason == "opaque" and layout.is_item(skipped.key):
+                        name = layout.memory_name(skipped.agent_id, skipped.key)
+                        self.gaps.add("encryption", name)
+        self._versions_with_words[namespace] = candidates
+        return candidates
+
+    # -- Retention
+
+    async def trimmed(self, namespace: str, agent_id: str = "") -> TrimmedHistory | None:
+        """Return how far a namespace or an agent is trimmed; None if it is not, or is hidden."""
+        if (namespace, agent_id) not in self._trimmed:
+            self._trimmed[namespace, agent_id] = await self._read_trimmed(namespace, agent_id)
+        return self._trimmed[namespace, agent_id]
+
+    async def _read_trimmed(self, namespace: str, agent_id: str) -> TrimmedHistory | None:
+        client = self.client(namespace)
+        try:
+            # The node refuses a replay from the first commit if any later event was trimmed.
+            await _time_of_first(client.replay(agent_id, 1, limit=1, preview_bytes=0))
+        except (NotFoundError, PermissionDeniedError):
+            return None
+        except TrimmedError as error:
+            earliest = error.earliest
+        else:
+            return None
+        try:
+            time = await _time_of_first(client.replay(agent_id, earliest, limit=1, preview_bytes=0))
+        except TrimmedError:  # Retention is at work right now.
+            time = None
+        return TrimmedHistory(complete_from=earliest, complete_since=time)
+
+    # -- Versions
+
+    async def key_history(self, address: Key, end_ts: int) -> list[KeyVersion]:
+        """Return all versions of a key, in the generation that its agent had at `end_ts`."""
+        if (address, end_ts) not in self._key_histories:
+            client = self.client(address.namespace)
+            history = client.history(address.agent_id, address.key, end_ts=end_ts)
+            self._key_histories[address, end_ts] = [version async for version in each(history)]
+        return self._key_histories[address, end_ts]
+
+    async def exists(self, address: Key) -> bool:
+        """Return False if a key was deleted or has expired, or if its agent was removed."""
+        if address not in self._exists:
+            client = self.client(address.namespace)
+            read = client.get_state(address.agent_id, address.key, at=self.end_ts, preview_bytes=0)
+            self._exists[address] = (await resolved(read)).exists
+        return self._exists[address]
+
+    async def read_values(self, reads: Iterable[Read]) -> list[MemoryVersion]:
+        """Return the distinct versions with their values, and note the unreadable ones as gaps."""
+        wanted = {(address_of(read), read.version, read.commit_ts): read for read in reads}
+        missing = {name: read for name, read in wanted.items() if name not in self._values}
+        if missing:
+            found: dict[tuple[Key, int, int], MemoryVersion | None] = dict.fromkeys(missing)
+            for version in await read_values(self._client, missing.values()):
+                found[address_of(version), version.version, version.commit_ts] = version
+                if isinstance(version.value, Placeholder):
+                    self.gaps.add_loss(version.value, version.name)
+            self._values.update(found)
+        values = [self._values[name] for name in wanted]
+        return [value for value in values if value is not None]
+
+    # -- Writes
+
+    async def versions_written_at(self, namespace: str, commit_ts: int) -> list[Read]:
+        """Return the memories and other keys of the application that a commit wrote."""
+        if (namespace, commit_ts) not in self._written:
+            event = await event_at(self.client(namespace), commit_ts)
+            self._written[namespace, commit_ts] = versions_written_by(event) if event else []
+        return self._written[namespace, commit_ts]
+
+    async def store_commits_naming(self, thread: Agent) -> list[StoreCommit]:
+        """Return the commits of the store that name a thread as their writer.
+
+        Only these show what a turn's background work wrote, such as a memory manager that rewords
+        an answer. The store's commits are read once, without their values, for all threads.
+        """
+        namespace = thread.namespace
+        if namespace not in self._store_commits:
+            self._store_commits[namespace] = await self._read_store_commits(namespace)
+        recorded_name = thread.agent_id[: layout.WRITER_NAME_CHARS_MAX]
+        return self._store_commits[namespace].get(recorded_name, [])
+
+    async def _read_store_commits(self, namespace: str) -> dict[str, list[StoreCommit]]:
+        client = self.client(namespace)
+        by_thread: dict[str, list[StoreCommit]] = defaultdict(list)
+        count = 0
+        for agent_id in await self._store_agents(client):
+            try:
+                replay = client.replay(agent_id, end_ts=self.end_ts, preview_bytes=0)
+                async for event in each(replay):
+                    count += 1
+                    self.progress("listing the store's writes", count, 0)
+                    commit = StoreCommit(
+                        event.commit_ts, event.metadata, versions_written_by(event)
+                    )
+                    names = {event.metadata.extra.get(field) for field in THREAD_FIELDS}
+                    for name in names:
+                        if name and commit.versions:
+                            by_thread[name].append(commit)
+            except PermissionDeniedError:
+                self.gaps.add("permissions")
+            except (NotFoundError, TrimmedError):
+                self.gaps.add("retention")
+        return by_thread
+
+    async def _store_agents(self, client: Client) -> list[str]:
+        try:
+            agent_ids: list[str] = await resolved(client.list_agents(prefix=layout.AGENTS))
+        except PermissionDeniedError:
+            self.gaps.add("permissions")
+            return []
+        return agent_ids
+
+    # -- Readers
+
+    def known_readers(self, version: Read) -> list[ReplayEvent] | None:
+        """Return the commits that read a version, or None if no scan has covered it."""
+        return self._readers.get(version)
+
+    async def scan_for_all_readers(self, versions: Sequence[Read]) -> None:
+        """Find the readers of versions, given oldest first, in as few scans as possible."""
+        while unscanned := [version for version in versions if version not in self._readers]:
+            first, *others = unscanned
+            later = [version for version in others if version.namespace == first.namespace]
+            await self.scan_for_readers(first, later[:VERSIONS_PER_SCAN])
+
+    async def scan_for_readers(self, first: Read, later: Sequence[Read]) -> None:
+        """Find the readers of some versions, in one scan of all commits after the first."""
+        scan = self.client(first.namespace).impact(
+            first.agent_id,
+            first.key,
+            first.version,
+            also=[(item.agent_id, item.key, item.version) for item in later],
+            limit=None,
+            progress=lambda done, total: self.progress("scanning commits", done, total),
+        )
+        result = await resolved(scan)
+        # The scan also reports commits that other namespaces have lost. `trimming.py` is more
+        # exact, but must be able to read the whole namespace.
+        if result.trimmed and "permissions" in self.gaps:
+            self.gaps.add("retention")
+
+        readers: dict[Read, list[ReplayEvent]] = {version: [] for version in (first, *later)}
+        by_address: dict[tuple[Key, int], Read] = {}
+        # A read through a fork names the fork as its agent, so it is recognized without the agent.
+        by_key: dict[tuple[str, int], Read] = {}
+        for version in readers:
+            for commit_ts in await self._commits_with_value_of(version):
+                by_address[address_of(version), commit_ts] = version
+                by_key[version.key, commit_ts] = version
+        for event in result.readers:
+            if event.commit_ts > self.end_ts:
+                continue
+            for read in event.reads or ():
+                match = by_address.get((address_of(read), read.commit_ts))
+                match = match or by_key.get((read.key, read.commit_ts))
+                if match is not None:
+                    readers[match].append(event)
+        self._readers.update(readers)
+
+    async def _commits_with_value_of(self, version: Read) -> list[int]:
+        """Return the commit of a version, and those right after it that only attached vectors."""
+        history = await self.key_history(address_of(version), self.end_ts)
+        after = bisect_right(history, version.commit_ts, key=lambda stored: stored.commit_ts)
+        commits = [version.commit_ts]
+        while after < len(history) and history[after].attached:
+            commits.append(history[after].commit_ts)
+            after += 1
+        return commits
+
+
+async def _time_of_first(replay: Any) -> datetime | None:
+    events: list[ReplayEvent] = [event async for event in each(replay)]
+    return events[0].committed_at if events else None

@@ -1,0 +1,282 @@
+"""Reads threads on demand, and finds the turn that made a commit or wrote a version."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from statehouse.conversations._attribution.attribution import written_by
+from statehouse.conversations._threads.reading import read
+from statehouse.conversations.clients import Client, resolved
+from statehouse.conversations.model import CALLING_THREAD
+from statehouse.errors import (
+    InvalidRequestError,
+    NotFoundError,
+    PermissionDeniedError,
+    TrimmedError,
+)
+from statehouse.models.events import Metadata, Read
+from statehouse.provenance._history.gaps import Gaps
+from statehouse.provenance._history.thread_history import read_generations
+from statehouse.provenance._history.turn_users import (
+    FieldHistory,
+    read_field_history,
+    read_turn_users,
+)
+from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn
+from statehouse.provenance._history.versions import (
+    application_reads,
+    event_at,
+    store_commits_naming,
+    versions_written_by,
+)
+from statehouse.provenance.progress import StageProgress
+
+
+@dataclass(frozen=True, slots=True)
+class WriteContext:
+    """Who made a write, and what its commit read.
+
+    Attributes:
+        turns: The turn that made it. If that turn belongs to a subagent, the turn that called the
+            subagent follows. Empty for a write outside any thread.
+        reads: What the write's own commit read. Background work records its reads there.
+    """
+
+    turns: tuple[ThreadTurn, ...]
+    reads: tuple[Read, ...]
+
+    @property
+    def own_turn(self) -> ThreadTurn | None:
+        """The turn closest to the write: the subagent's rather than its caller's."""
+        return self.turns[0] if self.turns else None
+
+    @property
+    def outermost_turn(self) -> ThreadTurn | None:
+        """The turn closest to the user: the caller's rather than the subagent's."""
+        return self.turns[-1] if self.turns else None
+
+
+class ThreadCache:
+    """Reads each thread at most once.
+
+    Args:
+        client: The client.
+        end_ts: The last commit to consider.
+        gaps: Receives the threads that cannot be read.
+        progress: Receives the number of threads that were read.
+    """
+
+    def __init__(self, client: Client, *, end_ts: int, gaps: Gaps, progress: StageProgress) -> None:
+        self._client = client
+        self._end_ts = end_ts
+        self._gaps = gaps
+        self._progress = progress
+        self._generations: dict[Agent, list[ThreadHistory]] = {}
+        self._history_by_turn: dict[ThreadTurn, ThreadHistory] = {}
+        self._turn_by_commit: dict[tuple[Agent, int], ThreadTurn] = {}
+        self._users_by_turn: dict[ThreadTurn, tuple[str, ...]] = {}
+        self._field_histories: dict[ThreadTurn, FieldHistory] = {}
+        self._abandoned_steps: dict[ThreadHistory, set[str]] = {}
+        self._write_by_commit: dict[int, WriteContext] = {}
+
+    def use(self, client: Client) -> None:
+        """Make the next reads with this client."""
+        self._client = client
+
+    def _client_for(self, namespace: str) -> Client:
+        return self._client.with_options(namespace=namespace)
+
+    # -- Threads and their turns
+
+    async def generations(self, agent: Agent) -> list[ThreadHistory]:
+        """Return the generations of a thread; none if the agent is not one, or may not be read."""
+        if not agent.agent_id:
+            return []
+        if agent in self._generations:
+            return self._generations[agent]
+
+        histories: list[ThreadHistory] = []
+        try:
+            histories = await read_generations(self._client, agent, self._end_ts)
+        except PermissionDeniedError:
+            self._gaps.add("permissions")
+        except TrimmedError:
+            self._gaps.add("retention", agent.agent_id)
+        except InvalidRequestError:
+            pass  # The name came from a commit's metadata, and cannot be an agent's.
+        # Another task may have read it meanwhile. Turns are compared by identity, so its stay.
+        for history in self._generations.setdefault(agent, histories):
+            for turn in history.turns:
+                self._history_by_turn[turn] = history
+                for commit_ts in turn.commits:
+                    self._turn_by_commit[agent, commit_ts] = turn
+        self._progress("reading threads", len(self._generations), 0)
+        return self._generations[agent]
+
+    async def turn_at(self, agent: Agent, commit_ts: int) -> ThreadTurn | None:
+        """Return the turn that a commit belongs to, if the agent is a thread."""
+        await self.generations(agent)
+        return self._turn_by_commit.get((agent, commit_ts))
+
+    def history_of(self, turn: ThreadTurn) -> ThreadHistory:
+        """Return the thread that a turn belongs to."""
+        return self._history_by_turn[turn]
+
+    async def users_of(self, turn: ThreadTurn) -> tuple[str, ...]:
+        """Return the user of a turn, or all users of its thread if history does not say which."""
+        history = self.history_of(turn)
+        # A LangGraph thread lists every user that it has had, and other threads only the latest.
+        # If the list is complete and has at most one user, the turn need not be looked up.
+        is_langgraph = bool(turn.checkpoints)
+        is_list_complete = is_langgraph or len(history.turns) == 1
+        if is_list_complete and len(history.users) <= 1:
+            return history.users
+        if turn not in self._users_by_turn:
+            client = self._client_for(turn.thread.namespace)
+            if turn not in self._field_histories:
+                field_history = await read_field_history(client, history)
+                self._field_histories.update(dict.fromkeys(history.turns, field_history))
+            users = await read_turn_users(client, turn, self._field_histories[turn])
+            self._users_by_turn[turn] = users
+        return self._users_by_turn[turn] or history.users
+
+    async def abandoned_steps(self, history: ThreadHistory) -> set[str]:
+        """Return the ids of the steps that are not on a thread's current branch."""
+        if history not in self._abandoned_steps:
+            self._abandoned_steps[history] = await self._read_abandoned_steps(history)
+        return self._abandoned_steps[history]
+
+    async def _read_abandoned_steps(self, history: ThreadHistory) -> set[str]:
+        # A branch needs a second run, or a step that removes messages. Most threads have neither,
+        # which saves reading them again.
+        steps = [step for turn in history.turns for step in turn.steps if not step.path]
+        run_count = len([step for step in steps if step.starts_run])
+        may_have_branches = run_count > 1 or any(step.removed for step in steps)
+        if not may_have_branches or history.is_deleted:
+            return set()
+        client = self._client_for(history.agent.namespace)
+        last_commit = max(commit_ts for turn in history.turns for commit_ts in turn.commits)
+        try:
+            conversation = await resolved(read(client, history.agent.agent_id, at=last_commit))
+        except (NotFoundError, PermissionDeniedError, TrimmedError):
+            return set()
+        return {step.id for branch in conversation.abandoned for step in branch.steps}
+
+    # -- From turns to their writes
+
+    async def writes_of(
+        self, turns: Sequence[ThreadTurn], namespaces: Iterable[str]
+    ) -> dict[ThreadTurn, list[Read]]:
+        """Return the versions that each turn wrote, oldest first.
+
+        Args:
+            turns: The turns.
+            namespaces: The stores in which to look for the turns' background work.
+        """
+        by_commit: dict[ThreadTurn, dict[int, list[Read]]] = {turn: {} for turn in turns}
+        thread_names = list(dict.fromkeys(turn.thread.agent_id for turn in turns))
+        for namespace in namespaces:
+            for event in await store_commits_naming(self._client_for(namespace), thread_names):
+                written = versions_written_by(event)
+                if not written or event.commit_ts > self._end_ts:
+                    continue
+                write = await self.write_of(written[0], event.metadata)
+                for turn in write.turns:
+                    if turn in by_commit:
+                        by_commit[turn][event.commit_ts] = written
+
+        result = {}
+        for turn, writes in by_commit.items():
+            for commit_ts in set(turn.write_commits).difference(writes):
+                listed = await event_at(self._client_for(turn.thread.namespace), commit_ts)
+                if listed is not None:
+                    writes[commit_ts] = versions_written_by(listed)
+            versions = []
+            for commit_ts in sorted(writes):
+                versions.extend(writes[commit_ts])
+            result[turn] = versions
+        return result
+
+    # -- From a write to its turns
+
+    async def write_of(self, version: Read, metadata: Metadata) -> WriteContext:
+        """Return the turns that wrote a version, and what its commit read.
+
+        Args:
+            version: The version.
+            metadata: The metadata of its commit.
+        """
+        commit_ts = version.commit_ts
+        if commit_ts in self._write_by_commit:
+            return self._write_by_commit[commit_ts]
+
+        event = await event_at(self._client_for(version.namespace), commit_ts, version.agent_id)
+        reads = application_reads(event) if event else []
+        thread = Agent(version.namespace, metadata.extra.get("thread_id", ""))
+        caller = Agent(version.namespace, metadata.extra.get(CALLING_THREAD, ""))
+
+        turns = []
+        own_turn = await self._writing_turn(thread, version)
+        if own_turn is not None:
+            turns.append(own_turn)
+            if caller.agent_id and own_turn.thread != caller:
+                own_turn.mark_as_subagent()
+        calling_turn = await self._turn_listing_write(caller, commit_ts)
+        if calling_turn is None:
+            calling_turn = await self._last_turn_begun_before(caller, commit_ts)
+        if calling_turn is not None:
+            turns.append(calling_turn)
+
+        write = WriteContext(turns=tuple(turns), reads=tuple(reads))
+        self._write_by_commit[commit_ts] = write
+        return write
+
+    async def _writing_turn(self, thread: Agent, version: Read) -> ThreadTurn | None:
+        """Return the turn that wrote a version, given the thread that its commit names."""
+        # A step lists the store writes that it made while it ran.
+        turn = await self._turn_listing_write(thread, version.commit_ts)
+        if turn is not None:
+            return turn
+
+        # Most threads have a single turn, which saves the requests for following links.
+        latest = await self._last_turn_begun_before(thread, version.commit_ts)
+        if latest is not None and len(await self._all_turns(thread)) == 1:
+            return latest
+
+        # Background work commits after its step has ended, and links back to that step.
+        turn = await self._turn_linked_from(version)
+        if turn is not None:
+            return turn
+
+        # Otherwise we assume the turn that had begun last, since a write usually follows its turn
+        # closely. Example: turns begin at commits 10 and 20, so a write at 25 goes to the second.
+        return latest
+
+    async def _all_turns(self, thread: Agent) -> list[ThreadTurn]:
+        turns = []
+        for history in await self.generations(thread):
+            turns.extend(history.turns)
+        return turns
+
+    async def _turn_listing_write(self, thread: Agent, commit_ts: int) -> ThreadTurn | None:
+        for turn in await self._all_turns(thread):
+            if commit_ts in turn.write_commits:
+                return turn
+        return None
+
+    async def _last_turn_begun_before(self, thread: Agent, commit_ts: int) -> ThreadTurn | None:
+        for turn in reversed(await self._all_turns(thread)):
+            if turn.commits and turn.commits[0] < commit_ts:
+                return turn
+        return None
+
+    async def _turn_linked_from(self, version: Read) -> ThreadTurn | None:
+        client = self._client_for(version.namespace)
+        try:
+            writer = await resolved(
+                written_by(client, version.agent_id, version.key, version.version)
+            )
+            if writer is None or not writer.steps:
+                return None
+            return await self.turn_at(Agent(writer.namespace, writer.agent_id), writer.commit_ts)
+        except (NotFoundError, PermissionDeniedError, TrimmedError):
+            return None

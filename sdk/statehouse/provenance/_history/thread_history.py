@@ -1,0 +1,174 @@
+"""Reads everything that ever happened in a thread: on all branches, and before it was deleted."""
+
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from typing import NamedTuple
+
+from statehouse.conversations._decoding.decoders import decoder_of, fits_any_layout
+from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._decoding.tagging import Labels
+from statehouse.conversations._threads.generations import replay_generations
+from statehouse.conversations._threads.reading import decode_keys
+from statehouse.conversations._threads.threads import labels_at
+from statehouse.conversations.clients import Client, resolved
+from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
+from statehouse.conversations.users import users_of
+from statehouse.errors import NotFoundError, TrimmedError
+from statehouse.integrations.langgraph._format.layout import THREAD_DELETED
+from statehouse.models.events import AttributesChange, ErasureChange, RemovalChange, ReplayEvent
+from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, split_into_turns
+
+
+class ThreadIdentity(NamedTuple):
+    """The framework's id for a thread, and the ids of its users."""
+
+    thread_id: str
+    users: tuple[str, ...]
+
+
+async def read_generations(client: Client, agent: Agent, end_ts: int) -> list[ThreadHistory]:
+    """Return the generations of a thread, oldest first. There are none if it is not a thread."""
+    client = client.with_options(namespace=agent.namespace)
+    generations: list[list[ReplayEvent]] = []
+    current: list[ReplayEvent] = []
+    replay = replay_generations(client, agent.agent_id, end_ts, with_reads=True, preview_bytes=0)
+    with suppress(NotFoundError):
+        async with aclosing(replay) as events:
+            async for event in events:
+                current.append(event)
+                if _ends_generation(event):
+                    generations.append(current)
+                    current = []
+    if current:
+        generations.append(current)
+
+    histories = []
+    for commits in generations:
+        history = await _decode_generation(client, agent, commits)
+        if history is not None:
+            histories.append(history)
+    return histories
+
+
+def _ends_generation(event: ReplayEvent) -> bool:
+    """Return whether a commit is the last of a thread, whose id may then be used again."""
+    for operation in event.operations:
+        if isinstance(operation.system_change, RemovalChange):
+            return True
+        # Deleting a thread does not remove an agent that has a claim or other keys. The last
+        # commit of such a deletion removes the thread's attributes instead.
+        changes_attributes = isinstance(operation.system_change, AttributesChange)
+        if changes_attributes and event.metadata.reason == THREAD_DELETED:
+            return True
+    return False
+
+
+async def _decode_generation(
+    client: Client, agent: Agent, events: Sequence[ReplayEvent]
+) -> ThreadHistory | None:
+    """Return the thread that these commits make up, or None if they are not a thread's."""
+    keys_by_commit = {}
+    losses = set()
+    for event in events:
+        keys_by_commit[event.commit_ts] = [item.key for item in event.operations if item.key]
+        # A trimmed value is not a loss by itself. Most are bookkeeping, and the decoder returns a
+        # placeholder for those that were messages.
+        if _shows_erasure(event):
+            losses.add(Placeholder.of("erased"))
+    try:
+        decoded = await decode_keys(client, agent.agent_id, keys_by_commit)
+    except TrimmedError:
+        decoded = {}
+        losses.add(Placeholder.of("trimmed"))
+
+    # A thread that has lost all its values cannot be decoded, but still has a thread's keys. It
+    # must be reported, because its customer may have been told.
+    if not decoded:
+        is_lost_thread = bool(losses) and _has_framework_keys(agent, events)
+        if not is_lost_thread:
+            return None
+
+    steps_by_commit = {commit_ts: commit.steps for commit_ts, commit in decoded.items()}
+    turns = split_into_turns(agent, events, steps_by_commit)
+    losses.update(_unreadable_messages(turns))
+    if not _records_reads({commit.framework for commit in decoded.values()}, events):
+        for turn in turns:
+            turn.records_reads = False
+            turn.has_unknown_reads = True
+    identity = await _last_identity(client, agent, events)
+    lineage = await resolved(client.lineage(agent.agent_id))
+    # The agent's ancestry describes this generation only if the fork is among its commits.
+    fork = None
+    if lineage.ancestry and lineage.ancestry[0].forked_at in keys_by_commit:
+        fork = lineage.ancestry[0]
+    return ThreadHistory(
+        agent=agent,
+        thread_id=identity.thread_id,
+        users=identity.users,
+        turns=turns,
+        fork=fork,
+        forks=lineage.forks,
+        losses=losses,
+        is_deleted=_ends_generation(events[-1]),
+    )
+
+
+def _records_reads(frameworks: set[str], events: Sequence[ReplayEvent]) -> bool:
+    decoders = [decoder_of(framework) for framework in frameworks]
+    return all(decoder is not None and decoder.records_reads(events) for decoder in decoders)
+
+
+def _shows_erasure(event: ReplayEvent) -> bool:
+    for operation in event.operations:
+        if operation.erased or isinstance(operation.system_change, ErasureChange):
+            return True
+    return False
+
+
+def _has_framework_keys(agent: Agent, events: Sequence[ReplayEvent]) -> bool:
+    for event in events:
+        for operation in event.operations:
+            if operation.key and fits_any_layout(agent.agent_id, operation.key):
+                return True
+    return False
+
+
+def _unreadable_messages(turns: Sequence[ThreadTurn]) -> set[Placeholder]:
+    placeholders = set()
+    for turn in turns:
+        for item in turn.messages:
+            text = item.message.text
+            # "unsupported" is an object of the application's own class, which is no message and
+            # so cannot have been an answer.
+            if isinstance(text, Placeholder) and text.reason != "unsupported":
+                placeholders.add(text)
+    return placeholders
+
+
+async def _last_identity(
+    client: Client, agent: Agent, events: Sequence[ReplayEvent]
+) -> ThreadIdentity:
+    """Return the id and users that a generation had at its end."""
+    identity = await identify_thread(client, agent.agent_id, events[-1].commit_ts)
+    if identity is None:
+        # A deletion also removes the attributes that name the user, so look before it.
+        for event in reversed(events):
+            writes_a_value = any(item.key and not item.deleted for item in event.operations)
+            if writes_a_value or event.metadata.reason == ASSIGNMENT_REASON:
+                identity = await identify_thread(client, agent.agent_id, event.commit_ts)
+                break
+    return identity or ThreadIdentity(thread_id=agent.agent_id, users=())
+
+
+async def identify_thread(client: Client, agent_id: str, at: int) -> ThreadIdentity | None:
+    """Return a thread's id and users at a commit, or None if it was not known to be a thread."""
+    try:
+        framework, labels = await labels_at(client, agent_id, at, Labels())
+        decoder = decoder_of(framework)
+        if decoder is None:
+            return None
+        thread_id = await decoder.thread_id(Source(client, agent_id, at))
+    except (NotFoundError, TrimmedError):
+        return None
+    users = users_of(labels.redacted().metadata)
+    return ThreadIdentity(thread_id=thread_id, users=tuple(user.id for user in users))

@@ -1,0 +1,506 @@
+"""Splits the decoded commits of a thread into turns, and decides which messages were answers.
+
+A turn lasts from one input of the user to the next. It is the unit that a trace follows: whatever
+a turn read may be in anything that it said or wrote. Nothing here does I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+
+from statehouse._search.text import text_of
+from statehouse.conversations._attribution.attribution import starts_turn
+from statehouse.conversations._attribution.causes import has_unknown_sources
+from statehouse.conversations._chat_history.answers import answers_in
+from statehouse.conversations._chat_history.tool_reviews import review_request_in
+from statehouse.conversations._formats.content import as_list
+from statehouse.conversations.model import (
+    CALLING_THREAD,
+    IMPORT_REASON,
+    IMPORTED_ANSWERS,
+    INPUT,
+    STORE_WRITES,
+    UPDATE,
+    Interrupt,
+    Message,
+    Placeholder,
+    Role,
+    Step,
+)
+from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS
+from statehouse.models.events import Read, ReplayEvent
+from statehouse.models.history import ForkPoint
+from statehouse.provenance._history.versions import application_reads
+from statehouse.provenance._verdicts.matching import Reply
+
+_EARLIEST_TIME: Final = datetime.min.replace(tzinfo=UTC)
+_COMMIT_TS_DIGITS_MAX: Final = 18
+"""A longer number may not fit the 64 bits of a commit_ts. Any client can write the metadata."""
+
+
+class Agent(NamedTuple):
+    """A fully qualified agent."""
+
+    namespace: str
+    agent_id: str
+
+
+class CheckpointVersion(NamedTuple):
+    """The key of a LangGraph checkpoint, and the commit that wrote it."""
+
+    key: str
+    commit_ts: int
+
+
+class CommitReads(NamedTuple):
+    """The steps that one commit recorded, and what they read between them."""
+
+    steps: tuple[Step, ...]
+    reads: list[Read]
+
+
+@dataclass(slots=True, eq=False)
+class TurnMessage:
+    """A message of a turn. A change of other state, or an interrupt, is also given this form.
+
+    Attributes:
+        message: The content.
+        step: The step that added it.
+        committed_at: When that step was committed.
+        is_input: Whether the caller supplied it.
+        is_reply: Whether it is the kind of input that answers an interrupt.
+        is_answer: Whether the user got it, by the rule in `conversations/_chat_history/answers.py`.
+        may_be_shown: Whether the user may have seen it although it is no answer. Only the
+            application knows.
+        value: If it stands for other state or an interrupt, the value that its text shows.
+        replies_to: The user's message before it. For a user's message, the answer before it.
+    """
+
+    message: Message
+    step: Step
+    committed_at: datetime | None
+    is_input: bool = False
+    is_reply: bool = False
+    is_answer: bool = False
+    may_be_shown: bool = False
+    value: Any = None
+    replies_to: str = ""
+
+    @property
+    def content(self) -> Any:
+        """What is judged: a value as it is stored, so that a correction finds the same strings."""
+        content = self.message if self.value is None else self.value
+        return content if self.message.role == "tool" else self.in_context(content)
+
+    def in_context(self, part: Any) -> Reply:
+        """Return a part of the message, with the message on which its meaning may depend."""
+        # A tool's result quotes its sources, which mean the same whatever the user had asked.
+        return Reply(part, "" if self.message.role == "tool" else self.replies_to)
+
+    @property
+    def commit_ts(self) -> int:
+        """The commit that recorded it."""
+        return self.step.commit_ts
+
+
+@dataclass(slots=True, eq=False)
+class ThreadTurn:
+    """What happened in a thread from one input until the next.
+
+    Attributes:
+        thread: Its thread.
+        previous: The turn before it, whose messages it may have seen.
+        commits: The commit_ts of its commits, in order.
+        commit_times: The time of each commit of its thread, by commit_ts.
+        steps: Its steps, including those of subgraphs, in the order in which they started.
+        messages: Its messages, in order.
+        reads: What it read, other than its thread's own keys.
+        reads_by_commit: The same reads, with the steps that may have made them.
+        checkpoints: Its LangGraph checkpoints.
+        write_commits: The commits in which it wrote other keys. Background work is not listed.
+        has_unknown_reads: Whether it may have read more than was recorded.
+        records_reads: Whether its framework records reads of memories at all.
+        is_imported: Whether it was copied from another database, which recorded no reads.
+        is_subagent: Whether another thread called it, so that no user wrote or saw its messages.
+    """
+
+    thread: Agent
+    previous: ThreadTurn | None = field(default=None, repr=False)
+    commits: list[int] = field(default_factory=list)
+    commit_times: Mapping[int, datetime | None] = field(default_factory=dict, repr=False)
+    steps: list[Step] = field(default_factory=list)
+    messages: list[TurnMessage] = field(default_factory=list)
+    reads: list[Read] = field(default_factory=list)
+    reads_by_commit: list[CommitReads] = field(default_factory=list)
+    checkpoints: list[CheckpointVersion] = field(default_factory=list)
+    write_commits: list[int] = field(default_factory=list)
+    has_unknown_reads: bool = False
+    records_reads: bool = True
+    is_imported: bool = False
+    is_subagent: bool = False
+
+    @property
+    def question(self) -> str:
+        """The text of the user's message that began it, or empty if there is none."""
+        from_user = []
+        for item in self.messages:
+            if item.message.role == "user" and not item.is_reply:
+                from_user.append(item)
+        # A caller may send the whole conversation again, and then the new message is the last.
+        for item in reversed(from_user):
+            if item.is_input:
+                return item.message.text
+        if from_user:
+            return from_user[0].message.text
+        return ""
+
+    @property
+    def ends_with_answer(self) -> bool:
+        """Whether its run returned an answer."""
+        return any(item.is_answer and item.step.name != UPDATE for item in self.messages)
+
+    def mark_as_subagent(self) -> None:
+        """Note that another thread called this one, so that no user wrote or saw its messages."""
+        self.is_subagent = True
+        for item in self.messages:
+            item.is_input = False
+            item.is_answer = False
+            item.may_be_shown = False
+
+    def with_earlier_turns(self) -> list[ThreadTurn]:
+        """Return the turns that it may have seen, and itself, oldest first."""
+        turns = []
+        turn: ThreadTurn | None = self
+        while turn is not None:
+            turns.append(turn)
+            turn = turn.previous
+        turns.reverse()
+        return turns
+
+
+@dataclass(slots=True, eq=False)
+class ThreadHistory:
+    """One generation of a thread. If its id is used again after a deletion, that is another.
+
+    Attributes:
+        agent: Its agent.
+        thread_id: The framework's id.
+        users: The ids of its users.
+        turns: Its turns, oldest first.
+        fork: Its fork point, if it is a fork. The commits before that are its parent's.
+        forks: The forks that were made of it.
+        losses: A placeholder for each kind of data that cannot be read.
+        is_deleted: Whether it has been deleted, so that it cannot be resumed.
+    """
+
+    agent: Agent
+    thread_id: str
+    users: tuple[str, ...]
+    turns: list[ThreadTurn]
+    fork: ForkPoint | None
+    forks: tuple[ForkPoint, ...]
+    losses: set[Placeholder]
+    is_deleted: bool
+
+    def is_inherited(self, commit_ts: int) -> bool:
+        """Return whether a commit was made in the thread that this one is a fork of."""
+        return self.fork is not None and commit_ts <= self.fork.forked_at
+
+
+def split_into_turns(
+    agent: Agent, events: Sequence[ReplayEvent], steps_by_commit: Mapping[int, tuple[Step, ...]]
+) -> list[ThreadTurn]:
+    """Return the turns of one generation of a thread, oldest first. There is at least one.
+
+    Args:
+        agent: The thread.
+        events: Its commits, oldest first, with their reads.
+        steps_by_commit: The steps that each of them recorded, by commit_ts.
+    """
+    steps_by_commit = {at: tuple(map(_with_own_id, steps)) for at, steps in steps_by_commit.items()}
+    commit_times = {event.commit_ts: event.committed_at for event in events}
+    imported = {event.commit_ts for event in events if event.metadata.reason == IMPORT_REASON}
+    turns: list[ThreadTurn] = []
+    turn_by_step: dict[tuple[str, str], ThreadTurn] = {}
+    seen_messages: set[_MessageIdentity] = set()
+    previous = None
+    for steps in _group_steps(steps_by_commit, commit_times):
+        turn = ThreadTurn(agent, previous=previous, commit_times=commit_times, steps=steps)
+        turn.is_imported = any(step.commit_ts in imported for step in steps)
+        _add_messages(turn, seen_messages)
+        for step in steps:
+            turn_by_step[step.path, step.id] = turn
+        turns.append(turn)
+        previous = turn
+    _link_replies(turns)
+    _mark_answers(turns)
+
+    # A commit belongs to the turn of its last step. One without steps, which is bookkeeping,
+    # belongs to the same turn as the commit before it.
+    turn = turns[0]
+    for event in events:
+        recorded = steps_by_commit.get(event.commit_ts, ())
+        if recorded:
+            last_step = recorded[-1]
+            turn = turn_by_step[last_step.path, last_step.id]
+        _add_commit(turn, event, recorded)
+    return turns
+
+
+def _link_replies(turns: list[ThreadTurn]) -> None:
+    """Set `replies_to` on all messages."""
+    last_question = last_answer = ""
+    for turn in turns:
+        for item in turn.messages:
+            is_from_user = item.message.role == "user"
+            item.replies_to = last_answer if is_from_user else last_question
+            # The reply to an interrupt is often a mere approval, which names no subject.
+            if is_from_user and item.is_input and not item.is_reply:
+                last_question = item.message.text
+            elif item.message.role == "assistant" and item.message.text:
+                last_answer = item.message.text
+
+
+# -- Which steps make up a turn
+
+
+def _with_own_id(step: Step) -> Step:
+    """Keep the deletion of a session's item apart from the step that wrote it under the same id."""
+    is_deletion = bool(step.removed) and not step.messages and step.resume is None
+    return replace(step, id=f"{step.id}/deleted") if is_deletion else step
+
+
+def _group_steps(
+    steps_by_commit: Mapping[int, tuple[Step, ...]], commit_times: Mapping[int, datetime | None]
+) -> list[list[Step]]:
+    """Return the steps of each turn."""
+    # LangGraph records a step twice: with the task's result, and with the checkpoint that applies
+    # that result. The later one is more exact, so it replaces the earlier.
+    distinct: dict[tuple[str, str], Step] = {}
+    for steps in steps_by_commit.values():
+        for step in steps:
+            distinct[step.path, step.id] = step
+
+    # The order of commits does not show where a turn begins, because LangGraph may commit an
+    # input after the first steps that it caused. The start times do.
+    def start_of(step: Step) -> tuple[datetime, bool, int]:
+        started_at = step.started_at or commit_times.get(step.commit_ts) or _EARLIEST_TIME
+        # A resumed step has no start time of its own, and may get that of the step after it.
+        continues_run = not step.starts_run
+        return started_at, continues_run, step.commit_ts
+
+    groups = []
+    current: list[Step] = []
+    for step in sorted(distinct.values(), key=start_of):
+        if current and _begins_turn(step):
+            groups.append(current)
+            current = []
+        current.append(step)
+    groups.append(current)
+    return groups
+
+
+def _begins_turn(step: Step) -> bool:
+    if step.path:
+        return False  # A subgraph's input comes from its parent, not from the user.
+    if starts_turn(step):
+        return True
+    # Sessions of other frameworks have unnamed steps and may not mark their runs, so there a
+    # user's message begins a turn. But a step that also removes messages is a summary, which may
+    # be written in the user's name. Example: a step replaces 40 messages with the single user
+    # message "Summary of the conversation: ...". The user did not write that.
+    if step.name or step.removed or not step.messages:
+        return False
+    return step.messages[0].role == "user"
+
+
+def _in_message_order(turn: ThreadTurn) -> list[Step]:
+    """Return the steps of a turn in the order of their messages: the input, then as they ended."""
+
+    # A step that runs a subgraph starts before the subgraph's steps, and ends after them. So
+    # within one commit, the more deeply nested step comes first.
+    def end_of(step: Step) -> tuple[int, int]:
+        return step.commit_ts, -len(step.path)
+
+    # An import copies one graph after the other, so there only the stored times show the order.
+    def imported_end_of(step: Step) -> tuple[datetime, int]:
+        ended_at = step.ended_at or step.started_at or turn.commit_times.get(step.commit_ts)
+        return ended_at or _EARLIEST_TIME, -len(step.path)
+
+    steps = sorted(turn.steps, key=end_of)
+    if turn.is_imported:
+        steps.sort(key=imported_end_of)
+    else:
+        steps = _with_results_in_order(steps)
+    inputs = []
+    others = []
+    for step in steps:
+        if _begins_turn(step):
+            inputs.append(step)
+        else:
+            others.append(step)
+    return inputs + others
+
+
+def _with_results_in_order(steps: list[Step]) -> list[Step]:
+    """Return steps that are in commit order, but with LangGraph's results in the order they ended.
+
+    LangGraph stores each result in the background while the next step runs, so a model's answer
+    can be committed before the tool's result that it repeats. The other steps keep their places.
+    """
+    results = []
+    for place, step in enumerate(steps):
+        is_from_langgraph = step.resume is not None and bool(step.resume.checkpoint_id)
+        if is_from_langgraph and step.status == "completed" and step.ended_at is not None:
+            results.append((step.ended_at, place))
+    ordered = list(steps)
+    for (_, place), (_, source) in zip(results, sorted(results), strict=True):
+        ordered[place] = steps[source]
+    return ordered
+
+
+# -- The messages of a turn
+
+
+class _MessageIdentity(NamedTuple):
+    """Recognizes a message that a later step stores again.
+
+    A subgraph's message counts once more when it reaches the main conversation, because only there
+    is it an answer.
+    """
+
+    is_in_subgraph: bool
+    message: Message
+
+
+def _add_messages(turn: ThreadTurn, seen: set[_MessageIdentity]) -> None:
+    """Fill in a turn's messages. `seen` has those of earlier turns, and gets this turn's."""
+    for step in _in_message_order(turn):
+        committed_at = turn.commit_times.get(step.commit_ts)
+        turn.messages.extend(_replies(step, committed_at))
+        turn.messages.extend(_new_messages(step, committed_at, seen))
+        turn.messages.extend(_other_content(turn, step, committed_at))
+
+
+def _replies(step: Step, committed_at: datetime | None) -> list[TurnMessage]:
+    """Return the replies to the interrupts of a step, which precede all that it then produced."""
+    replies = []
+    for reply in (*step.answers, *as_list(step.updates.get(IMPORTED_ANSWERS))):
+        message = Message("user", text_of(reply))
+        replies.append(TurnMessage(message, step, committed_at, is_input=True, is_reply=True))
+    return replies
+
+
+def _new_messages(
+    step: Step, committed_at: datetime | None, seen: set[_MessageIdentity]
+) -> list[TurnMessage]:
+    """Return the messages that a step adds, without those that it only stores again."""
+    is_input_step = _is_callers_input(step)
+    added = []
+    for message in step.messages:
+        identity = _MessageIdentity(
+            is_in_subgraph=bool(step.path), message=replace(message, tool_calls=(), images=())
+        )
+        # Without an id, an equal message may really have been said twice.
+        if message.id and identity in seen:
+            continue
+        seen.add(identity)
+
+        item = TurnMessage(message, step, committed_at)
+        if is_input_step or (message.role == "user" and _begins_turn(step)):
+            item.is_input = True
+        elif message.role == "assistant" and step.name != INPUT:
+            item.may_be_shown = True  # It may have been streamed, even from a subgraph.
+        added.append(item)
+    return added
+
+
+def _other_content(
+    turn: ThreadTurn, step: Step, committed_at: datetime | None
+) -> list[TurnMessage]:
+    """Return a step's changes of other state, and its interrupts."""
+    is_input_step = _is_callers_input(step)
+    role: Role = "user" if is_input_step else "unknown"
+    content = []
+    for name, value in step.updates.items():
+        if name == IMPORTED_ANSWERS:
+            continue
+        # A placeholder is a string, and must stay one so that the loss is noticed.
+        text = value if isinstance(value, str) else text_of(value)
+        message = Message(role, text, name=name)
+        content.append(
+            TurnMessage(message, step, committed_at, is_input=is_input_step, value=value)
+        )
+    for interrupt in step.interrupts:
+        if _is_asked_by_subgraph(interrupt, step, turn):
+            continue
+        # A request to approve a tool call is usually for an operator. Any other interrupt, such as
+        # "Shall I refund 1000 dollars?", may be a question to the user.
+        is_approval_request = review_request_in(interrupt) is not None
+        message = Message("unknown", text_of(interrupt.value), name="interrupt")
+        item = TurnMessage(message, step, committed_at, value=interrupt.value)
+        item.may_be_shown = not is_approval_request
+        content.append(item)
+    return content
+
+
+def _is_asked_by_subgraph(interrupt: Interrupt, step: Step, turn: ThreadTurn) -> bool:
+    """Return whether a step only passes on the interrupt of a subgraph.
+
+    The subgraph's step has it in the right place among the messages. An imported outer step has
+    only the last of several questions, and would show it before the replies to the earlier ones.
+    """
+    for other in turn.steps:
+        if len(other.path) > len(step.path) and interrupt in other.interrupts:
+            return True
+    return False
+
+
+def _is_callers_input(step: Step) -> bool:
+    return step.name == INPUT and not step.path
+
+
+def _mark_answers(turns: list[ThreadTurn]) -> None:
+    """Set `is_answer` on the messages that a chat history has as answers, on any branch."""
+    steps = [step for turn in turns for step in turn.steps if not step.path]
+    answers = {(item.writer.id, item.message.text) for item in answers_in(steps)}
+    for turn in turns:
+        for item in turn.messages:
+            is_reply = item.message.role in ("assistant", "tool")
+            if is_reply and (item.step.id, item.message.text) in answers:
+                item.is_answer = True
+                item.may_be_shown = False
+
+
+# -- The reads and writes of a turn
+
+
+def _add_commit(turn: ThreadTurn, event: ReplayEvent, steps: tuple[Step, ...]) -> None:
+    turn.commits.append(event.commit_ts)
+    reads = application_reads(event)
+    if reads:
+        turn.reads.extend(reads)
+        turn.reads_by_commit.append(CommitReads(steps=steps, reads=reads))
+    if has_unknown_sources(event.metadata):
+        turn.has_unknown_reads = True
+    if CALLING_THREAD in event.metadata.extra:
+        turn.mark_as_subagent()
+
+    # A LangGraph step writes to the store in separate commits, and lists them in its metadata.
+    for number in event.metadata.extra.get(STORE_WRITES, "").split():
+        if number.isdecimal() and len(number) <= _COMMIT_TS_DIGITS_MAX:
+            turn.write_commits.append(int(number))
+    # Other frameworks commit a step's writes together with its messages.
+    keys = [operation.key for operation in event.operations if operation.key]
+    is_langgraph_commit = any(key.startswith(THREAD_KEYS) for key in keys)
+    if keys and not is_langgraph_commit:
+        turn.write_commits.append(event.commit_ts)
+
+    # A checkpoint without steps may be the first of the next turn, and name that turn's user.
+    if steps:
+        for key in keys:
+            if key.startswith(CHECKPOINTS):
+                turn.checkpoints.append(CheckpointVersion(key, event.commit_ts))

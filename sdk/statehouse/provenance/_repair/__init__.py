@@ -1,0 +1,1 @@
+"""Plans and applies a repair, and checks where a text remains."""

@@ -1,0 +1,781 @@
+"""Repairs all copies of a text: plan, apply, and revert.
+
+A plan lists the memories that a trace found, each with its current version and the actions that are
+possible. Applying it writes each memory on the condition that it still has that version.
+
+A repair keeps no state of its own. All its commits have the plan's id as their `run_id`, so the log
+shows what it has done. That is all that is needed to resume it after an error, or to revert it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Literal, NamedTuple, get_args
+from uuid import uuid4
+
+from statehouse import _memories as memories
+from statehouse._values import codec
+from statehouse.conversations._attribution.attribution import CORRECTION, Key
+from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.errors import (
+    ConflictError,
+    InvalidRequestError,
+    NotFoundError,
+    PermissionDeniedError,
+    TrimmedError,
+)
+from statehouse.integrations._base.batching import batches
+from statehouse.integrations.langgraph._format import store_layout as layout
+from statehouse.models.diff import ABSENT, FieldChange, json_diff, same
+from statehouse.models.history import KeyVersion
+from statehouse.models.state import Model, StateResult, as_json, value_to_dict
+from statehouse.provenance._history.versions import address_of
+from statehouse.provenance._repair.rewriting import Rewriter, SentenceChange, TextChange
+from statehouse.provenance._verdicts.matching import Matcher, Splitter, Verdicts
+from statehouse.provenance._verdicts.store import write_verdicts
+from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Trace
+from statehouse.provenance.progress import StageProgress
+
+Action = Literal["replace", "drop", "restore", "delete", "skip"]
+Group = Literal["copy", "guessed", "uncertain", "unlinked", "origin"]
+
+_ID_PREFIX: Final = "repair-"
+_REVERT_SUFFIX: Final = "-revert"
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What a repair will do to one memory.
+
+    Attributes:
+        name: The memory's name.
+        namespace: Its agent's namespace.
+        agent_id: Its agent.
+        key: Its key.
+        group: `copy` if recorded reads lead to the write that gave it the text, `unlinked` if none
+            do, or `origin` if the origin wrote it without the text. `uncertain` instead of `copy`
+            if it `is_uncertain`, or has changed since the trace. A memory whose wrong sentences
+            have all been confirmed by a person is always a `copy`. It is `guessed` if only a judge
+            has named them. In any other group, a guessed sentence is left as it is.
+        version: The version that the change replaces.
+        before: That version's value.
+        action: The choice. `replace` puts in the right text, and `drop` removes the wrong
+            sentences. A `copy` defaults to the first of these that is possible, or to `delete` if
+            no text would be left. The other groups default to `skip`.
+        options: The value after each action that is possible, with `ABSENT` for `delete`. A key
+            that is not an item of the store can only be skipped.
+        restored_version: What `restore` writes again: the last version without the text, or for
+            `origin` the last one before the origin. 0 if there is none.
+    """
+
+    name: str
+    namespace: str
+    agent_id: str
+    key: str
+    group: Group
+    version: int
+    before: Any
+    action: Action
+    options: Mapping[Action, Any]
+    restored_version: int
+    _repairs: Mapping[Action, memories.Repair] = field(repr=False, compare=False)
+    _texts: Mapping[Action, tuple[TextChange, ...]] = field(repr=False, compare=False)
+
+    @property
+    def texts(self) -> tuple[TextChange, ...]:
+        """The texts that change. For another action, those of `replace`, or else of `drop`."""
+        return self.texts_of(self.action) or self.texts_of("replace") or self.texts_of("drop")
+
+    def texts_of(self, action: Action) -> tuple[TextChange, ...]:
+        """Return what `replace` or `drop` would do to each text with a wrong sentence."""
+        return self._texts.get(action, ())
+
+    @property
+    def sentences(self) -> tuple[SentenceChange, ...]:
+        """The sentences that change in all of `texts`."""
+        return tuple(sentence for text in self.texts for sentence in text.sentences)
+
+    @property
+    def after(self) -> Any:
+        """The new value, or `ABSENT` for a deletion."""
+        return self.options[self.action]
+
+    @property
+    def diff(self) -> tuple[FieldChange, ...]:
+        """The fields that change."""
+        if self.after is ABSENT:
+            return (FieldChange("", "removed", self.before, ABSENT, ()),)
+        return json_diff(self.before, self.after)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the change as a JSON-compatible dict. `after` is None for a deletion."""
+        return {
+            "name": self.name,
+            "namespace": self.namespace,
+            "group": self.group,
+            "version": self.version,
+            "action": self.action,
+            "restored_version": self.restored_version,
+            "before": value_to_dict(self.before),
+            "after": None if self.after is ABSENT else value_to_dict(self.after),
+            "options": list(self.options),
+            "texts": as_json(self.texts),
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class RepairPlan(Model):
+    """The preview of a repair.
+
+    Attributes:
+        id: Becomes the `run_id` of the repair's commits.
+        text: The words that were traced.
+        drafts: The threads with a draft that states the claim and waits for approval. A repair
+            changes no draft, but you can still reject it. Show these first.
+        changes: One per memory: the copies first.
+        rewriter: Corrects any value in the same way. `correct_threads` uses it.
+    """
+
+    id: str
+    text: str
+    drafts: tuple[AffectedThread, ...]
+    changes: tuple[Change, ...]
+    rewriter: Rewriter = field(repr=False, compare=False)
+    _splitter: Splitter = field(repr=False, compare=False)
+    _right_ids: frozenset[str] = field(repr=False, compare=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the plan as a JSON-compatible dict."""
+        return {name: as_json(getattr(self, name)) for name in ("id", "text", "drafts", "changes")}
+
+    def choose(self, actions: Mapping[str, Action]) -> RepairPlan:
+        """Return the plan with other actions.
+
+        Args:
+            actions: The action for some memories, by name. The name `uncertain` stands for
+                the other memories of that group for which the action is possible.
+
+        Raises:
+            InvalidRequestError: A memory is not in the plan, or its action is not an option.
+        """
+        by_name = dict(actions)
+        for_uncertain = by_name.pop("uncertain", None)
+        if for_uncertain and for_uncertain not in get_args(Action):
+            raise InvalidRequestError(f"{for_uncertain!r} is not an action; nothing was written")
+        planned = {change.name for change in self.changes}
+        for name in sorted(by_name):
+            if name not in planned:
+                raise InvalidRequestError(f"{name} is not part of this repair; nothing was written")
+
+        changes = []
+        for change in self.changes:
+            action = change.action
+            if change.name in by_name:
+                action = by_name[change.name]
+            elif for_uncertain and change.group == "uncertain" and for_uncertain in change.options:
+                action = for_uncertain
+            if action not in change.options:
+                raise InvalidRequestError(
+                    f"cannot {action} {change.name}; choose {' or '.join(change.options)}."
+                    " Nothing was written"
+                )
+            changes.append(replace(change, action=action))
+        return replace(self, changes=tuple(changes))
+
+
+@dataclass(frozen=True, slots=True)
+class RepairResult(Model):
+    """What a repair, or its revert, did.
+
+    Attributes:
+        id: The `run_id` of its commits. Pass it to `revert_repair`.
+        changed: The memories that it changed, including in earlier attempts.
+        conflicts: The memories that it left alone, because someone else had changed them.
+        commits: The commit_ts of its commits.
+    """
+
+    id: str
+    changed: tuple[str, ...]
+    conflicts: tuple[str, ...]
+    commits: tuple[int, ...]
+
+
+@for_both_clients
+async def plan_repair(
+    client: Client,
+    trace: Trace,
+    replacement: str | None = None,
+    *,
+    statement: str | None = None,
+    edits: Mapping[str, Mapping[str, str]] | None = None,
+    actions: Mapping[str, Action] | None = None,
+) -> RepairPlan:
+    """Preview the repair of the memories that a trace found. Nothing is written.
+
+    Only the sentences that state the claim change, by the trace's verdicts. One for which no right
+    text is given is dropped. Field names and numbers never change. What only a judge has named is
+    skipped, until a person confirms it or chooses an action for that memory.
+
+    Args:
+        client: The client.
+        trace: The trace.
+        replacement: The right words, such as `30 days`, for the sentences with the traced words.
+        statement: The right sentence, which takes the place of the other wrong sentences. If it
+            has the traced words, as a denial does, the trace gets your verdict that it does not
+            say the same. `apply_repair` stores that for later traces, if you may store verdicts.
+        edits: By a memory's name and the `id` of one of its `texts`, what replaces that whole
+            text. An edited memory's action defaults to `replace`.
+        actions: Passed to `RepairPlan.choose`.
+
+    Returns:
+        A change for each memory that has the text now, or that the origin wrote without it.
+
+    Raises:
+        InvalidRequestError: The replacement contains the wrong words, the statement is a wrong
+            sentence, an edit names nothing in the plan, or an action is not possible.
+    """
+    right_ids = _right_sentences_with_words(trace, statement)
+    if right_ids:
+        trace._session.add_corrections(right_ids)  # noqa: SLF001
+        trace = replace(trace, matcher=trace.matcher.rejecting(right_ids))
+    rewriter = Rewriter(trace.matcher, replacement=replacement, statement=statement)
+    edits = edits or {}
+    changes = await _plan_copies(client, trace, rewriter, edits)
+    unplanned = set(edits).difference(change.name for change in changes.values())
+    if unplanned:
+        raise InvalidRequestError(
+            f"{min(unplanned)} has no wrong sentence to edit; nothing was written"
+        )
+    # What the origin wrote without the text may be a paraphrase of it. Until a verdict says which
+    # sentence that is, the choices are to restore the memory or to delete it.
+    for origin in trace.origins:
+        for written in origin.other_writes:
+            address = address_of(written)
+            current = await _read_current(client, address)
+            if address in changes or not current.exists:
+                continue
+            changes[address] = await _plan_change(
+                client,
+                address,
+                current,
+                group="origin",
+                version_to_restore=await _version_before(client, written),
+                rewriters={},
+            )
+
+    groups = get_args(Group)
+    ordered = sorted(changes.values(), key=lambda change: (groups.index(change.group), change.name))
+    plan = RepairPlan(
+        id=_new_id(),
+        text=trace.text,
+        drafts=tuple(thread for thread in trace.threads if thread.drafts),
+        changes=tuple(ordered),
+        rewriter=rewriter,
+        _splitter=trace.matcher.splitter,
+        _right_ids=right_ids,
+    )
+    return plan.choose(actions or {})
+
+
+@for_both_clients
+async def apply_repair(
+    client: Client,
+    plan: RepairPlan,
+    *,
+    reason: str,
+    actor: str = "",
+    previewed: Mapping[str, int] | None = None,
+    progress: StageProgress | None = None,
+) -> RepairResult:
+    """Commit a plan. History keeps the replaced versions.
+
+    A memory that has changed since the plan was made is left alone. More than 1,000 memories or
+    2 MiB take several commits. After any error, call this again with the same plan to resume.
+    A replaced value loses its vectors, and the store embeds it when it next searches.
+
+    Args:
+        client: The client.
+        plan: The plan.
+        reason: Stored permanently with each commit, so keep personal data out of it.
+        actor: Who makes the change.
+        previewed: The version of each memory that a person approved, if that was in an earlier
+            plan. The other memories count as conflicts.
+        progress: Called after each commit, as for `trace`.
+
+    Returns:
+        What was changed. Call `find_remaining` to check the result.
+
+    Raises:
+        InvalidRequestError: The reason is blank, or the plan was reverted. Nothing was written.
+    """
+    _check_reason(reason)
+    for namespace in {change.namespace for change in plan.changes}:
+        scoped = client.with_options(namespace=namespace)
+        if await _writes_of_run(scoped, plan.id + _REVERT_SUFFIX):
+            raise InvalidRequestError("this repair was reverted; plan again. Nothing was written")
+
+    chosen_names = []
+    writes = []
+    for change in plan.changes:
+        if change.action == "skip":
+            continue
+        chosen_names.append(change.name)
+        is_approved = previewed is None or previewed.get(change.name) == change.version
+        if is_approved:
+            repair = change._repairs[change.action]  # noqa: SLF001
+            writes.append(_PlannedWrite(change.namespace, repair))
+    if plan._right_ids:  # noqa: SLF001
+        verdicts = Verdicts(dict.fromkeys(plan._right_ids, False))  # noqa: SLF001
+        # Without this verdict, a later trace merely asks about the right sentence.
+        with suppress(PermissionDeniedError):
+            await write_verdicts(client, plan._splitter, verdicts, actor=actor)  # noqa: SLF001
+    run = _RepairRun(client, id=plan.id, reason=reason, actor=actor, progress=progress)
+    return await run.commit(writes, chosen_names)
+
+
+@for_both_clients
+async def revert_repair(
+    client: Client, repair_id: str, *, reason: str, actor: str = ""
+) -> RepairResult:
+    """Give the memories that a repair changed their earlier values, with their vectors.
+
+    A memory that has changed since is left alone. After any error, call this again to resume.
+
+    Args:
+        client: A client for the namespace of the memories.
+        repair_id: The `id` of the repair.
+        reason: Stored permanently with each commit.
+        actor: Who makes the change.
+
+    Returns:
+        What was changed. A memory whose earlier value was erased or trimmed is a conflict.
+
+    Raises:
+        InvalidRequestError: The reason is blank. Nothing was written.
+        NotFoundError: There is no such repair.
+    """
+    _check_reason(reason)
+    written: dict[Key, _WrittenVersion] = {}
+    if repair_id.startswith(_ID_PREFIX):
+        written = await _writes_of_run(client, repair_id)
+    if not written:
+        raise NotFoundError(f"no memory was changed by a repair {repair_id!r}; nothing was written")
+
+    writes = []
+    for address, repaired in written.items():
+        current = await _read_current(client, address)
+        if not await _was_last_written_by(client, address, current, repaired.commit_ts):
+            continue
+        repair = await _plan_restore(client, address, current, version=repaired.version - 1)
+        if repair is not None:
+            writes.append(_PlannedWrite(address.namespace, repair))
+    run = _RepairRun(client, id=repair_id + _REVERT_SUFFIX, reason=reason, actor=actor)
+    return await run.commit(writes, [_name_of(address) for address in written])
+
+
+# -- Planning
+
+
+def _right_sentences_with_words(trace: Trace, statement: str | None) -> frozenset[str]:
+    """Return the ids of the statement's sentences that would count as wrong without a verdict.
+
+    For example, the words "exchanged for cash" are also in "Cards cannot be exchanged for cash".
+    The search after the repair would then find every repaired memory again.
+    """
+    if not isinstance(statement, str | None):
+        raise InvalidRequestError("the statement must be a string")
+    matches = trace.matcher.stating(statement or "")
+    sentence_id = trace.matcher.splitter.sentence_id
+    right_ids = frozenset(sentence_id(match.text) for match in matches)
+    wrong = [trace.claim, *(sentence.text for sentence in trace.decided if sentence.states)]
+    is_judged_wrong = any(match.by != "words" for match in matches)
+    if is_judged_wrong or not right_ids.isdisjoint(map(sentence_id, wrong)):
+        raise InvalidRequestError(
+            "the statement is one of the trace's wrong sentences; give the right one instead."
+            " Nothing was written"
+        )
+    return right_ids
+
+
+async def _plan_copies(
+    client: Client, trace: Trace, rewriter: Rewriter, edits: Mapping[str, Mapping[str, str]]
+) -> dict[Key, Change]:
+    """Return a change for each memory of the trace that still has the text."""
+    matcher = trace.matcher
+    linked_copies: dict[Key, list[Copy]] = {}
+    for copy in trace.copies:
+        linked_copies.setdefault(address_of(copy), []).append(copy)
+    for copy in trace.unlinked:
+        linked_copies.setdefault(address_of(copy), [])
+
+    changes = {}
+    for address, copies in linked_copies.items():
+        current = await _read_current(client, address)
+        if not current.exists or not matcher.is_in(current.value):
+            continue
+        arrival = await _find_arrival(client, address, current, matcher)
+        group = _group_of(current, copies, arrival, matcher)
+        # Such a memory changes only if a person chooses an action for it.
+        with_guesses = group == "guessed"
+        own_edits = edits.get(_name_of(address), {})
+        texts = rewriter.for_memory({}, with_guesses=with_guesses).changes_in(current.value)
+        _check_edits(address, own_edits, {text.id for text in texts})
+
+        rewriters: dict[Action, Rewriter] = {}
+        if own_edits or any(sentence.new for text in texts for sentence in text.sentences):
+            rewriters["replace"] = rewriter.for_memory(own_edits, with_guesses=with_guesses)
+        rewriters["drop"] = Rewriter(matcher, with_guesses=with_guesses)
+        change = await _plan_change(
+            client,
+            address,
+            current,
+            group=group,
+            version_to_restore=arrival.last_clean_version,
+            rewriters=rewriters,
+        )
+        if change.group == "copy" or own_edits:
+            change = replace(change, action=_default_action(change, is_edited=bool(own_edits)))
+        changes[address] = change
+    return changes
+
+
+def _check_edits(address: Key, edits: Mapping[str, str], text_ids: set[str]) -> None:
+    if not text_ids.issuperset(edits):
+        raise InvalidRequestError(
+            f"an edited text is not, or no longer, a wrong one of {_name_of(address)}; plan"
+            " again without it. Nothing was written"
+        )
+
+
+def _default_action(change: Change, *, is_edited: bool) -> Action:
+    if "replace" in change.options:
+        return "replace"
+    if is_edited or "drop" not in change.options:
+        return "skip"
+    return "drop" if _has_content(change.options["drop"]) else "delete"
+
+
+def _has_content(value: Any) -> bool:
+    """Return False for a value such as `{"text": ""}`, which is not worth keeping."""
+    if isinstance(value, dict):
+        return any(map(_has_content, value.values()))
+    if isinstance(value, list):
+        return any(map(_has_content, value))
+    return value not in ("", None)
+
+
+@dataclass(slots=True)
+class _TextArrival:
+    """When a memory got the text that it has now.
+
+    Attributes:
+        commit_ts: The commit since which all versions have the text, as far as they can be read.
+        last_clean_version: The last version with a value that lacks the text, or 0 if none does.
+    """
+
+    commit_ts: int = 0
+    last_clean_version: int = 0
+
+
+async def _find_arrival(
+    client: Client, address: Key, current: StateResult, matcher: Matcher
+) -> _TextArrival:
+    arrival = _TextArrival()
+    has_passed_deletion = False
+    async with aclosing(_versions_back_from(client, address, current)) as versions:
+        async for version in versions:
+            if version.erased or version.trimmed:
+                break
+            if not version.exists:
+                # The text arrived after this deletion, but an older value can still be restored.
+                has_passed_deletion = True
+            elif not matcher.is_in(version.value):
+                arrival.last_clean_version = version.version
+                break
+            elif not has_passed_deletion:
+                arrival.commit_ts = version.commit_ts
+    return arrival
+
+
+def _group_of(
+    current: StateResult, linked_copies: list[Copy], arrival: _TextArrival, matcher: Matcher
+) -> Group:
+    """Return how sure it is that a memory's text is the wrong fact.
+
+    A verdict decides that. For a mere match of the words, it depends on history.
+
+    What counts is the write that brought the text into the memory, because turns that read a copy
+    also rewrite memories that had the words for reasons of their own. For example, Bob's note has
+    long said "paid 1000 dollars". A turn reads the wrong limit, and adds his new address to the
+    note. That version is linked to the origin, but the amount in it is not, so it is `unlinked`.
+    """
+    deciders = matcher.deciders_of(current.value)
+    if "words" not in deciders:
+        return "copy" if "person" in deciders else "guessed"
+    arrived_by_linked_write = any(copy.commit_ts == arrival.commit_ts for copy in linked_copies)
+    if not arrived_by_linked_write:
+        return "unlinked"
+    latest = linked_copies[-1]
+    has_changed_since_trace = not same(latest.value, current.value)
+    if latest.is_uncertain or has_changed_since_trace:
+        return "uncertain"
+    return "copy"
+
+
+async def _version_before(client: Client, written: MemoryVersion) -> int:
+    """Return the version that a write replaced, or 0 if there was none or it was trimmed."""
+    scoped = client.with_options(namespace=written.namespace)
+    try:
+        before = await resolved(
+            scoped.get_state(written.agent_id, written.key, at=written.commit_ts - 1)
+        )
+    except TrimmedError:
+        return 0
+    return before.version if before.exists else 0
+
+
+async def _plan_change(
+    client: Client,
+    address: Key,
+    current: StateResult,
+    *,
+    group: Group,
+    version_to_restore: int,
+    rewriters: Mapping[Action, Rewriter],
+) -> Change:
+    """Return the change of one memory, with each action that is possible, and `skip` chosen."""
+    client = client.with_options(namespace=address.namespace)
+    repairs: dict[Action, memories.Repair] = {}
+    texts: dict[Action, tuple[TextChange, ...]] = {}
+    # Only the application knows what its other keys mean, so those can only be skipped.
+    if layout.is_memory(address.agent_id, address.key):
+        for action, rewriter in rewriters.items():
+            corrected = rewriter.corrected(current.value)
+            if not same(corrected, current.value):
+                item = (address.agent_id, address.key)
+                repairs[action] = await memories.edit_of(client, item, current, corrected)
+            texts[action] = rewriter.changes_in(current.value)
+        if version_to_restore:
+            restore = await _plan_restore(client, address, current, version=version_to_restore)
+            if restore is not None:
+                repairs["restore"] = restore
+        repairs["delete"] = memories.Repair(
+            agent_id=address.agent_id, current=current, value=ABSENT, source=current
+        )
+
+    options = {action: repair.value for action, repair in repairs.items()}
+    options["skip"] = current.value
+    return Change(
+        name=_name_of(address),
+        namespace=address.namespace,
+        agent_id=address.agent_id,
+        key=address.key,
+        group=group,
+        version=current.version,
+        before=current.value,
+        action="skip",
+        options=options,
+        restored_version=version_to_restore if "restore" in repairs else 0,
+        _repairs=repairs,
+        _texts=texts,
+    )
+
+
+async def _plan_restore(
+    client: Client, address: Key, current: StateResult, *, version: int
+) -> memories.Repair | None:
+    """Return the write that restores a version, or None if that version's value is gone."""
+    item = (address.agent_id, address.key)
+    try:
+        repair = await resolved(memories.plan_restore(client, item, version))
+    except (NotFoundError, TrimmedError):
+        return None
+    # The write's condition must be the version that was examined here, not one read later.
+    return replace(repair, current=current)
+
+
+# -- Committing
+
+
+class _PlannedWrite(NamedTuple):
+    namespace: str
+    repair: memories.Repair
+
+    @property
+    def address(self) -> Key:
+        return Key(self.namespace, self.repair.agent_id, self.repair.current.key)
+
+
+class _WrittenVersion(NamedTuple):
+    version: int
+    commit_ts: int
+
+
+@dataclass(frozen=True, slots=True)
+class _RepairRun:
+    """Commits the writes of a repair, or of its revert, under one `run_id`."""
+
+    client: Client
+    id: str
+    reason: str
+    actor: str
+    progress: StageProgress | None = None
+
+    async def commit(self, writes: Sequence[_PlannedWrite], names: Iterable[str]) -> RepairResult:
+        """Commit the writes that no earlier attempt has made.
+
+        Args:
+            writes: The writes.
+            names: The memories that should change. Those that do not are reported as conflicts.
+        """
+        namespaces = {self.client.namespace}
+        for write in writes:
+            namespaces.add(write.namespace)
+
+        done: dict[Key, _WrittenVersion] = {}
+        for namespace in sorted(namespaces):
+            client = self.client.with_options(namespace=namespace)
+            done.update(await _writes_of_run(client, self.id))
+            pending = []
+            for write in writes:
+                if write.namespace == namespace and write.address not in done:
+                    pending.append(write)
+            for batch in batches(pending, _size_bytes):
+                done.update(await self._commit_batch(client, batch))
+                if self.progress is not None:
+                    self.progress("repairing memories", len(done), len(writes))
+
+        changed = {_name_of(address) for address in done}
+        commits = {written.commit_ts for written in done.values()}
+        return RepairResult(
+            id=self.id,
+            changed=tuple(sorted(changed)),
+            conflicts=tuple(sorted(set(names) - changed)),
+            commits=tuple(sorted(commits)),
+        )
+
+    async def _commit_batch(
+        self, client: Client, batch: list[_PlannedWrite]
+    ) -> dict[Key, _WrittenVersion]:
+        """Commit a batch without the memories that have changed, and return what was written.
+
+        On a busy bot, some memory changes all the time, so all or nothing might never succeed.
+        """
+        while batch:
+            tx = client.begin_transaction(
+                actor=self.actor, reason=self.reason, run_id=self.id, extra={CORRECTION: "true"}
+            )
+            for write in batch:
+                memories.buffer(tx, write.repair)
+            try:
+                commit_ts = await resolved(tx.commit())
+            except ConflictError as error:
+                unchanged = _without_conflicts(batch, error)
+                if len(unchanged) == len(batch):
+                    raise  # The conflict is about something else, and would only happen again.
+                batch = unchanged
+                continue
+
+            written = {}
+            for write in batch:
+                version = write.repair.current.version + 1
+                written[write.address] = _WrittenVersion(version=version, commit_ts=commit_ts)
+            return written
+        return {}
+
+
+def _without_conflicts(batch: list[_PlannedWrite], error: ConflictError) -> list[_PlannedWrite]:
+    conflicting = {(conflict.agent_id, conflict.key) for conflict in error.conflicts}
+    unchanged = []
+    for write in batch:
+        if (write.address.agent_id, write.address.key) not in conflicting:
+            unchanged.append(write)
+    return unchanged
+
+
+def _size_bytes(write: _PlannedWrite) -> int:
+    """Return an estimate of how much a write adds to its commit."""
+    value_bytes = 0
+    if write.repair.value is not ABSENT:
+        value_bytes = codec.encode(write.repair.stored).size_bytes
+    # The names are sent with the write and again with its condition. The third is a margin.
+    name_bytes = len((write.address.agent_id + write.address.key).encode())
+    return value_bytes + 3 * name_bytes
+
+
+async def _writes_of_run(client: Client, run_id: str) -> dict[Key, _WrittenVersion]:
+    """Return the version of each memory that a repair or a revert has written so far."""
+    try:
+        return await _replay_writes(client, run_id, agent_id="")
+    except PermissionDeniedError:
+        # The caller may have access only to the store, and must then ask for each of its agents.
+        written = {}
+        for agent_id in await resolved(client.list_agents(prefix=layout.AGENTS)):
+            written.update(await _replay_writes(client, run_id, agent_id=agent_id))
+        return written
+
+
+async def _replay_writes(
+    client: Client, run_id: str, *, agent_id: str
+) -> dict[Key, _WrittenVersion]:
+    """Return a run's corrections in one agent, or in the whole namespace if `agent_id` is empty."""
+    written = {}
+    async for event in each(client.replay(agent_id, run_id=run_id, preview_bytes=0, stale=False)):
+        if CORRECTION not in event.metadata.extra:
+            continue
+        for operation in event.operations:
+            if layout.is_memory(operation.agent_id, operation.key):
+                address = Key(client.namespace, operation.agent_id, operation.key)
+                written[address] = _WrittenVersion(operation.version, event.commit_ts)
+    return written
+
+
+# -- Reading a memory
+
+
+async def _read_current(client: Client, address: Key) -> StateResult:
+    scoped = client.with_options(namespace=address.namespace)
+    read = scoped.get_state(address.agent_id, address.key, verified=True, stale=False)
+    current: StateResult = await resolved(read)
+    return current
+
+
+def _versions_back_from(
+    client: Client, address: Key, current: StateResult
+) -> AsyncGenerator[KeyVersion, None]:
+    """Return the versions of a key from `current` back to the first."""
+    scoped = client.with_options(namespace=address.namespace)
+    return each(
+        scoped.history(
+            address.agent_id, address.key, after_version=current.version + 1, reverse=True
+        )
+    )
+
+
+async def _was_last_written_by(
+    client: Client, address: Key, current: StateResult, commit_ts: int
+) -> bool:
+    """Return whether a memory still has the value that the given commit wrote."""
+    async with aclosing(_versions_back_from(client, address, current)) as versions:
+        async for version in versions:
+            # The store embeds a replaced value later. That adds a version, but is no change.
+            if not version.attached:
+                return version.commit_ts == commit_ts and not version.erased
+    return False
+
+
+def _name_of(address: Key) -> str:
+    return layout.memory_name(address.agent_id, address.key)
+
+
+def _new_id() -> str:
+    return _ID_PREFIX + uuid4().hex[:16]
+
+
+def _check_reason(reason: str) -> None:
+    if not isinstance(reason, str) or not reason.strip():
+        raise InvalidRequestError(
+            "give a reason; it is recorded with the commit. Nothing was written"
+        )

@@ -1,0 +1,1 @@
+"""Decides which sentences state the traced claim, and stores those verdicts."""

@@ -1,0 +1,194 @@
+"""Turns the versions and turns that a trace reached into its lists of copies and threads."""
+
+from collections.abc import Hashable
+
+from statehouse.provenance._history.thread_cache import WriteContext
+from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn
+from statehouse.provenance._verdicts.matching import DecidedBy
+from statehouse.provenance._walk.exposure import examine_thread
+from statehouse.provenance._walk.sources import Sources
+from statehouse.provenance._walk.spread import SpreadSearch
+from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance.model import AffectedThread, Copy
+
+
+class Findings:
+    """Describes what a finished search found.
+
+    Args:
+        cache: What the trace has read.
+        spread: The search from the origins forward.
+        origin_turns: The turns that contain an origin.
+
+    Attributes:
+        other_tools: After `threads`, the tools that got the text and are not answer tools.
+    """
+
+    def __init__(
+        self, cache: TraceCache, spread: SpreadSearch, origin_turns: set[ThreadTurn]
+    ) -> None:
+        self._cache = cache
+        self._spread = spread
+        self._origin_turns = origin_turns
+        self.other_tools: set[str] = set()
+        self._uncertain: set[MatchingVersion | ThreadHistory] = set()
+        self._reached_by_thread: dict[ThreadHistory, list[ThreadTurn]] = {}
+        for turn in spread.reached:
+            history = cache.threads.history_of(turn)
+            self._reached_by_thread.setdefault(history, []).append(turn)
+
+    async def mark_uncertain(self, sources: Sources, start: ThreadTurn | MatchingVersion) -> None:
+        """Note the versions and threads in which the same words may be an honest fact.
+
+        Only the start of the trace is known to be wrong. Something else is certainly the same fact
+        if the start has a single source, and it has no other. For example, Bob writes "I paid
+        1000 dollars", and his turn also reads the wrong limit. The note that it then stores has two
+        possible sources, so a repair must not change it without asking. Once a person or a judge
+        has confirmed its sentences, it is certain.
+        """
+        after_last_commit = self._cache.end_ts + 1
+        if isinstance(start, ThreadTurn):
+            wrong_sources = await sources.of_turn(start, after_last_commit)
+        else:
+            wrong_sources = sources.of_versions([start])
+
+        for version in self._spread.linked:
+            is_judged = "words" not in self._cache.matcher.deciders_of(version.stored.value)
+            if not is_judged and not _is_same_fact(sources.of_versions([version]), wrong_sources):
+                self._uncertain.add(version)
+        for history in self._reached_by_thread:
+            if self._is_judged(history):
+                continue
+            own_sources = await sources.of_turn(history.turns[-1], after_last_commit)
+            if not _is_same_fact(own_sources, wrong_sources):
+                self._uncertain.add(history)
+
+    def _is_judged(self, history: ThreadHistory) -> bool:
+        """Return whether a thread has the text, and only in sentences that someone confirmed."""
+        deciders: set[DecidedBy] = set()
+        for turn in history.turns:
+            for mention in self._cache.mentions(turn):
+                deciders |= self._cache.matcher.deciders_of(mention.content)
+        return bool(deciders) and "words" not in deciders
+
+    async def copies(self) -> tuple[tuple[Copy, ...], tuple[Copy, ...]]:
+        """Return the linked versions and the other matching versions, each oldest first."""
+        linked: dict[MatchingVersion, Copy] = {}
+        unlinked: list[Copy] = []
+        # The order matters: a copy's hops are computed from those of earlier copies.
+        for version in sorted(self._cache.matches, key=lambda item: (item.commit_ts, item.address)):
+            if version in self._spread.linked:
+                linked[version] = await self._linked_copy(version, linked)
+            else:
+                deciders = self._cache.matcher.deciders_of(version.stored.value)
+                copy = _copy_of(version, deciders, hops=None, is_uncertain="words" in deciders)
+                unlinked.append(copy)
+                self._cache.gaps.add("unrecorded", version.name)
+        return tuple(linked.values()), tuple(unlinked)
+
+    async def _linked_copy(
+        self, version: MatchingVersion, earlier: dict[MatchingVersion, Copy]
+    ) -> Copy:
+        write = await self._cache.write_of(version)
+        sources = []
+        for candidate in self._versions_seen_by_writer(version, write):
+            if candidate in earlier:
+                sources.append(earlier[candidate])
+
+        # The hops are the length of the shortest path from an origin.
+        hops = 1
+        if sources and self._origin_turns.isdisjoint(write.turns):
+            hops += min(source.hops or 0 for source in sources)
+        return _copy_of(
+            version,
+            self._cache.matcher.deciders_of(version.stored.value),
+            hops=hops,
+            is_uncertain=version in self._uncertain,
+            writer=write.own_turn,
+            sources=tuple(sorted({source.commit_ts for source in sources})),
+        )
+
+    def _versions_seen_by_writer(
+        self, version: MatchingVersion, write: WriteContext
+    ) -> set[MatchingVersion]:
+        """Return the matching versions that a write replaced, or that its writer had read."""
+        reads = list(write.reads)
+        for turn in write.turns:
+            for earlier_turn in turn.with_earlier_turns():
+                reads.extend(earlier_turn.reads)
+        seen = set()
+        if version.previous is not None:
+            seen.add(version.previous)
+        for read in reads:
+            match = self._cache.known_match(read)
+            if match is not None:
+                seen.add(match)
+        return seen
+
+    async def threads(self) -> tuple[AffectedThread, ...]:
+        """Return the threads that were reached, with those that were told first."""
+        threads = []
+        for history, turns in self._reached_by_thread.items():
+            threads.append(await self._affected_thread(history, turns))
+        threads.sort(key=lambda thread: (thread.exposure != "told", thread.agent_id))
+        return tuple(threads)
+
+    async def _affected_thread(
+        self, history: ThreadHistory, turns: list[ThreadTurn]
+    ) -> AffectedThread:
+        versions_read: set[int] = set()
+        for turn in turns:
+            versions_read.update(self._spread.versions_read.get(turn, ()))
+        for loss in history.losses:
+            self._cache.gaps.add_loss(loss, history.agent.agent_id)
+        shown = await examine_thread(self._cache, history, turns)
+        self.other_tools.update(shown.other_tools)
+        return AffectedThread(
+            namespace=history.agent.namespace,
+            agent_id=history.agent.agent_id,
+            thread_id=history.thread_id,
+            users=history.users,
+            exposure=shown.exposure,
+            answers=tuple(sorted(shown.answers, key=lambda answer: answer.commit_ts)),
+            drafts=tuple(shown.drafts),
+            read=tuple(sorted(versions_read)),
+            is_origin=not self._origin_turns.isdisjoint(turns),
+            is_uncertain=history in self._uncertain,
+        )
+
+
+def _is_same_fact(own_sources: set[Hashable], wrong_sources: set[Hashable]) -> bool:
+    if len(wrong_sources) > 1:
+        return False  # History does not say which of them is the wrong one.
+    return own_sources.issubset(wrong_sources)
+
+
+def _copy_of(
+    version: MatchingVersion,
+    deciders: set[DecidedBy],
+    *,
+    hops: int | None,
+    is_uncertain: bool,
+    writer: ThreadTurn | None = None,
+    sources: tuple[int, ...] = (),
+) -> Copy:
+    if writer is not None:
+        thread = writer.thread.agent_id
+    else:
+        thread = version.stored.metadata.extra.get("thread_id", "")
+    return Copy(
+        namespace=version.address.namespace,
+        agent_id=version.address.agent_id,
+        key=version.address.key,
+        name=version.name,
+        version=version.stored.version,
+        commit_ts=version.commit_ts,
+        value=version.stored.value,
+        committed_at=version.stored.committed_at,
+        is_current=version.is_current,
+        thread=thread,
+        hops=hops,
+        sources=sources,
+        is_uncertain=is_uncertain,
+        is_guess=deciders == {"judge"},
+    )
