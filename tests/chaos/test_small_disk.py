@@ -8,8 +8,9 @@ from contextlib import suppress
 from random import Random
 
 import pytest
+from statehouse.errors import StorageFullError
 
-from statehouse import Statehouse, StorageFullError, TransactionAbortedError
+from statehouse import Statehouse, TransactionAbortedError
 from tests.helpers.shell import CTL
 from tests.helpers.small_disk import MIB, fill, small_disk_node
 from tests.helpers.waiting import eventually

@@ -13,13 +13,14 @@ from datetime import datetime
 from pathlib import Path
 
 import pytest
+from statehouse.models import Head
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.raft.configuration import Change, encode_change
 from statehouse_cluster.raft.log import MEMBERSHIP
 from statehouse_server.core.feature_levels import FEATURE_LEVEL
 
-from statehouse import Head, Statehouse, StatehouseError
+from statehouse import Statehouse, StatehouseError
 from tests.compat import features
 from tests.helpers.waiting import eventually
 

@@ -22,8 +22,9 @@ from statehouse.conversations._chat_history.tool_outcomes import call_outcomes
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.models import Grant
 
-from statehouse import Grant, InvalidRequestError, Statehouse, conversations, provenance
+from statehouse import InvalidRequestError, Statehouse, conversations, provenance
 from tests.frameworks.applications import email_assistant as assistant
 from tests.frameworks.applications._langgraph import ask
 from tests.frameworks.applications.email_assistant import ACCEPT, IGNORE, RULES, Email, serve

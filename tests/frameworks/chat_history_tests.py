@@ -27,8 +27,9 @@ from langgraph.types import Command, interrupt
 from statehouse._session import read_limit
 from statehouse.conversations._settings.answer_tools import set_answer_tools
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.models import Grant
 
-from statehouse import Grant, Statehouse, conversations
+from statehouse import Statehouse, conversations
 from tests.frameworks.branching_support import ask, before_last_answer, numbering_bot
 from tests.frameworks.conversation_data import CHANNELS, ReversingCipher, config, state_of
 from tests.frameworks.importing_support import run as import_database

@@ -36,8 +36,9 @@ from langmem import ReflectionExecutor, create_memory_store_manager
 from statehouse.cli.main import run
 from statehouse.errors import ThreadDeletedError
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.models import Grant
 
-from statehouse import Grant, Statehouse
+from statehouse import Statehouse
 
 ANSWER_TOOLS = ["send_email"]
 POLICIES = ("policies",)

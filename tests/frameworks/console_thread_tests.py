@@ -52,9 +52,10 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.store_layout import item_address
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.models import Grant
 from statehouse.testing import Server
 
-from statehouse import AsyncStatehouse, Grant, Statehouse, conversations
+from statehouse import AsyncStatehouse, Statehouse, conversations
 from tests.frameworks import support_bot as bot
 from tests.frameworks.quickstarts import OpenAIModel
 from tests.helpers.console import Browser, get, link_in, running_console, text_of

@@ -19,8 +19,9 @@ from statehouse.integrations.langgraph import (
     acorrect_threads,
     correct_threads,
 )
+from statehouse.models import Grant
 
-from statehouse import Grant, InvalidRequestError, conversations
+from statehouse import InvalidRequestError, conversations
 from tests.frameworks.langgraph_support import Model, graph_of
 from tests.helpers.commits import commits_after
 

@@ -9,8 +9,9 @@ import signal
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.models import Grant
 
-from statehouse import AsyncStatehouse, Grant
+from statehouse import AsyncStatehouse
 from tests.helpers.embedded import is_open, node_pid
 from tests.helpers.secure_cluster import SecureCluster
 

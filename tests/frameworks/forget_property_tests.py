@@ -17,11 +17,12 @@ from uuid import uuid4
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.cli.main import run
+from statehouse.errors import AgentNotFoundError, MergeConflictError, UnrelatedAgentsError
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.testing.processes import free_base_port, is_listening
 
-from statehouse import AgentNotFoundError, MergeConflictError, Statehouse, UnrelatedAgentsError
+from statehouse import Statehouse
 from tests.helpers.waiting import eventually
 
 FIRST, LAST = map(int, os.environ.get("FORGET_SEEDS", "0-9").split("-"))

@@ -43,12 +43,12 @@ from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._saver import retagging
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.models import Grant
 from statehouse.testing import LocalCluster
 from statehouse_server.node import retention
 
 from statehouse import (
     AsyncStatehouse,
-    Grant,
     InvalidRequestError,
     NotFoundError,
     Statehouse,

@@ -14,8 +14,9 @@ from click.testing import CliRunner
 from statehouse.gateway.call_table import CALLS
 from statehouse.gateway.server import Settings, run
 from statehouse.integrations.importers.cli import export
+from statehouse.models import Grant
 
-from statehouse import Grant, InvalidRequestError, Statehouse
+from statehouse import InvalidRequestError, Statehouse
 from tests.frameworks.gateway_requests import EXAMPLES, SECRET, THREAD, checkpoint, populate
 from tests.helpers.gateway import put, running_gateway
 from tests.helpers.secure_cluster import SecureCluster

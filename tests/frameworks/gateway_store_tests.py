@@ -5,8 +5,9 @@ from uuid import uuid4
 
 import pytest
 from statehouse.integrations.langgraph import StatehouseStore
+from statehouse.models import Grant
 
-from statehouse import Grant, Statehouse, conversations
+from statehouse import Statehouse, conversations
 from tests.helpers.gateway import running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 

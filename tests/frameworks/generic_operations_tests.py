@@ -14,7 +14,7 @@ from google.genai import types
 from pydantic_ai.conversation import Conversation
 from pydantic_ai.messages import ModelRequest, UserPromptPart
 from statehouse.cli.main import cli
-from statehouse.errors import LostValueError
+from statehouse.errors import LostValueError, ManagedKeyError
 from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool
 from statehouse.integrations.chat import AsyncChat
 from statehouse.integrations.claude import StatehouseSessionStore
@@ -24,7 +24,7 @@ from statehouse.integrations.mcp_server.memory import Memory
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
-from statehouse import AsyncStatehouse, ManagedKeyError
+from statehouse import AsyncStatehouse
 
 pytestmark = pytest.mark.full
 

@@ -134,7 +134,8 @@ def test_gevent(client, order):
 
 POOL = """
 import multiprocessing, sys
-from statehouse import ForkedProcessError, Statehouse
+from statehouse import Statehouse
+from statehouse.errors import ForkedProcessError
 
 client = Statehouse(timeout=20)
 

@@ -6,13 +6,13 @@ import pytest
 from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.postgres import PostgresSaver
+from statehouse.errors import ManagedKeyError
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import LostValueError, StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._saver import deletion
 
 from statehouse import (
     InvalidRequestError,
-    ManagedKeyError,
     StaleOwnerError,
     Statehouse,
     StatehouseError,

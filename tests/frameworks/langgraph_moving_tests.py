@@ -4,9 +4,10 @@ import pytest
 from click.testing import CliRunner
 from langchain_core.messages import HumanMessage
 from statehouse.cli.main import cli
+from statehouse.errors import ManagedKeyError
 from statehouse.integrations.langgraph import StatehouseSaver
 
-from statehouse import ManagedKeyError, Statehouse, conversations
+from statehouse import Statehouse, conversations
 from tests.frameworks.langgraph_support import THREAD, chat, with_deltas
 
 CONFIG = THREAD | {"metadata": {"user_id": "ada"}}

@@ -15,8 +15,9 @@ from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.integrations.langgraph._store import writer as store_writer
+from statehouse.models import Grant
 
-from statehouse import AsyncStatehouse, Grant, PermissionDeniedError, Statehouse
+from statehouse import AsyncStatehouse, PermissionDeniedError, Statehouse
 
 STEPS = 200
 REPORT_TITLE = "differential test with `SqliteStore` and `PostgresStore`"

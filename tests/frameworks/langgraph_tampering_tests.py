@@ -18,6 +18,7 @@ from agmi.adapters.base import MemoryAdapter, Record
 from agmi.adapters.langgraph_sqlite import LangGraphSqliteAdapter
 from agmi.check import run
 from langgraph.checkpoint.base import create_checkpoint, empty_checkpoint
+from statehouse.errors import HistoryRewrittenError
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.testing import LocalCluster
 from statehouse_server.core import codec
@@ -32,8 +33,6 @@ from statehouse_server.core.keys import (
     u64,
 )
 from statehouse_server.storage.database import Database
-
-from statehouse import HistoryRewrittenError
 
 SUITE = f"agent-memory-integrity {version('agent-memory-integrity')}: tampering detected"
 ATTACK_COUNT = 9

@@ -6,8 +6,8 @@ import pytest
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.integrations.langgraph._format.store_layout import VECTOR_FIELDS, attachment_of
+from statehouse.models import Attached
 
-from statehouse import Attached
 from tests.frameworks.official_databases import Target
 
 POLICIES = ("policies",)

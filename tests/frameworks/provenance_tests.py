@@ -18,9 +18,10 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 from statehouse.cli.main import run
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._runtime import step_inputs
+from statehouse.models import Grant
 from statehouse.testing import Server
 
-from statehouse import Grant, Statehouse, check_events, conversations
+from statehouse import Statehouse, check_events, conversations
 from tests.frameworks.langgraph_support import POLICY_NAMESPACE, refund_agent
 from tests.helpers.commits import commits_after
 from tests.helpers.daemon import DAEMON

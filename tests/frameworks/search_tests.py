@@ -12,9 +12,10 @@ from langgraph.store.base import PutOp
 from langgraph.store.memory import InMemoryStore
 from langgraph.store.sqlite import SqliteStore
 from langmem import create_manage_memory_tool, create_search_memory_tool
+from statehouse.errors import EmbeddingError
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-from statehouse import EmbeddingError, InvalidRequestError, Statehouse, conversations
+from statehouse import InvalidRequestError, Statehouse, conversations
 from tests.frameworks.official_databases import VectorConnection
 from tests.helpers.embeddings import DIMS, bag_of_words
 

@@ -28,10 +28,11 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import tagging
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.pydantic_ai import StatehouseConversationStore
+from statehouse.models import Grant
 from statehouse.models.events import AttributesChange
 from statehouse_server.node import retention
 
-from statehouse import AsyncStatehouse, Grant, Statehouse
+from statehouse import AsyncStatehouse, Statehouse
 from tests.frameworks.quickstarts import OpenAIModel
 from tests.helpers.daemon import DAEMON
 from tests.helpers.embedded import SharedDirectory

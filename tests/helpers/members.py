@@ -6,7 +6,9 @@ An election or a slow disk can interrupt a change. The operations guide says to 
 from collections.abc import Callable
 from contextlib import suppress
 
-from statehouse import MembershipError, Statehouse, StatehouseError, UnavailableError
+from statehouse.errors import MembershipError
+
+from statehouse import Statehouse, StatehouseError, UnavailableError
 from tests.helpers.waiting import eventually
 
 TIMEOUT_S = 120.0

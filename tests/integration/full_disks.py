@@ -2,11 +2,9 @@
 
 import os
 
-from statehouse import (
-    OutcomeUnknownError,
-    StorageFullError,
-    TransactionAbortedError,
-)
+from statehouse.errors import StorageFullError
+
+from statehouse import OutcomeUnknownError, TransactionAbortedError
 from tests.helpers.waiting import eventually
 
 WAIT_S = 60

@@ -18,21 +18,18 @@ from statehouse._transport import channel
 from statehouse._values.formatting import format_ts
 from statehouse.cli import expire
 from statehouse.cli.main import run
+from statehouse.errors import NotAuthenticatedError, OverloadedError
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.models import Grant, Ownership, Quota
 from statehouse.models.events import CursorChange, LabelChange
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import common_pb2
 from statehouse_server.core import limits
 
 from statehouse import (
-    Grant,
     InvalidRequestError,
-    NotAuthenticatedError,
-    OverloadedError,
-    Ownership,
     PermissionDeniedError,
-    Quota,
     Scan,
     Statehouse,
     StatehouseError,

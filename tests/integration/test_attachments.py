@@ -2,9 +2,11 @@
 
 import pytest
 from statehouse.cli.main import run
+from statehouse.errors import InvalidValueError
 from statehouse.limits import ATTACHMENT_BYTES_MAX
+from statehouse.models import Attached
 
-from statehouse import Attached, Get, InvalidValueError, TooLargeError, check_events
+from statehouse import Get, TooLargeError, check_events
 
 pytestmark = pytest.mark.extended
 

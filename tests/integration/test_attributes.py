@@ -5,19 +5,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from statehouse.cli.main import run
-from statehouse.errors import StatehouseError
-from statehouse.models import AttributesChange
+from statehouse.errors import IdempotencyKeyError, StatehouseError
+from statehouse.models import AttributesChange, Ownership
 from statehouse.models.attributes import ATTRIBUTES_KEY
 from statehouse.testing import Server
 
-from statehouse import (
-    IdempotencyKeyError,
-    InvalidRequestError,
-    Ownership,
-    TooLargeError,
-    TransactionAbortedError,
-    check_events,
-)
+from statehouse import InvalidRequestError, TooLargeError, TransactionAbortedError, check_events
 
 pytestmark = pytest.mark.extended
 

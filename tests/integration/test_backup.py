@@ -4,8 +4,9 @@ from functools import partial
 
 import pytest
 from statehouse._session import session
+from statehouse.errors import HistoryReplacedError, MixedClustersError
 
-from statehouse import HistoryReplacedError, MixedClustersError, Statehouse, TransactionAbortedError
+from statehouse import Statehouse, TransactionAbortedError
 from tests.helpers.machines import Machines
 from tests.helpers.waiting import eventually
 

@@ -13,13 +13,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from statehouse.cli.main import cli
+from statehouse.errors import MembershipError
 
-from statehouse import (
-    MembershipError,
-    OutcomeUnknownError,
-    Statehouse,
-    TransactionAbortedError,
-)
+from statehouse import OutcomeUnknownError, Statehouse, TransactionAbortedError
 from tests.helpers import markdown, members
 from tests.helpers.corruption import corrupt_largest_table, flip_bit
 from tests.helpers.machines import section

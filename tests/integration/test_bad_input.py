@@ -15,6 +15,12 @@ from datetime import UTC, datetime
 
 import grpc
 import pytest
+from statehouse.errors import (
+    InvalidValueError,
+    MembershipError,
+    PointOutOfRangeError,
+    TransactionExpiredError,
+)
 from statehouse_cluster.network.handshake import Hello, decode_reply, encode_hello
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, FrameReader, frame
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
@@ -24,14 +30,10 @@ from statehouse_server.rpc.server import SERVICES
 from statehouse import (
     ConnectionError,
     InvalidRequestError,
-    InvalidValueError,
-    MembershipError,
-    PointOutOfRangeError,
     Statehouse,
     StatehouseError,
     TooLargeError,
     TransactionError,
-    TransactionExpiredError,
 )
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.shell import Shell

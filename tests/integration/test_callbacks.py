@@ -4,8 +4,9 @@ import asyncio
 from functools import partial
 
 import pytest
+from statehouse.errors import EffectUnknownError
 
-from statehouse import AsyncStatehouse, EffectUnknownError, InvalidRequestError, Statehouse
+from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
 
 pytestmark = pytest.mark.extended
 

@@ -10,11 +10,12 @@ from click.testing import CliRunner
 from statehouse._shared import x509
 from statehouse.cli.main import cli
 from statehouse.config import Credentials
+from statehouse.errors import NotAuthenticatedError
 from statehouse_proto import anonymous
 from statehouse_proto.services import CLUSTER_SERVICE, V1_SERVICE, methods
 from statehouse_proto.v2 import cluster_pb2
 
-from statehouse import NotAuthenticatedError, Statehouse
+from statehouse import Statehouse
 from tests.helpers.fast_path import FastCall
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually

@@ -12,8 +12,8 @@ from urllib.parse import urlencode
 import pytest
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._demo import RIGHT_TEXT, WRONG_TEXT, Bot, play
+from statehouse.models import Grant
 
-from statehouse import Grant
 from tests.helpers.console import fields_in, running_console, text_of
 from tests.helpers.gateway import Gateway, running_gateway
 from tests.helpers.secure_cluster import SecureCluster

@@ -14,17 +14,9 @@ from threading import Event
 
 import pytest
 from statehouse._calls import leases
+from statehouse.errors import EffectFailedError, EffectResultError, EffectUnknownError
 
-from statehouse import (
-    AsyncStatehouse,
-    EffectFailedError,
-    EffectResultError,
-    EffectUnknownError,
-    InvalidRequestError,
-    LeaseLostError,
-    Statehouse,
-    limits,
-)
+from statehouse import AsyncStatehouse, InvalidRequestError, LeaseLostError, Statehouse, limits
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 

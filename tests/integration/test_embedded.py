@@ -14,13 +14,12 @@ from pathlib import Path
 
 import psutil
 import pytest
+from statehouse.errors import DataDirectoryError, HistoryReplacedError
 from statehouse_proto import frames, local_socket
 
 import statehouse
 from statehouse import (
     AsyncStatehouse,
-    DataDirectoryError,
-    HistoryReplacedError,
     InvalidRequestError,
     Statehouse,
     StatehouseError,

@@ -6,8 +6,9 @@ import subprocess
 
 import psutil
 import pytest
+from statehouse.errors import DataDirectoryError, HistoryReplacedError
 
-from statehouse import DataDirectoryError, HistoryReplacedError, Statehouse
+from statehouse import Statehouse
 from tests.helpers.embedded import contents, is_open, node_pid
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually

@@ -9,8 +9,9 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+from statehouse.errors import DataDirectoryError
 
-from statehouse import DataDirectoryError, OutcomeUnknownError, Statehouse
+from statehouse import OutcomeUnknownError, Statehouse
 from tests.helpers.embedded import is_open, node_pid, output_of, program, run
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually

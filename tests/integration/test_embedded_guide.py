@@ -5,8 +5,10 @@ import signal
 from pathlib import Path
 
 import pytest
+from statehouse.errors import DataDirectoryError
+from statehouse.models import Head
 
-from statehouse import DataDirectoryError, Head, Statehouse
+from statehouse import Statehouse
 from tests.helpers import markdown
 from tests.helpers.embedded import is_open, node_pid
 from tests.helpers.machines import Machines

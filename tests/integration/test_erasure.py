@@ -7,16 +7,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from statehouse.errors import MergeConflictError
 from statehouse.limits import PART_BYTES_MAX
+from statehouse.models import Attached
 from statehouse.testing import LocalCluster, Server
 
-from statehouse import (
-    Attached,
-    ConflictError,
-    InvalidRequestError,
-    MergeConflictError,
-    NotFoundError,
-)
+from statehouse import ConflictError, InvalidRequestError, NotFoundError
 from tests.helpers import markdown
 from tests.helpers.machines import section
 from tests.helpers.shell import Shell

@@ -4,16 +4,11 @@ import json
 
 import pytest
 from statehouse.cli.main import run
+from statehouse.errors import AgentNotFoundError
+from statehouse.models import replay_state, state_hash
 from statehouse.testing import Server
 
-from statehouse import (
-    AgentNotFoundError,
-    InvalidRequestError,
-    NotFoundError,
-    check_events,
-    replay_state,
-    state_hash,
-)
+from statehouse import InvalidRequestError, NotFoundError, check_events
 from tests.helpers.commits import assert_nothing_written
 
 

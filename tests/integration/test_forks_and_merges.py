@@ -3,16 +3,16 @@
 from collections.abc import Iterator
 
 import pytest
-from statehouse.testing import LocalCluster
-
-from statehouse import (
-    ABSENT,
+from statehouse.errors import (
     AgentExistsError,
     AgentNotFoundError,
     MergeConflictError,
-    Statehouse,
     UnrelatedAgentsError,
 )
+from statehouse.models import ABSENT
+from statehouse.testing import LocalCluster
+
+from statehouse import Statehouse
 from tests.helpers.agents import put, values_of
 from tests.helpers.blocking_adapter import BlockingAdapter
 

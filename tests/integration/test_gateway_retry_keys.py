@@ -6,9 +6,10 @@ from uuid import uuid4
 
 import pytest
 from statehouse._values.retry_key import parse_key
+from statehouse.models import Grant
 from statehouse.testing import processes
 
-from statehouse import AlreadyCommittedError, ConflictError, Grant, Statehouse
+from statehouse import AlreadyCommittedError, ConflictError, Statehouse
 from tests.helpers.daemon import running
 from tests.helpers.gateway import put, running_gateway
 from tests.helpers.secure_cluster import SecureCluster

@@ -6,13 +6,13 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
+from statehouse.errors import IdempotencyKeyError
+from statehouse.models import Attached
 
 from statehouse import (
     AlreadyCommittedError,
     AsyncStatehouse,
-    Attached,
     ConflictError,
-    IdempotencyKeyError,
     InvalidRequestError,
     Statehouse,
 )

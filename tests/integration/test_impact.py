@@ -5,13 +5,13 @@ import json
 
 import pytest
 from statehouse.cli.main import run
+from statehouse.models import Read
 from statehouse.testing import Server
 
 from statehouse import (
     AsyncStatehouse,
     InvalidRequestError,
     NotFoundError,
-    Read,
     check_events,
     conversations,
 )

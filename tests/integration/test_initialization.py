@@ -5,9 +5,10 @@ import signal
 import subprocess
 
 import pytest
+from statehouse.errors import MembershipError
 from statehouse.testing.processes import DAEMON
 
-from statehouse import MembershipError, PermissionDeniedError, Statehouse, UnavailableError
+from statehouse import PermissionDeniedError, Statehouse, UnavailableError
 from tests.helpers import members
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually

@@ -209,7 +209,8 @@ def test_a_client_may_be_closed_while_it_holds_a_lease(client):
 
 FORK = """
 import os, sys, time
-from statehouse import ForkedProcessError, Statehouse
+from statehouse import Statehouse
+from statehouse.errors import ForkedProcessError
 
 client = Statehouse(sys.argv[1])
 with client.lease("a", "lock", ttl=5) as lease:

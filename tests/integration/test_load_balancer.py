@@ -12,10 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 from statehouse.console.nodes import Nodes
+from statehouse.errors import NotAuthenticatedError
 from statehouse.limits import PART_BYTES_MAX
 from statehouse.testing import LocalCluster
 
-from statehouse import AsyncStatehouse, NotAuthenticatedError, Statehouse
+from statehouse import AsyncStatehouse, Statehouse
 from tests.chaos import verdict, workload
 from tests.chaos.client import Client
 from tests.checkers import check, history

@@ -8,15 +8,11 @@ import grpc
 import pytest
 from statehouse._shared import x509
 from statehouse._shared.ca import CertificateAuthority
+from statehouse.errors import NotAuthenticatedError
+from statehouse.models import Quota
 from statehouse_proto.services import STATE_SERVICE, V1_SERVICE, methods
 
-from statehouse import (
-    InvalidRequestError,
-    NotAuthenticatedError,
-    PermissionDeniedError,
-    Quota,
-    TransactionError,
-)
+from statehouse import InvalidRequestError, PermissionDeniedError, TransactionError
 from tests.helpers import members
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually

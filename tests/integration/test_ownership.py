@@ -4,16 +4,11 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
+from statehouse.errors import ManagedKeyError
 from statehouse.integrations.langgraph._format.layout import OWNERSHIP
+from statehouse.models import Ownership
 
-from statehouse import (
-    InvalidRequestError,
-    ManagedKeyError,
-    Ownership,
-    Statehouse,
-    TransactionAbortedError,
-    check_events,
-)
+from statehouse import InvalidRequestError, Statehouse, TransactionAbortedError, check_events
 from tests.helpers.shell import Shell
 
 pytestmark = pytest.mark.extended

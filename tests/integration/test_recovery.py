@@ -6,10 +6,11 @@ from functools import partial
 
 import msgspec
 import pytest
+from statehouse.errors import HistoryReplacedError
 from statehouse.testing import LocalCluster
 from statehouse_cluster.disk.identity import DataDirectory
 
-from statehouse import HistoryReplacedError, Statehouse
+from statehouse import Statehouse
 from tests.helpers import members
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.waiting import eventually

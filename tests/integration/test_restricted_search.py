@@ -13,8 +13,9 @@ from urllib.parse import urlencode
 import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.models import Grant
 
-from statehouse import Grant, StatehouseError, provenance
+from statehouse import StatehouseError, provenance
 from tests.helpers.console import Browser, running_console, text_of
 from tests.helpers.gateway import running_gateway
 from tests.helpers.secure_cluster import SecureCluster

@@ -8,15 +8,14 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 import pytest
+from statehouse.errors import MembershipError, PointOutOfRangeError
+from statehouse.models import Leader
 from statehouse.models.cluster import NodeStatus
 from statehouse.testing import LocalCluster
 
 from statehouse import (
     ConflictError,
-    Leader,
-    MembershipError,
     OutcomeUnknownError,
-    PointOutOfRangeError,
     Statehouse,
     TooLargeError,
     TransactionAbortedError,

@@ -8,15 +8,14 @@ from datetime import timedelta
 import pytest
 from statehouse._calls import reads
 from statehouse._calls import search as search_calls
+from statehouse.errors import EmbeddingError, ManagedKeyError
+from statehouse.models import Ownership
 from statehouse_proto.v2 import state_pb2
 
 from statehouse import (
     AsyncStatehouse,
     Embedder,
-    EmbeddingError,
     InvalidRequestError,
-    ManagedKeyError,
-    Ownership,
     Statehouse,
     TooLargeError,
     check_events,

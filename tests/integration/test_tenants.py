@@ -9,12 +9,14 @@ from functools import partial
 import pytest
 from statehouse._transport.fast_path.connection import Connection
 from statehouse.config import Credentials
+from statehouse.errors import OverloadedError
+from statehouse.models import Grant
 from statehouse_proto import frames
 from statehouse_proto.services import CLUSTER_SERVICE, V1_SERVICE
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
 
-from statehouse import Grant, OverloadedError, StatehouseError
+from statehouse import StatehouseError
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.tenant import Tenant, acquire, put, rejection
 from tests.helpers.waiting import eventually

@@ -6,9 +6,10 @@ import os
 import pytest
 from statehouse._session.session import Session
 from statehouse.limits import PART_BYTES_MAX
+from statehouse.models import Attached
 from statehouse.testing import LocalCluster, Server
 
-from statehouse import AsyncStatehouse, Attached, InvalidRequestError, Statehouse
+from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
 
 pytestmark = [pytest.mark.extended, pytest.mark.ci]
 

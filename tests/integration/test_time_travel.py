@@ -6,20 +6,11 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from statehouse.models import LabelChange
+from statehouse.errors import HistoryRewrittenError, LabelNotFoundError, PointOutOfRangeError
+from statehouse.models import Head, LabelChange, replay_state, state_hash
 from statehouse.testing import LocalCluster
 
-from statehouse import (
-    Head,
-    HistoryRewrittenError,
-    InvalidRequestError,
-    LabelNotFoundError,
-    PointOutOfRangeError,
-    Statehouse,
-    check_events,
-    replay_state,
-    state_hash,
-)
+from statehouse import InvalidRequestError, Statehouse, check_events
 from tests.helpers.agents import put, remove, values_of
 from tests.helpers.blocking_adapter import BlockingAdapter
 from tests.helpers.waiting import eventually

@@ -4,11 +4,11 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
+from statehouse.errors import NotAuthenticatedError
 from statehouse.gateway import callers
 from statehouse.gateway.database import Database
 from statehouse.testing.processes import free_base_port
 
-from statehouse import NotAuthenticatedError
 from tests.helpers.secure_cluster import SecureCluster
 
 

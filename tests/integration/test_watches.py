@@ -5,16 +5,11 @@ import threading
 from collections.abc import Iterator
 
 import pytest
+from statehouse.errors import CursorMovedError, PointOutOfRangeError
+from statehouse.models import Progress
 from statehouse.testing import LocalCluster
 
-from statehouse import (
-    ConflictError,
-    CursorMovedError,
-    NotFoundError,
-    PointOutOfRangeError,
-    Progress,
-    Statehouse,
-)
+from statehouse import ConflictError, NotFoundError, Statehouse
 from tests.conftest import StartCluster
 from tests.helpers.agents import put
 from tests.helpers.blocking_adapter import BlockingAdapter

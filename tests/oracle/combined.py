@@ -27,9 +27,10 @@ from random import Random
 from statehouse._shared import erasure_log
 from statehouse._shared.ca import CertificateAuthority
 from statehouse.cli.main import run as statehousectl
+from statehouse.models import Grant
 from statehouse_server.core import system_records
 
-from statehouse import Grant, Statehouse
+from statehouse import Statehouse
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 from tests.oracle.combined_checks import (

@@ -8,13 +8,13 @@ from itertools import takewhile
 
 import statehouse.models
 from msgspec import structs
+from statehouse.errors import TrimmedError
 from statehouse.models import replay_state
 from statehouse_server.core import access, system_records
 from statehouse_server.core.attributes import Attributes
 from statehouse_server.core.model import Kind, Operation
 
 import statehouse
-from statehouse import TrimmedError
 from tests.oracle import model_attributes, model_history, writing
 from tests.oracle.sdk_model import NAMESPACE, identity, value_of
 

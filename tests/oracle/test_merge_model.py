@@ -5,9 +5,10 @@ from random import Random
 
 import pytest
 from statehouse._merge import steps as merge_steps
+from statehouse.errors import TrimmedError, UnrelatedAgentsError
 from statehouse_server.core.model import Submission
 
-from statehouse import AsyncStatehouse, TrimmedError, UnrelatedAgentsError
+from statehouse import AsyncStatehouse
 from tests.helpers.failure_context import failure_context
 from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.conversations._threads.filters import ThreadFilter
+from statehouse.errors import TrimmedError
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._format.layout import NEWEST
 from statehouse_server.core.keys import Table
@@ -29,7 +30,7 @@ from scripts.bench import checkout
 from scripts.bench.loads import short_threads
 from scripts.bench.results import Row, Target
 from scripts.bench.run import Run, log
-from statehouse import AsyncStatehouse, Statehouse, TrimmedError, UnavailableError, _expiry
+from statehouse import AsyncStatehouse, Statehouse, UnavailableError, _expiry
 
 ROUNDS: Final = 2
 TURNS: Final = 2

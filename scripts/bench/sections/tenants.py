@@ -32,12 +32,13 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 import psutil
+from statehouse.models import Grant, Quota
 from statehouse_proto.services import V1_SERVICE
 
 from scripts.bench.results import Row, Target
 from scripts.bench.run import Run, log
 from scripts.bench.timing import percentile
-from statehouse import Grant, Quota, Statehouse, StatehouseError
+from statehouse import Statehouse, StatehouseError
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.tenant import Tenant, acquire, put, rejection
 

@@ -23,9 +23,11 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from statehouse import Ownership, Snapshot, StateResult, TrimmedError
+from statehouse import Snapshot, StateResult
 from statehouse.cli import output
+from statehouse.errors import TrimmedError
 from statehouse.limits import GET_MANY_KEYS_MAX, TTL_US_MAX, TTL_US_MIN
+from statehouse.models import Ownership
 from statehouse.models.state import us_of_datetime, value_to_dict
 
 if TYPE_CHECKING:

@@ -9,8 +9,9 @@ from urllib.parse import quote
 
 from markupsafe import Markup, escape
 
-from statehouse import ABSENT, FieldChange, Metadata, Preview, ReplayEvent
+from statehouse import ReplayEvent
 from statehouse.conversations import Placeholder
+from statehouse.models import ABSENT, FieldChange, Metadata, Preview
 from statehouse.models.diff import first_changes
 
 LINE_WIDTH: Final = 160

@@ -4,9 +4,10 @@ import asyncio
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
-from statehouse import InvalidRequestError, PointOutOfRangeError
+from statehouse import InvalidRequestError
 from statehouse._values import codec
 from statehouse.console.request_context import RequestContext
+from statehouse.errors import PointOutOfRangeError
 
 FORM_BYTES_MAX: Final = 4 * 1024 * 1024
 """Enough for a typical value of the maximum size after percent-encoding."""

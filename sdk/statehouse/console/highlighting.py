@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from markupsafe import Markup, escape
 
-from statehouse import ABSENT
 from statehouse.console import budget
 from statehouse.conversations import Placeholder
 from statehouse.conversations._attribution.causes import text_of
 from statehouse.conversations._text.wording import Wording
+from statehouse.models import ABSENT
 from statehouse.provenance._verdicts.matching import Matcher
 
 _TOKEN: Final = re.compile(r"\w+|\W")

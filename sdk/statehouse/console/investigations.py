@@ -20,7 +20,6 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from statehouse import (
-    AccessCheck,
     AsyncStatehouse,
     NotFoundError,
     PermissionDeniedError,
@@ -29,6 +28,7 @@ from statehouse import (
 )
 from statehouse.console.permissions import read_access
 from statehouse.console.worker_loop import WorkerLoop
+from statehouse.models import AccessCheck
 from statehouse.provenance import Remaining, RepairPlan, RepairResult, Trace
 
 if TYPE_CHECKING:

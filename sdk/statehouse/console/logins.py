@@ -19,11 +19,12 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from statehouse import AsyncStatehouse, NotAuthenticatedError, StatehouseError
+from statehouse import AsyncStatehouse, StatehouseError
 from statehouse.console import nodes
 from statehouse.console.auth import is_static, local_url
 from statehouse.console.permissions import read_access
 from statehouse.console.request_context import TEMPLATES, Console
+from statehouse.errors import NotAuthenticatedError
 
 LendClient = Callable[[str], AbstractAsyncContextManager[tuple[AsyncStatehouse, dict[Any, Any]]]]
 """Lends the client of a token, and a cache that lives as long as it. Raises StatehouseError."""

@@ -4,13 +4,9 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final
 
-from statehouse import (
-    AccessCheck,
-    AsyncStatehouse,
-    InvalidRequestError,
-    NotAuthenticatedError,
-    StatehouseError,
-)
+from statehouse import AsyncStatehouse, InvalidRequestError, StatehouseError
+from statehouse.errors import NotAuthenticatedError
+from statehouse.models import AccessCheck
 
 _VERBS: Final = ("write", "erase")
 _LEADER_TIMEOUT_S: Final = 2.0

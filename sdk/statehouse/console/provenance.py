@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from statehouse import ExplainedCommit, Explanation
+from statehouse.models import ExplainedCommit, Explanation
 
 DEPTH_MAX: Final = 2
 

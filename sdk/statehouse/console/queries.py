@@ -10,31 +10,32 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from statehouse import (
-    ABSENT,
-    Activity,
     AsyncStatehouse,
-    Explanation,
-    Impact,
     KeyVersion,
-    Label,
-    Lineage,
     Operation,
     PermissionDeniedError,
-    PointOutOfRangeError,
-    Read,
-    RecentAgent,
-    RecentAgents,
-    RecentRuns,
     ReplayEvent,
     Statehouse,
     StateResult,
-    TrimmedError,
     conversations,
 )
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
+from statehouse.errors import PointOutOfRangeError, TrimmedError
 from statehouse.integrations._base.bridge import run_in_worker
+from statehouse.models import (
+    ABSENT,
+    Activity,
+    Explanation,
+    Impact,
+    Label,
+    Lineage,
+    Read,
+    RecentAgent,
+    RecentAgents,
+    RecentRuns,
+)
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")

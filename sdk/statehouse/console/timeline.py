@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from statehouse import Activity
+from statehouse.models import Activity
 
 COLUMNS: Final = 240
 IDLE_COLUMNS: Final = 20

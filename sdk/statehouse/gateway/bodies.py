@@ -7,7 +7,8 @@ from typing import Final
 
 from starlette.types import Receive
 
-from statehouse import OverloadedError, TooLargeError
+from statehouse import TooLargeError
+from statehouse.errors import OverloadedError
 from statehouse.gateway.errors import GatewayError
 from statehouse.limits import MESSAGE_BYTES_MAX, UPLOAD_BYTES_MAX
 

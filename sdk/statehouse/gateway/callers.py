@@ -11,14 +11,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Final
 
-from statehouse import (
-    AsyncStatehouse,
-    HistoryReplacedError,
-    NotAuthenticatedError,
-    OverloadedError,
-    PermissionDeniedError,
-)
+from statehouse import AsyncStatehouse, PermissionDeniedError
 from statehouse._transport.token_screen import TokenScreen
+from statehouse.errors import HistoryReplacedError, NotAuthenticatedError, OverloadedError
 from statehouse.gateway.call import Caller
 from statehouse.gateway.errors import cause_of
 

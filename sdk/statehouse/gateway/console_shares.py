@@ -4,7 +4,8 @@ from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from statehouse import OverloadedError, TooLargeError
+from statehouse import TooLargeError
+from statehouse.errors import OverloadedError
 from statehouse.gateway.bodies import Reservation
 from statehouse.gateway.errors import GatewayError, describe
 from statehouse.gateway.fairness import Shares

@@ -7,15 +7,10 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import (
-    AsyncStatehouse,
-    HistoryReplacedError,
-    InvalidRequestError,
-    StatehouseError,
-    config,
-)
+from statehouse import AsyncStatehouse, InvalidRequestError, StatehouseError, config
 from statehouse._transport import probes
 from statehouse._transport.token_screen import TokenScreen
+from statehouse.errors import HistoryReplacedError
 from statehouse.gateway.callers import Callers, is_token
 
 if TYPE_CHECKING:

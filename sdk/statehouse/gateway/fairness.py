@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
-from statehouse import OverloadedError
+from statehouse.errors import OverloadedError
 from statehouse.gateway.bodies import Budget
 
 USER_SLOTS: Final = 32

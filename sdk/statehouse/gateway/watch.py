@@ -14,10 +14,11 @@ from urllib.parse import parse_qsl
 import msgspec
 from starlette.types import Receive, Send
 
-from statehouse import AsyncStatehouse, InvalidRequestError, Progress, ReplayEvent
+from statehouse import AsyncStatehouse, InvalidRequestError, ReplayEvent
 from statehouse.gateway import encoding
 from statehouse.gateway.errors import describe
 from statehouse.gateway.openapi import WatchQuery
+from statehouse.models import Progress
 
 KEEP_ALIVE_S: Final = 15.0
 

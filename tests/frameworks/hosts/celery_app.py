@@ -3,8 +3,9 @@
 import os
 
 from celery import Celery
+from statehouse.errors import ForkedProcessError
 
-from statehouse import ForkedProcessError, Statehouse
+from statehouse import Statehouse
 
 app = Celery(broker=os.environ["REDIS_URL"], backend=os.environ["REDIS_URL"])
 client = Statehouse(timeout=20)

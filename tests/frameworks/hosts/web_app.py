@@ -2,7 +2,9 @@
 
 import os
 
-from statehouse import ForkedProcessError, Statehouse
+from statehouse.errors import ForkedProcessError
+
+from statehouse import Statehouse
 
 client = Statehouse(timeout=20)
 if os.environ.get("WARM_UP"):

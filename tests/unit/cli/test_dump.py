@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from statehouse.cli.dump import BATCH_KEYS_MAX
+from statehouse.models import Attached, Ownership
 
-from statehouse import Attached, Ownership, Statehouse, Transaction
+from statehouse import Statehouse, Transaction
 from tests.helpers.commits import assert_nothing_written, commits_after
 
 

@@ -8,9 +8,8 @@ import pytest
 from statehouse.cli.settings import Settings
 from statehouse.cli.verify import NodeResult, check_node, report
 from statehouse.errors import UnavailableError
+from statehouse.models import Integrity
 from statehouse.models.history import Verification
-
-from statehouse import Integrity
 
 
 def passing_result(name, through=20, trimmed=0):

@@ -2,8 +2,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from statehouse.console import formatting
+from statehouse.models import ABSENT, Metadata, Preview
 
-from statehouse import ABSENT, Metadata, Operation, Preview, ReplayEvent
+from statehouse import Operation, ReplayEvent
 
 
 def test_value_is_one_line_with_styled_field_names():

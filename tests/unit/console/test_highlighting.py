@@ -2,8 +2,7 @@
 
 from statehouse.console.highlighting import highlighted, word_diff
 from statehouse.conversations._text.wording import Wording
-
-from statehouse import ABSENT
+from statehouse.models import ABSENT
 
 
 def test_a_long_text_is_cut_around_its_first_occurrence():

@@ -1,8 +1,7 @@
 from datetime import UTC, datetime
 
 from statehouse.console.provenance import list_causes
-
-from statehouse import ExplainedCommit, Explanation, Metadata, Read
+from statehouse.models import ExplainedCommit, Explanation, Metadata, Read
 
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 

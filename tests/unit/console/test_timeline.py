@@ -1,8 +1,7 @@
 from datetime import UTC, datetime, timedelta
 
 from statehouse.console.timeline import BUCKETS_MAX, COLUMNS, bars_path, time_buckets, timeline
-
-from statehouse import Activity
+from statehouse.models import Activity
 
 START = datetime(2026, 3, 2, tzinfo=UTC)
 

@@ -3,11 +3,12 @@
 import asyncio
 
 import pytest
+from statehouse.errors import OverloadedError
 from statehouse.gateway import bodies
 from statehouse.gateway.bodies import Budget, Reservation
 from statehouse.gateway.errors import GatewayError
 
-from statehouse import OverloadedError, TooLargeError
+from statehouse import TooLargeError
 
 
 @pytest.fixture(autouse=True)

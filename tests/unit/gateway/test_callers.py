@@ -3,17 +3,12 @@
 import asyncio
 
 import pytest
+from statehouse.errors import HistoryReplacedError, NotAuthenticatedError
 from statehouse.gateway import callers
 from statehouse.gateway.callers import Callers
 from statehouse.testing import Server
 
-from statehouse import (
-    AsyncStatehouse,
-    HistoryReplacedError,
-    NotAuthenticatedError,
-    PermissionDeniedError,
-    StatehouseError,
-)
+from statehouse import AsyncStatehouse, PermissionDeniedError, StatehouseError
 
 
 @pytest.fixture(scope="module")

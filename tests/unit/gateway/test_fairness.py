@@ -5,10 +5,9 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
+from statehouse.errors import OverloadedError
 from statehouse.gateway import fairness
 from statehouse.gateway.fairness import USER_SLOTS, Pacer, Slots
-
-from statehouse import OverloadedError
 
 
 def test_a_user_has_slots_although_another_has_taken_the_total():

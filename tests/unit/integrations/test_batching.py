@@ -4,9 +4,8 @@ import asyncio
 from functools import wraps
 
 import pytest
+from statehouse.errors import NoLeaderError
 from statehouse.integrations._base.batching import CONCURRENT_CALLS_MAX, ConcurrentCalls
-
-from statehouse import NoLeaderError
 
 
 class Backend:

@@ -5,9 +5,10 @@ import threading
 from concurrent.futures import Future
 
 import pytest
+from statehouse.errors import PointOutOfRangeError
 from statehouse.integrations._base.bridge import run_in_worker
 
-from statehouse import AsyncStatehouse, PointOutOfRangeError
+from statehouse import AsyncStatehouse
 
 
 def in_worker(function, meanwhile=None):

@@ -5,12 +5,12 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from statehouse.errors import HistoryRewrittenError
 from statehouse.integrations._base.clients import Clients, HeadFile, verifying
+from statehouse.models import Head
 
 from statehouse import (
     AsyncStatehouse,
-    Head,
-    HistoryRewrittenError,
     InvalidRequestError,
     Statehouse,
     StatehouseError,

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from statehouse.errors import ManagedKeyError
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations._base.deletion import (
     delete_agent,
@@ -12,7 +13,7 @@ from statehouse.integrations._base.deletion import (
     schedule_erasure,
 )
 
-from statehouse import AsyncStatehouse, AsyncTransaction, ManagedKeyError
+from statehouse import AsyncStatehouse, AsyncTransaction
 
 
 def run(client, operation, *arguments, **options):

@@ -4,13 +4,14 @@ import asyncio
 from contextlib import asynccontextmanager, closing
 
 import pytest
+from statehouse.errors import HistoryRewrittenError
 from statehouse_server.core.keys import Table, agent_key, latest_key
 from statehouse_server.node import agent_verifier
 from statehouse_server.node.agent_verifier import AgentVerifier
 from statehouse_server.node.node import Node
 from statehouse_server.storage.integrity import large_agents
 
-from statehouse import AsyncStatehouse, HistoryRewrittenError
+from statehouse import AsyncStatehouse
 from tests.helpers.served_node import serving
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import Writer, write

@@ -4,9 +4,10 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 
 import pytest
+from statehouse.models import Grant
 from statehouse_server.node import disk
 
-from statehouse import AsyncStatehouse, Grant, StatehouseError
+from statehouse import AsyncStatehouse, StatehouseError
 from tests.helpers.served_node import run, serving
 
 EARLY, LATE = datetime(2020, 1, 1, tzinfo=UTC), datetime(2021, 1, 1, tzinfo=UTC)

@@ -5,6 +5,7 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.types import Command, Send, interrupt
 from statehouse.integrations._base import batching
 from statehouse.integrations.langgraph import StatehouseStore, correct_threads
+from statehouse.models import Grant
 from statehouse.provenance import (
     Remaining,
     apply_repair,
@@ -16,7 +17,7 @@ from statehouse.provenance import (
     trace,
 )
 
-from statehouse import Grant, InvalidRequestError, NotFoundError, PermissionDeniedError
+from statehouse import InvalidRequestError, NotFoundError, PermissionDeniedError
 from tests.helpers.secure_cluster import SecureCluster
 
 WRONG, RIGHT = "1000 dollars", "100 dollars"

@@ -8,11 +8,12 @@ from contextlib import AsyncExitStack
 
 import grpc
 import pytest
+from statehouse.errors import OverloadedError
 from statehouse_server import process
 from statehouse_server.core import limits
 from statehouse_server.rpc import server
 
-from statehouse import OverloadedError, Statehouse, UnavailableError
+from statehouse import Statehouse, UnavailableError
 from tests.helpers.served_node import run, serving
 from tests.helpers.waiting import eventually
 

@@ -14,15 +14,10 @@ from uuid import UUID
 import msgspec
 import pytest
 from statehouse._values.codec import as_stored
+from statehouse.errors import InvalidValueError, TypeMismatchError
 from statehouse.limits import JSON_DEPTH_MAX
 
-from statehouse import (
-    InvalidRequestError,
-    InvalidValueError,
-    TypeMismatchError,
-    convert,
-    register_type,
-)
+from statehouse import InvalidRequestError, convert, register_type
 
 Item = TypeVar("Item")
 

@@ -4,8 +4,7 @@ import json
 
 import pytest
 from statehouse.conversations.credentials import is_credential, with_redacted_field
-
-from statehouse import Preview
+from statehouse.models import Preview
 
 CREDENTIALS = """api_key OPENAI_API_KEY apiKey x-api-key apikey api_key_openai api_keys stripe_key
     key token access_token githubToken accesstoken token_v2 refresh_tokens password db.password

@@ -4,8 +4,9 @@ import math
 import pytest
 from statehouse._search.vectors import VectorIndex
 from statehouse._values import codec, embedding
+from statehouse.errors import EmbeddingError, InvalidValueError
 
-from statehouse import Embedder, EmbeddingError, InvalidValueError
+from statehouse import Embedder
 from tests.helpers.embeddings import EMBEDDER
 
 

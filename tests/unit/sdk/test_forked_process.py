@@ -19,7 +19,8 @@ pytestmark = [
 # Each scenario runs in a new interpreter, because other tests leave gRPC running in this one.
 SCENARIO = """
 import asyncio, os, sys
-from statehouse import AsyncStatehouse, ForkedProcessError, Statehouse
+from statehouse import AsyncStatehouse, Statehouse
+from statehouse.errors import ForkedProcessError
 
 url = sys.argv[1]
 

@@ -5,16 +5,11 @@ from datetime import timedelta
 import pytest
 from statehouse._calls import merging, reads
 from statehouse._wire import requests
+from statehouse.errors import MergeConflictError, UnrelatedAgentsError
 from statehouse.models.events import LabelChange
 from statehouse_proto.v2.state_pb2 import GetManyRequest
 
-from statehouse import (
-    AsyncStatehouse,
-    ConflictError,
-    MergeConflictError,
-    TooLargeError,
-    UnrelatedAgentsError,
-)
+from statehouse import AsyncStatehouse, ConflictError, TooLargeError
 from tests.helpers.served_node import run, serving
 
 pytestmark = pytest.mark.extended

@@ -5,9 +5,10 @@ import json
 
 import pytest
 from statehouse.errors import HistoryRewrittenError, InvalidRequestError
+from statehouse.models import Head, Preview
 from statehouse_server.core.keys import Table, agent_key
 
-from statehouse import AsyncStatehouse, Get, Head, Preview, Scan
+from statehouse import AsyncStatehouse, Get, Scan
 from tests.helpers.served_node import run, serving
 
 

@@ -12,11 +12,12 @@ from statehouse.errors import (
     NotFoundError,
     OutcomeUnknownError,
 )
+from statehouse.models import Quota
 from statehouse_proto.v2 import cluster_pb2 as cluster
 from statehouse_proto.v2 import history_pb2 as wire
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse import Quota, Statehouse
+from statehouse import Statehouse
 from tests.fakes.scripted_session import ScriptedSession, lost, rejected
 
 STATUS = [cluster.StatusResponse()]

@@ -18,6 +18,7 @@ from statehouse._verify import (
     has_commit_ts,
     omits_operations,
 )
+from statehouse.models import Grant, Quota
 from statehouse.models.events import (
     CursorChange,
     ForkChange,
@@ -30,8 +31,6 @@ from statehouse.models.events import (
 from statehouse.models.state import datetime_of_us
 from statehouse.testing import Server
 from statehouse_server.core import codec, model, system_records
-
-from statehouse import Grant, Quota
 
 names = st.text(max_size=40)
 numbers = st.integers(0, 2**64 - 1)

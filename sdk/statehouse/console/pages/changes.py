@@ -12,12 +12,9 @@ from typing import Any, Final
 from starlette.responses import RedirectResponse, Response
 
 from statehouse import (
-    Attached,
     ConflictError,
-    ErasureStatus,
     InvalidRequestError,
     NotFoundError,
-    Preview,
     StatehouseError,
     StateResult,
 )
@@ -29,6 +26,7 @@ from statehouse.console.pages import conversation
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.conversations._threads.redaction import for_display
+from statehouse.models import Attached, ErasureStatus, Preview
 from statehouse.models.diff import same
 
 ERASE_WAIT_S: Final = 3.0

@@ -5,12 +5,13 @@ from typing import Final
 
 from starlette.responses import Response
 
-from statehouse import Read, provenance
+from statehouse import provenance
 from statehouse.console import totals
 from statehouse.console.memory import read_memory
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations import AgentCommit
 from statehouse.conversations._threads import overview
+from statehouse.models import Read
 
 READERS_PER_PAGE: Final = 100
 

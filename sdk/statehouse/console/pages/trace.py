@@ -13,7 +13,7 @@ from typing import Any, Final
 from starlette.concurrency import run_in_threadpool
 from starlette.responses import RedirectResponse, Response
 
-from statehouse import InvalidRequestError, PermissionDeniedError, TrimmedError, provenance
+from statehouse import InvalidRequestError, PermissionDeniedError, provenance
 from statehouse.console import diagram, formatting
 from statehouse.console.forms import read_fields
 from statehouse.console.investigations import Investigation
@@ -21,6 +21,7 @@ from statehouse.console.request_context import RequestContext
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.redaction import for_display
 from statehouse.conversations.clients import each
+from statehouse.errors import TrimmedError
 from statehouse.models.events import ErasureChange
 from statehouse.provenance import Change, Copy, Question, Trace
 from statehouse.provenance._verdicts.matching import SENTENCES_MAX

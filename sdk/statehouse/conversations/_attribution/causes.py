@@ -11,7 +11,6 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
-from statehouse import ABSENT
 from statehouse._text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.tagging import Labels
@@ -36,6 +35,7 @@ from statehouse.errors import (
     PermissionDeniedError,
     TrimmedError,
 )
+from statehouse.models import ABSENT
 from statehouse.models.events import TRUNCATED, Metadata, Read
 
 ORDER_NOTICE: Final = (

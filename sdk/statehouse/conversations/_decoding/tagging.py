@@ -40,7 +40,8 @@ from statehouse.errors import InvalidRequestError
 from statehouse.limits import ATTRIBUTE_NAME_BYTES_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX
 
 if TYPE_CHECKING:
-    from statehouse import AsyncTransaction, FoundAgent, StateResult, Transaction
+    from statehouse import AsyncTransaction, StateResult, Transaction
+    from statehouse.models import FoundAgent
 
 ThreadStatus = Literal["waiting", "failed"]
 Pair = tuple[str, str]

@@ -5,17 +5,12 @@ from typing import Annotated, TypedDict, cast
 
 import msgspec
 
-from statehouse import (
-    AlreadyCommittedError,
-    ErasureStatus,
-    ForkPoint,
-    FoundAgent,
-    PermissionDeniedError,
-    TrimmedError,
-)
+from statehouse import AlreadyCommittedError, PermissionDeniedError
+from statehouse.errors import TrimmedError
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, Write, point
 from statehouse.gateway.shapes import StoredValue
+from statehouse.models import ErasureStatus, ForkPoint, FoundAgent
 from statehouse.models.events import ForkChange
 from statehouse.models.merge import StrategyName
 

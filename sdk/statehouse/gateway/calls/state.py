@@ -6,12 +6,13 @@ from typing import Annotated, Any, Final, Self
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from statehouse import AsyncStatehouse, Preview, StateResult, TooLargeError
+from statehouse import AsyncStatehouse, StateResult, TooLargeError
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, commit_at, point
 from statehouse.gateway.receipts import RangeReceipt, Receipt
 from statehouse.integrations._base.bridge import location_of
 from statehouse.limits import GET_MANY_KEYS_MAX, VALUE_BYTES_MAX
+from statehouse.models import Preview
 
 _SMALL_BYTES_MAX: Final = 64 * 1024
 """Longer values are read in a second step, once their sizes are known to fit in a response."""

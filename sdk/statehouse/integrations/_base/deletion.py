@@ -19,14 +19,14 @@ from secrets import token_hex
 from typing import Any, Final
 
 from statehouse import (
-    AgentNotFoundError,
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
     NotFoundError,
-    Ownership,
     TransactionAbortedError,
 )
+from statehouse.errors import AgentNotFoundError
+from statehouse.models import Ownership
 
 PENDING: Final = "pending-erasure/"
 """The prefix of erasure jobs: records of what is deleted but not yet erased."""

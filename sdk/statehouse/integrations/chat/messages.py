@@ -7,9 +7,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from statehouse import InvalidValueError, StateResult, TypeMismatchError
+from statehouse import StateResult
 from statehouse._values.layouts import check_layout
 from statehouse.conversations._formats.content import MALFORMED_ERRORS
+from statehouse.errors import InvalidValueError, TypeMismatchError
 from statehouse.integrations.chat.layout import Details
 
 Path = tuple[str | int, ...]

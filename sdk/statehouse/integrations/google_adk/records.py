@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, AsyncTransaction, Get, Ownership, Scan, StateResult
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, StateResult
 from statehouse._shared.extras import requires_extra
 from statehouse._values.names import agent_path
 from statehouse.conversations import tag_thread
@@ -28,6 +28,7 @@ from statehouse.integrations._base.agent_names import store_names
 from statehouse.integrations._base.batching import encoded
 from statehouse.integrations._base.items import append_items
 from statehouse.integrations.google_adk.layout import adk_state_entry, adk_state_of
+from statehouse.models import Ownership
 
 with requires_extra("google-adk"):
     from google.adk.errors.already_exists_error import AlreadyExistsError

@@ -20,12 +20,12 @@ from statehouse import (
     AsyncStatehouse,
     AsyncTransaction,
     InvalidRequestError,
-    InvalidValueError,
     NotFoundError,
     Scan,
     TooLargeError,
 )
 from statehouse._values.layouts import check_layout
+from statehouse.errors import InvalidValueError
 from statehouse.integrations._base.batching import OPERATIONS_MAX, batches
 from statehouse.integrations._base.clients import verifying
 from statehouse.integrations._base.deletion import finish_erasures, schedule_erasure

@@ -15,15 +15,8 @@ from dataclasses import dataclass
 from secrets import token_hex
 from typing import Any, Final
 
-from statehouse import (
-    AsyncStatehouse,
-    AsyncTransaction,
-    Get,
-    ReplayEvent,
-    Scan,
-    StateResult,
-    TrimmedError,
-)
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, ReplayEvent, Scan, StateResult
+from statehouse.errors import TrimmedError
 
 _ID_PREFIX: Final = "0000"
 """An id consists of this prefix, a 12-digit hex sequence number, and 16 random hex digits."""

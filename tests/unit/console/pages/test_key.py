@@ -1,8 +1,9 @@
 from datetime import UTC, datetime
 
 from statehouse.console.pages.key import blame
+from statehouse.models import Metadata
 
-from statehouse import KeyVersion, Metadata
+from statehouse import KeyVersion
 
 NOON = datetime(2026, 3, 2, 12, tzinfo=UTC)
 

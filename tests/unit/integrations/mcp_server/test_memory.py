@@ -8,11 +8,12 @@ from datetime import UTC, datetime
 
 import pytest
 from click.testing import CliRunner
+from statehouse.errors import ManagedKeyError
 from statehouse.integrations.mcp_server import cli
 from statehouse.integrations.mcp_server.memory import Memory, point
 from statehouse.testing import Server
 
-from statehouse import AsyncStatehouse, InvalidRequestError, ManagedKeyError, NotFoundError
+from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
 
 
 @pytest.fixture(scope="module")

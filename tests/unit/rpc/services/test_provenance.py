@@ -4,10 +4,11 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from statehouse.errors import TrimmedError
 from statehouse_server.core import limits
 from statehouse_server.core.model import Submission
 
-from statehouse import AsyncStatehouse, TrimmedError, conversations
+from statehouse import AsyncStatehouse, conversations
 from tests.helpers.served_node import CallError, run, serving
 
 pytestmark = pytest.mark.extended

@@ -5,11 +5,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from statehouse import Preview
 from statehouse.conversations._formats.content import MALFORMED_ERRORS
 from statehouse.conversations.credentials import REDACTED, redacted, with_redacted_field
 from statehouse.integrations.langgraph._decoder.serialization import loads
 from statehouse.integrations.langgraph._format.layout import CHANNELS, CHECKPOINTS, LARGE_METADATA
+from statehouse.models import Preview
 
 _SERIALIZED: Final = '"metadata":{"serialized":'
 

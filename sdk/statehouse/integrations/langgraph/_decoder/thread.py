@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any, Final
 
-from statehouse import Metadata, TrimmedError
 from statehouse._values.names import is_shortened, name_or_segment
 from statehouse.config import user_metadata
 from statehouse.conversations import Decoder
@@ -24,6 +23,7 @@ from statehouse.conversations.model import (
     Step,
     Thread,
 )
+from statehouse.errors import TrimmedError
 from statehouse.integrations.langgraph._decoder import summary
 from statehouse.integrations.langgraph._decoder.branches import abandoned_branches
 from statehouse.integrations.langgraph._decoder.changes import Edge, MessageChannel
@@ -54,6 +54,7 @@ from statehouse.integrations.langgraph._format.layout import (
     quoted,
 )
 from statehouse.integrations.langgraph._format.user_field import state_user_name
+from statehouse.models import Metadata
 from statehouse.models.events import ReplayEvent
 
 _OPENING_CHECKPOINTS: Final = 3

@@ -11,7 +11,6 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from statehouse import Ownership
 from statehouse._values.names import (
     SUFFIX_BYTES,
     fit_name,
@@ -21,6 +20,7 @@ from statehouse._values.names import (
 )
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.limits import NAME_BYTES_MAX
+from statehouse.models import Ownership
 
 if TYPE_CHECKING:  # The decoder uses this module without LangGraph.
     from langchain_core.runnables import RunnableConfig

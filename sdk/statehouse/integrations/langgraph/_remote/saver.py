@@ -23,7 +23,6 @@ from statehouse import (
     AsyncTransaction,
     ConflictError,
     Get,
-    IdempotencyKeyError,
     InvalidRequestError,
     ThreadDeletedError,
 )
@@ -31,7 +30,7 @@ from statehouse._values.cache import Cache, Partition
 from statehouse._values.names import fit_name
 from statehouse._values.retry_key import RetryKey
 from statehouse.conversations._formats.content import as_dict
-from statehouse.errors import LostValueError
+from statehouse.errors import IdempotencyKeyError, LostValueError
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations._base.fence import Position
 from statehouse.integrations.langgraph._decoder import serialization

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from langchain_core.embeddings import Embeddings
 from langgraph.store.base import PutOp
 
-from statehouse import AsyncStatehouse, EmbeddingError, InvalidRequestError, StateResult
+from statehouse import AsyncStatehouse, InvalidRequestError, StateResult
+from statehouse.errors import EmbeddingError
 from statehouse.integrations._base.bridge import Location, location_of
 from statehouse.integrations._base.fence import Fence
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent

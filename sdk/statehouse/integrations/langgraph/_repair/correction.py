@@ -18,16 +18,10 @@ from langgraph.channels import BaseChannel
 from langgraph.pregel import NodeBuilder, Pregel
 from langgraph.types import Overwrite, StateSnapshot
 
-from statehouse import (
-    InvalidRequestError,
-    PermissionDeniedError,
-    StaleOwnerError,
-    TrimmedError,
-    conversations,
-)
+from statehouse import InvalidRequestError, PermissionDeniedError, StaleOwnerError, conversations
 from statehouse.conversations._text.wording import Wording, replace_text
 from statehouse.conversations.clients import raising_abort_cause, resolved
-from statehouse.errors import LostValueError
+from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.bridge import run_inline
 from statehouse.integrations.langgraph._format.layout import SENDS
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent

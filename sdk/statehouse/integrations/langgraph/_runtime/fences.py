@@ -9,12 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
 
-from statehouse import (
-    AsyncStatehouse,
-    StateResult,
-    TransactionAbortedError,
-    TrimmedError,
-)
+from statehouse import AsyncStatehouse, StateResult, TransactionAbortedError
+from statehouse.errors import TrimmedError
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.fence import (
     Fence,

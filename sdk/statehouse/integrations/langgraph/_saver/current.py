@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from statehouse import AsyncStatehouse, AsyncTransaction, TransactionAbortedError, TrimmedError
-from statehouse.errors import LostValueError
+from statehouse import AsyncStatehouse, AsyncTransaction, TransactionAbortedError
+from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.chunks import Layout
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._saver.reader import ancestors, channel_rows, join_channels

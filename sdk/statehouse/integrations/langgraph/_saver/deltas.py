@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from langgraph.checkpoint.base import get_checkpoint_id
 
-from statehouse import AsyncStatehouse, Get, PointOutOfRangeError, Scan, TrimmedError
-from statehouse.errors import LostValueError
+from statehouse import AsyncStatehouse, Get, Scan
+from statehouse.errors import LostValueError, PointOutOfRangeError, TrimmedError
 from statehouse.integrations.langgraph._format.chunks import chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
     WHOLE_CHECKPOINT,

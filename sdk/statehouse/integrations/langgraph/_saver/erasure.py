@@ -12,16 +12,10 @@ from functools import partial
 from itertools import groupby
 from typing import Any
 
-from statehouse import (
-    AsyncStatehouse,
-    AsyncTransaction,
-    InvalidRequestError,
-    NotFoundError,
-    TrimmedError,
-)
+from statehouse import AsyncStatehouse, AsyncTransaction, InvalidRequestError, NotFoundError
 from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse._values.names import name_or_segment
-from statehouse.errors import LostValueError
+from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.batching import batches, to_bytes
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import erase_values

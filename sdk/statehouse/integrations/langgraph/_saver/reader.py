@@ -11,10 +11,10 @@ from langgraph.checkpoint.base import (
     writes_sort_key,
 )
 
-from statehouse import AsyncStatehouse, Get, Scan, TrimmedError
+from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._values.codec import encode
 from statehouse._values.layouts import check_layout_field
-from statehouse.errors import LostValueError
+from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph._format.chunks import (
     CHUNK_BYTES_MAX,

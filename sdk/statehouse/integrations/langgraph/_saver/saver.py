@@ -28,7 +28,6 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from statehouse import (
-    AgentNotFoundError,
     AsyncStatehouse,
     AsyncTransaction,
     ConflictError,
@@ -40,7 +39,7 @@ from statehouse import (
 )
 from statehouse._values.cache import Cache
 from statehouse.conversations._decoding.tagging import Labels
-from statehouse.errors import LostValueError
+from statehouse.errors import AgentNotFoundError, LostValueError
 from statehouse.integrations._base.bridge import location_of, run_blocking
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
 from statehouse.integrations._base.fence import Fence, Position, thread_deleted

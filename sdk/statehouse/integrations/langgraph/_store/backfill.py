@@ -3,11 +3,12 @@
 from collections.abc import Callable
 from typing import Final
 
-from statehouse import AsyncStatehouse, Backfill
+from statehouse import AsyncStatehouse
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse.integrations.langgraph._store import writer
 from statehouse.integrations.langgraph._store.index import StoreIndex
 from statehouse.integrations.langgraph._store.items import StoredItem, vector_count
+from statehouse.models import Backfill
 
 _BATCH_ITEMS: Final = 64
 

@@ -6,9 +6,10 @@ from typing import Any, Final
 
 from langgraph.store.base import ensure_embeddings, get_text_at_path
 
-from statehouse import Embedder, Embedding, InvalidRequestError, StateResult
+from statehouse import Embedder, InvalidRequestError, StateResult
 from statehouse.integrations.langgraph._format.sql_vectors import of_embedding
 from statehouse.integrations.langgraph._store.items import StoredItem, searchable_text
+from statehouse.models import Embedding
 
 _MODES: Final = ("semantic", "hybrid")
 _SAME_MODEL_COSINE: Final = 0.99

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from langgraph.store.base import Item
 
-from statehouse import Attached, Embedding, StateResult
+from statehouse import StateResult
 from statehouse._search.text import text_of
 from statehouse._values import converter
 from statehouse._values.embedding import COMPONENT_BYTES
@@ -28,6 +28,7 @@ from statehouse.integrations.langgraph._format.store_layout import (
     item_names,
 )
 from statehouse.limits import TTL_US_MAX, TTL_US_MIN
+from statehouse.models import Attached, Embedding
 
 AnyItem = TypeVar("AnyItem", bound=Item)
 

@@ -26,7 +26,7 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
-from statehouse import AsyncStatehouse, Backfill, InvalidRequestError
+from statehouse import AsyncStatehouse, InvalidRequestError
 from statehouse.integrations._base.awaitables import AwaitableInt, FinishedFuture
 from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.integrations._base.clients import ClientOrUrl, Clients
@@ -38,6 +38,7 @@ from statehouse.integrations.langgraph._store import writer as store_writer
 from statehouse.integrations.langgraph._store.index import StoreIndex
 from statehouse.integrations.langgraph._store.items import StoredItem, copy_result
 from statehouse.integrations.langgraph._store.namespaces import list_namespaces
+from statehouse.models import Backfill
 
 
 class _OpResult(NamedTuple):

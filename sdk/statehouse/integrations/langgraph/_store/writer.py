@@ -12,15 +12,14 @@ from statehouse import (
     AlreadyCommittedError,
     AsyncStatehouse,
     AsyncTransaction,
-    Embedding,
     Get,
-    IdempotencyKeyError,
     PermissionDeniedError,
     StateResult,
 )
 from statehouse._values import codec
 from statehouse._values.names import fit_name
 from statehouse._values.retry_key import RetryKey
+from statehouse.errors import IdempotencyKeyError
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations._base.fence import Fences, commit_memory
@@ -33,6 +32,7 @@ from statehouse.integrations.langgraph._store.items import (
     to_json,
 )
 from statehouse.limits import ATTACHMENT_BYTES_MAX
+from statehouse.models import Embedding
 
 
 class Change(NamedTuple):

@@ -12,8 +12,8 @@ from typing import Final
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from statehouse import AgentNotFoundError, AsyncStatehouse
-from statehouse.errors import LostValueError
+from statehouse import AsyncStatehouse
+from statehouse.errors import AgentNotFoundError, LostValueError
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._format.store_layout import (

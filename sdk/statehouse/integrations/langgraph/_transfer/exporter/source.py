@@ -10,9 +10,9 @@ from typing import Any, Final, Self
 import msgspec
 from langgraph.checkpoint.serde.base import CipherProtocol
 
-from statehouse import AsyncStatehouse, TrimmedError
+from statehouse import AsyncStatehouse
 from statehouse._values.names import is_shortened
-from statehouse.errors import LostValueError
+from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     LANGUAGE,

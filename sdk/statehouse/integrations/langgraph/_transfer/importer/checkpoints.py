@@ -11,11 +11,11 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final, Literal
 
-from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan, TrimmedError
+from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations.model import IMPORT_REASON
-from statehouse.errors import LostValueError
+from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph._decoder.serialization import loads
 from statehouse.integrations.langgraph._format.layout import (

@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
 
-from statehouse import AgentNotFoundError, AsyncStatehouse, StateResult
+from statehouse import AsyncStatehouse, StateResult
+from statehouse.errors import AgentNotFoundError
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS, GraphKeys
 from statehouse.models.events import ErasureChange, ReplayEvent
 

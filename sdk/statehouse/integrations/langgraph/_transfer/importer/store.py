@@ -8,7 +8,7 @@ from decimal import Decimal
 from itertools import groupby
 from typing import Any, Final
 
-from statehouse import AsyncStatehouse, AsyncTransaction, Attached, Embedding, Scan
+from statehouse import AsyncStatehouse, AsyncTransaction, Scan
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse._values.names import RESERVED
 from statehouse.conversations.model import IMPORT_REASON
@@ -35,6 +35,7 @@ from statehouse.integrations.langgraph._transfer.importer.procedure import (
 )
 from statehouse.integrations.langgraph._transfer.importer.store_table import ItemRow, StoreTable
 from statehouse.limits import ATTACHMENT_BYTES_MAX
+from statehouse.models import Attached, Embedding
 
 _IMPORTED: Final = "imported"
 """The detail that marks a copy. A `put` or an edit in Statehouse drops it."""
