@@ -40,6 +40,8 @@ def export(commit: str, directory: Path) -> Path:
     return directory
 
 
-def beside_release(run: Run) -> dict[str, Path]:
-    """Return this checkout and a new one of `RELEASE`, by the names of their columns."""
-    return {STATEHOUSE: ROOT, RELEASE: export(RELEASE_COMMIT, run.directory / "release")}
+def beside_release(
+    run: Run, release: str = RELEASE, commit: str = RELEASE_COMMIT
+) -> dict[str, Path]:
+    """Return this checkout and a new one of a release, by the names of their columns."""
+    return {STATEHOUSE: ROOT, release: export(commit, run.directory / "release")}

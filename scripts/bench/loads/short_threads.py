@@ -20,7 +20,6 @@ from typing import Any, Final
 from langchain_core.runnables import RunnableConfig
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import BaseStore
-from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from scripts.bench import checkout, machine
@@ -95,7 +94,9 @@ async def _fill(url: str, numbers: Iterator[int]) -> None:
 def _erase(url: str, count: int) -> None:
     """Do what `expire --erase` does. The command itself takes no thread younger than an hour."""
     with Statehouse(url, credentials="") as client:
-        plan = _expiry.preview(client, datetime.now(UTC), ThreadFilter(), len, erase=True)
+        # The filter is defined in another module in 0.5.0.
+        all_threads = _expiry.ThreadFilter()  # type: ignore[attr-defined]
+        plan = _expiry.preview(client, datetime.now(UTC), all_threads, len, erase=True)
         outcome = _expiry.expire(client, plan, len, wait_s=300, actor="", reason="idle")
         if len(outcome.threads) != count or outcome.waiting:
             raise BenchmarkError(f"not all {count} threads were erased from the disk")

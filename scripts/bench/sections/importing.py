@@ -34,7 +34,10 @@ TURNS_PER_THREAD: Final = 3
 TIMED_COMMAND: Final = """
 import time, psycopg
 from statehouse.integrations.importers.cli import main
-from statehouse.integrations.langgraph._transfer.importer import store, threads
+try:
+    from statehouse.integrations.langgraph._transfer.importer import store, threads
+except ModuleNotFoundError:  # This is 0.5.0.
+    from statehouse.integrations.langgraph.importer import store, threads
 started_at = time.perf_counter()
 try:
     main()

@@ -19,6 +19,8 @@ from scripts.bench.workers import Load
 
 ROUNDS: Final = 6
 ROWS: Final = 25
+BASELINE: Final = "0.4.0"
+BASELINE_COMMIT: Final = "37006ea3"
 
 
 def _load_list(browser: OpenerDirector, address: str) -> None:
@@ -33,7 +35,8 @@ def _sample(*login: Any) -> dict[str, float]:
 
 
 def measure(run: Run) -> Iterator[Row]:
-    count, sources = 1100 if run.quick else 10_000, checkout.beside_release(run)
+    count = 1100 if run.quick else 10_000
+    sources = checkout.beside_release(run, BASELINE, BASELINE_COMMIT)
     nodes = {
         name: run.enter(SingleNode(run.directory / f"node-{number}", source))
         for number, (name, source) in enumerate(sources.items())
@@ -51,4 +54,4 @@ def measure(run: Run) -> Iterator[Row]:
         samplers[name] = partial(_sample, *run.enter(console(node.url, sources[name])))
     samples = run.paired(samplers, at_full_load=True)["ms"]
     title = f"Console among {count:,} threads: thread list with its total"
-    yield Row(title, "ms", samples, Target(0.4, checkout.RELEASE))
+    yield Row(title, "ms", samples, Target(0.4, BASELINE))

@@ -8,9 +8,10 @@ the code calls matching versions. `matching.py` decides that, from the words and
 An *origin* is a message or a write that states the claim, although nothing recorded before it does.
 There may be several. One is labeled `unknown` while a text before it is unchecked, or is gone.
 
-One *walk* through the graph has these phases, and reads only the threads that they come across:
+One *walk* through the graph has these phases, whose modules are in `_walk`. It reads only the
+threads that they come across:
 
-1. The node searches the store's history for the words (`history_cache.py`, `trace_cache.py`).
+1. The node searches the store's history for the words (`_history/cache.py`, `trace_cache.py`).
 2. `OriginSearch` goes back from the answer or memory to the origins (`origins.py`).
 3. `SpreadSearch` goes forward to all readers, and on to what they wrote (`spread.py`).
 4. Both repeat from the other texts that a person has confirmed (`walk.py`).

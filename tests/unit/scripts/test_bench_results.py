@@ -105,9 +105,10 @@ def test_a_grid_has_a_column_for_each_case_and_adds_up_the_seeds():
 
 def test_an_excerpt_names_the_commit_and_release_of_each_section():
     old = _report(Date="2026-12-26", Statehouse="commit old")
-    assert excerpts.sources({"a": _report(), "b": old, "c": _report()}) == (
-        "`a`, `c`: measured after release 0.4.0, at commit abc. "
-        "`b`: measured before release 0.4.0, at commit old."
+    new = _report(Date="2026-12-29")
+    assert excerpts.sources({"a": new, "b": old, "c": new}) == (
+        "`a`, `c`: measured after release 0.5.0, at commit abc. "
+        "`b`: measured before release 0.5.0, at commit old."
     )
 
 

@@ -1,9 +1,9 @@
 """Decides whether the user of a thread was told a text.
 
-The text reaches a user in an answer, as `conversations/_chat_history/answers.py` defines it, or in the arguments
-of an answer tool's call that ran. Both count on every branch, because an answer that was later
-regenerated was still given. Where history cannot show whether the user saw something, as with a
-draft that may have been streamed, the result is `unknown`.
+The text reaches a user in an answer, as `conversations/_chat_history/answers.py` defines it, or in
+the arguments of an answer tool's call that ran. Both count on every branch, because an answer that
+was later regenerated was still given. Where history cannot show whether the user saw something, as
+with a draft that may have been streamed, the result is `unknown`.
 """
 
 from dataclasses import dataclass, field

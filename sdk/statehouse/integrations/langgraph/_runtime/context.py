@@ -2,7 +2,7 @@
 
 LangGraph has no public way for a store to find the saver of the task that calls it, or for a saver
 to tell one run from another. Both provenance and the fence need that, and would fail silently if a
-key changed. So `runtime_check` tries every key here before a process runs its first graph.
+key changed. So `contract` tries every key here before a process runs its first graph.
 """
 
 from collections.abc import Mapping

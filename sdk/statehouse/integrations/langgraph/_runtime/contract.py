@@ -1,4 +1,4 @@
-"""Checks that the installed LangGraph behaves as `runtime` and `runs` expect.
+"""Checks that the installed LangGraph behaves as `context` and `runs` expect.
 
 It runs a graph of one node in memory, and compares what those modules report with what is true.
 The behavior decides, not the version number, since even a patch release may change private parts.
