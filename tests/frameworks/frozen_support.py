@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 
 from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
@@ -20,6 +21,7 @@ from tests.frameworks.official_databases import Target
 from tests.helpers.embeddings import DIMS, bag_of_words
 
 NAMESPACE = "support"
+IMPORTED = "imported"
 INDEX = {"embed": bag_of_words, "dims": DIMS, "fields": ["text"], "text_fields": ["text"]}
 
 RUMOR = "You stopped asking for proof of purchase."
@@ -67,10 +69,10 @@ def talk(graph, customer, text):
     return graph.invoke(state, config(f"ticket-{customer}"))
 
 
-def run(module, url, *arguments):
+def run(module, url, *arguments, namespace=NAMESPACE):
     """Run one of our commands in the namespace."""
     command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
-    settings = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": NAMESPACE}
+    settings = {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": namespace}
     subprocess.run(command, env=os.environ | settings, check=True, timeout=300)
 
 
@@ -115,11 +117,22 @@ def import_vectors(url):
         run("statehouse.integrations.importers", url, file)
 
 
+def import_thread(url, thread):
+    """Import a new database with one thread. Since 0.6.0, the copy names its source."""
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory, "threads.db")
+        with SqliteSaver.from_conn_string(str(file)) as saver:
+            builder = StateGraph(State).add_node("reply", lambda _: {"messages": [AIMessage("Hi")]})
+            talk(builder.add_edge(START, "reply").compile(saver), thread, "Hello")
+        run("statehouse.integrations.importers", url, file, namespace=IMPORTED)
+
+
 def write(url):
     with Statehouse(url, NAMESPACE) as client:
         write_threads(client, url)
         write_verdicts_and_repair(client)
     import_vectors(url)
+    import_thread(url, "gus")
 
 
 def forget(url):

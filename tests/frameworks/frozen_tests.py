@@ -295,6 +295,14 @@ def test_a_forgotten_customer_stays_forgotten(support_client, url):
     assert statehousectl(["--url", url, "--namespace", support.NAMESPACE, *support.FORGET]) == 0
 
 
+@pytest.mark.parametrize("url", frozen.releases_since("0.6.0"), indirect=True)
+def test_an_import_of_another_database_keeps_an_imported_thread(url):
+    support.import_thread(url, "hal")
+    with Statehouse(url, support.IMPORTED) as client:
+        history = conversations.chat_history(client, "ticket-gus")
+    assert [message.text for message in history.messages] == ["Hello", "Hi"]
+
+
 def config_after(checkpoint_id):
     names = {"thread_id": "ticket-fay", "checkpoint_ns": "", "checkpoint_id": checkpoint_id}
     return {"configurable": names}
