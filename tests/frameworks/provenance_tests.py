@@ -12,7 +12,7 @@ import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
 from langgraph.func import entrypoint, task
-from langgraph.graph import START, StateGraph
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.base import GetOp, PutOp, SearchOp
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 from statehouse.cli.main import run
@@ -21,7 +21,7 @@ from statehouse.integrations.langgraph._runtime import step_inputs
 from statehouse.models import Grant
 from statehouse.testing import Server
 
-from statehouse import Statehouse, check_events, conversations
+from statehouse import Statehouse, check_events, conversations, provenance
 from tests.frameworks.langgraph_support import POLICY_NAMESPACE, refund_agent
 from tests.helpers.commits import commits_after
 from tests.helpers.daemon import DAEMON
@@ -427,3 +427,29 @@ def test_a_restored_backup_keeps_the_provenance(tmp_path):
             assert conversations.written_by(client, "store/policy", ":limit").agent_id == "eve"
             assert list(client.integrity.verify())[-1].ok
             assert check_events(client.replay(everything=True, with_proof=True), complete=True).ok
+
+
+@pytest.mark.parametrize("field", ["messages", "query"])
+def test_a_trace_does_not_take_an_option_of_the_input_for_the_question(statehouse, field):
+    class State(MessagesState):
+        query: str
+        language: str
+        draft: str | None
+        is_blocked: bool
+
+    def answer(state):
+        return {"messages": [("ai", next(answers))]}
+
+    questions = ["Can the jug be frozen?", "Can the basket be washed?"]
+    answers = iter(["The jug is frostproof.", "Yes, it can.", "Yes, it can."])
+    with StatehouseSaver(statehouse) as saver:
+        builder = StateGraph(State).add_node(answer).add_edge(START, "answer")
+        graph = builder.compile(checkpointer=saver)
+        for question in ["What is the jug like?", *questions]:
+            options = {"language": "en", "draft": None, "is_blocked": False}
+            graph.invoke({field: question, **options}, thread("ada"))
+
+    trace = provenance.trace(statehouse, "frostproof", thread="ada")
+    # With the same context, one verdict would decide both answers.
+    assert {row.replies_to for row in trace.questions if row.text == "Yes, it can."} == {*questions}
+    assert [origin.question for origin in trace.origins] == ["What is the jug like?"]

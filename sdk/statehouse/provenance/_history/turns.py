@@ -30,6 +30,7 @@ from statehouse.conversations.model import (
     Role,
     Step,
 )
+from statehouse.integrations.langgraph._decoder.titles import title_of_input
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import ForkPoint
@@ -72,6 +73,7 @@ class TurnMessage:
         committed_at: When that step was committed.
         is_input: Whether the caller supplied it.
         is_reply: Whether it is the kind of input that answers an interrupt.
+        is_state: Whether it stands for a field of the state other than the messages.
         is_answer: Whether the user got it, by the rule in `conversations/_chat_history/answers.py`.
         may_be_shown: Whether the user may have seen it although it is no answer. Only the
             application knows.
@@ -84,6 +86,7 @@ class TurnMessage:
     committed_at: datetime | None
     is_input: bool = False
     is_reply: bool = False
+    is_state: bool = False
     is_answer: bool = False
     may_be_shown: bool = False
     value: Any = None
@@ -152,7 +155,7 @@ class ThreadTurn:
         # A caller may send the whole conversation again, and then the new message is the last.
         for item in reversed(from_user):
             if item.is_input:
-                return item.message.text
+                return _question_of(item)
         if from_user:
             return from_user[0].message.text
         return ""
@@ -250,6 +253,17 @@ def split_into_turns(
     return turns
 
 
+def _question_of(item: TurnMessage) -> str:
+    """Return what the user asked in the input that an item is a part of."""
+    if not item.is_state:
+        return item.message.text
+    # An input often sets options too, as in {"messages": ["Hi"], "is_blocked": False}.
+    for message in reversed(item.step.messages):
+        if message.role == "user":
+            return message.text
+    return title_of_input(dict(item.step.updates))
+
+
 def _link_replies(turns: list[ThreadTurn]) -> None:
     """Set `replies_to` on all messages."""
     last_question = last_answer = ""
@@ -259,7 +273,7 @@ def _link_replies(turns: list[ThreadTurn]) -> None:
             item.replies_to = last_answer if is_from_user else last_question
             # The reply to an interrupt is often a mere approval, which names no subject.
             if is_from_user and item.is_input and not item.is_reply:
-                last_question = item.message.text
+                last_question = _question_of(item)
             elif item.message.role == "assistant" and item.message.text:
                 last_answer = item.message.text
 
@@ -431,9 +445,9 @@ def _other_content(
         # A placeholder is a string, and must stay one so that the loss is noticed.
         text = value if isinstance(value, str) else text_of(value)
         message = Message(role, text, name=name)
-        content.append(
-            TurnMessage(message, step, committed_at, is_input=is_input_step, value=value)
-        )
+        item = TurnMessage(message, step, committed_at, is_state=True, value=value)
+        item.is_input = is_input_step
+        content.append(item)
     for interrupt in step.interrupts:
         if _is_asked_by_subgraph(interrupt, step, turn):
             continue
