@@ -1,4 +1,4 @@
-"""Splits the decoded commits of a thread into turns, and decides which messages were answers.
+"""Splits the decoded commits of a thread into turns, and marks what `answers.py` has chosen.
 
 A turn lasts from one input of the user to the next. It is the unit that a trace follows: whatever
 a turn read may be in anything that it said or wrote. Nothing here does I/O.

@@ -268,8 +268,9 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         checkpoint: Any,
         metadata: Any,
         new_versions: Any,
-        commit: CheckpointCommit | None = None,
+        group: CheckpointCommit | None = None,
     ) -> Config:
+        """Prepare a checkpoint once. `_try_put` then fences and commits each attempt."""
         graph = GraphKeys.of(config)
         full_metadata: dict[str, Any] = dict(get_checkpoint_metadata(config, metadata))
         parent_id = config["configurable"].get("checkpoint_id")
@@ -283,8 +284,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         new = new.with_small_metadata(self._codec)
         inputs = self._checkpoint_inputs(config, graph, checkpoint["id"])
         if not takes_results(full_metadata, checkpoint["channel_values"], inputs):
-            commit = None
-        begin = partial(self._begin_checkpoint, client, graph, new, inputs, commit)
+            group = None
+        begin = partial(self._begin_checkpoint, client, graph, new, inputs, group)
         write = writer.CheckpointWrite(client, self._codec, graph, new, begin, inputs=inputs)
 
         run = self._run_fences.find(config)
@@ -352,15 +353,15 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         graph: GraphKeys,
         new: writer.Checkpoint,
         inputs: Inputs,
-        commit: CheckpointCommit | None,
+        group: CheckpointCommit | None,
     ) -> tuple[AsyncTransaction, dict[str, bytes]]:
         """Return a checkpoint's transaction, and the task results that it must create, by key."""
         records: dict[str, bytes] = {}
         task_reasons = []
         if self._amendment is not None:
             records = self._amendment.records
-        elif commit is not None:
-            results = self._group_commit.take(commit, (graph, new.parent_id, self._claim))
+        elif group is not None:
+            results = self._group_commit.take(group, (graph, new.parent_id, self._claim))
             # The first result of a task wins.
             records = {result.key: result.record for result in reversed(results)}
             task_reasons = [result.reason for result in results]
@@ -672,8 +673,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         new_versions: ChannelVersions,
     ) -> Config:
         """The asyncio version of `put`."""
-        with self._group_commit.checkpoint(GraphKeys.of(config)) as commit:
-            return await self._put(self._client, config, checkpoint, metadata, new_versions, commit)
+        with self._group_commit.checkpoint(GraphKeys.of(config)) as group:
+            return await self._put(self._client, config, checkpoint, metadata, new_versions, group)
 
     def put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
