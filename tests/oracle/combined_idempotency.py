@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from statehouse_server.core.model import Committed
 
-import statehouse as sdk
+from statehouse import errors
 from tests.oracle import writing
 from tests.oracle.combined_checks import TEXT, check
 from tests.oracle.sdk_model import identity
@@ -38,7 +38,7 @@ def write_once(steps, agent):
     operation = writing.write("m", json.dumps(text).encode(), agent=agent)
     first = steps.model.commit(operation if text else writing.add(COUNTER_KEY, 3, agent=agent))
     if not isinstance(first, Committed):
-        steps.attempt(lambda: _write(client, key, agent, text), [sdk.NotAnIntegerError])
+        steps.attempt(lambda: _write(client, key, agent, text), [errors.NotAnIntegerError])
         return
     result = first.commit_ts if text else first.results[0].number
     check("the result of a keyed write", _write(client, key, agent, text), result)
@@ -58,7 +58,7 @@ def _repeat(steps, client, key, use):
     may_be_gone = version.erased or identity(version) in model.trimmable
     if version.erased:
         steps.sent_after_erasure.update(TEXT.findall(use.text))
-    done, reused = sdk.AlreadyCommittedError, sdk.IdempotencyKeyError
+    done, reused = errors.AlreadyCommittedError, errors.IdempotencyKeyError
 
     def outcome(call):
         try:

@@ -12,12 +12,13 @@ from contextlib import closing
 from random import Random
 
 from msgspec import structs
+from statehouse.models import Attached, Ownership
 from statehouse_server.core import system_records
 from statehouse_server.core.attributes import AttributesUpdate
 from statehouse_server.core.errors import Reason
 from statehouse_server.core.model import Action, Committed, Expectation
 
-import statehouse as sdk
+from statehouse import errors
 from tests.oracle import combined_checks as checks
 from tests.oracle import combined_idempotency, model_history, writing
 from tests.oracle.combined_checks import check, require, texts_of
@@ -53,10 +54,10 @@ STEP_WEIGHTS = {
     "set_rule": 3,
 }
 ERROR_BY_REASON = {
-    Reason.AGENT_EXISTS: sdk.AgentExistsError,
-    Reason.AGENT_NOT_FOUND: sdk.AgentNotFoundError,
-    Reason.LABEL_NOT_FOUND: sdk.LabelNotFoundError,
-    Reason.NOT_A_NUMBER: sdk.NotAnIntegerError,
+    Reason.AGENT_EXISTS: errors.AgentExistsError,
+    Reason.AGENT_NOT_FOUND: errors.AgentNotFoundError,
+    Reason.LABEL_NOT_FOUND: errors.LabelNotFoundError,
+    Reason.NOT_A_NUMBER: errors.NotAnIntegerError,
 }
 REJECTED = object()
 
@@ -127,8 +128,8 @@ class Steps:
         """
         try:
             result = call()
-        except sdk.StatehouseError as error:
-            kind = type(error.cause if type(error) is sdk.TransactionAbortedError else error)
+        except errors.StatehouseError as error:
+            kind = type(error.cause if type(error) is errors.TransactionAbortedError else error)
             if kind not in (*required, *allowed):
                 raise
             self.counts[kind.__name__] += 1
@@ -139,7 +140,7 @@ class Steps:
 
     def trimmed(self, agent, at):
         """Returns the errors that retention may cause for a read at this point."""
-        return [sdk.TrimmedError] if self.model.may_be_trimmed(agent, at) else []
+        return [errors.TrimmedError] if self.model.may_be_trimmed(agent, at) else []
 
     def commit_system_record(self, call, agent, system_record, allowed=()):
         """Runs a call that commits one system record."""
@@ -222,7 +223,9 @@ class Steps:
         self.log("transaction", *map(_describe, operations), *conditions)
         expected = self.model.commit(*operations, preconditions=conditions)
         if not isinstance(expected, Committed):
-            error = ERROR_BY_REASON[expected] if isinstance(expected, Reason) else sdk.ConflictError
+            error = (
+                ERROR_BY_REASON[expected] if isinstance(expected, Reason) else errors.ConflictError
+            )
             self.attempt(tx.commit, required=[error])
             return
         check("commit_ts", tx.commit(), expected.commit_ts)
@@ -251,7 +254,7 @@ class Steps:
         if key != COUNTER_KEY and kind != "append" and self.chance(0.06):
             value = {"padding": checks.PADDING} | value  # The text is in the second part.
             self.counts["large value"] += 1
-        getattr(tx, kind)(agent, key, sdk.Attached(value, attachment), ttl=ttl)
+        getattr(tx, kind)(agent, key, Attached(value, attachment), ttl=ttl)
         operation = getattr(writing, kind)(key, json.dumps(value).encode(), **options)
         return structs.replace(operation, attachment=attachment)
 
@@ -342,7 +345,7 @@ class Steps:
             tx.write(target, "m", value)
             tx.commit()
 
-        conflict = [sdk.ConflictError]
+        conflict = [errors.ConflictError]
         self.put(commit, target, "m", conflict * (read_set() != before), conflict * may_conflict)
 
     # -- Forks, generations, labels, rules
@@ -387,14 +390,14 @@ class Steps:
 
         def declare():
             with self.client(agent).begin_transaction() as tx:
-                tx.own(agent, sdk.Ownership(*fields))
+                tx.own(agent, Ownership(*fields))
 
         self.commit_system_record(declare, agent, system_records.Ownership(*fields))
 
     def owner_errors(self, operation, keys, target, source, at):
         """Returns the error that a copy of these keys from an agent's point must raise, if any."""
         return [
-            sdk.ManagedKeyError
+            errors.ManagedKeyError
             for ownership in self.model.ownerships(target) + self.model.ownerships(source, at)
             if operation not in ownership.allows
             and any(key.startswith(OWNERS[ownership.name]) for key in keys)
@@ -437,7 +440,9 @@ class Steps:
             if earlier.get(key) != now.get(key)
             or model.attachment(agent, key, at) != model.attachment(agent, key)
         }
-        required = [sdk.InvalidRequestError for key in expected if model.is_erased(agent, key, at)]
+        required = [
+            errors.InvalidRequestError for key in expected if model.is_erased(agent, key, at)
+        ]
         operation = "partial rollback" if prefix else "rollback"
         required += self.owner_errors(operation, expected, agent, agent, at)
         self.log("restore", agent, "at", at, repr(prefix))
@@ -460,9 +465,9 @@ class Steps:
         agent, commit_ts = chosen.name[1], chosen.commit_ts
         keys = [v.name[2] for v in writes if (v.name[1], v.commit_ts) == (agent, commit_ts)]
         current = [model.record(agent, key) for key in keys]
-        required = [sdk.ConflictError for record in current if record.commit_ts != commit_ts]
+        required = [errors.ConflictError for record in current if record.commit_ts != commit_ts]
         required += [
-            sdk.InvalidRequestError for k in keys if model.is_erased(agent, k, commit_ts - 1)
+            errors.InvalidRequestError for k in keys if model.is_erased(agent, k, commit_ts - 1)
         ]
         required += self.owner_errors("revert", keys, agent, agent, commit_ts - 1)
         allowed = self.trimmed(agent, commit_ts - 1) + self.trimmed(agent, commit_ts)
@@ -497,10 +502,10 @@ class Steps:
             model.generation(model.name_of(generation)) is not generation
             for generation in merge_ancestors
         )
-        allowed = [sdk.TrimmedError] if model.trimmable and is_reused else []
+        allowed = [errors.TrimmedError] if model.trimmable and is_reused else []
         # Only the plan says which keys the source changed.
         allowed += self.owner_errors("merge", OWNERS.values(), target, source, None)
-        required = [] if (source, target) in related else [sdk.UnrelatedAgentsError]
+        required = [] if (source, target) in related else [errors.UnrelatedAgentsError]
         plan = self.attempt(lambda: merge(dry_run=True), required, allowed)
         if plan is REJECTED:
             return
@@ -569,14 +574,14 @@ class Steps:
             v for v in model.reachable(agent) if _is_selected(v, erasure, model.commit_ts + 1)
         ]
         is_absent = scope and not selected and not model.may_have_lost_key_names(agent)
-        required = [sdk.NotFoundError] if is_absent else []
-        required = required if model.generations(agent) else [sdk.AgentNotFoundError]
+        required = [errors.NotFoundError] if is_absent else []
+        required = required if model.generations(agent) else [errors.AgentNotFoundError]
         is_trimmable = scope and all(identity(version) in model.trimmable for version in selected)
         plan = self.attempt(
-            lambda: erase(dry_run=True), required, [sdk.NotFoundError] * bool(is_trimmable)
+            lambda: erase(dry_run=True), required, [errors.NotFoundError] * bool(is_trimmable)
         )
         if plan is REJECTED:
-            self.attempt(erase, required or [sdk.NotFoundError])
+            self.attempt(erase, required or [errors.NotFoundError])
             return
         before = erasure.before or model.commit_ts + 1
         covered = {identity(v) for v in selected if v.kind and v.commit_ts < before}
@@ -653,7 +658,7 @@ class Steps:
 
     def take(self, lease, agent, name):
         """Tries to acquire the lease; returns whether it succeeded."""
-        required_errors = [sdk.LeaseHeldError] if name in self.model.leases(agent) else []
+        required_errors = [errors.LeaseHeldError] if name in self.model.leases(agent) else []
         if self.attempt(lease.acquire, required_errors) is REJECTED:
             return False
         lease_record = system_records.Lease(name, "worker", LEASE_TTL_S * 10**6)
@@ -675,7 +680,7 @@ class Steps:
         (agent, name, acquired_at), lease = self.random.choice(list(self.leases.items()))
         self.log(action, "lease", agent, name, "of commit", acquired_at)
         if action == "end":
-            required_errors = [] if name in model.leases(agent) else [sdk.LeaseLostError]
+            required_errors = [] if name in model.leases(agent) else [errors.LeaseLostError]
             if (
                 self.attempt(lambda: self.admin.leases.revoke(agent, name), required_errors)
                 is not REJECTED
@@ -689,10 +694,10 @@ class Steps:
                 tx.write(agent, "m", value)
 
         is_held = model.leases(agent).get(name) == acquired_at
-        self.put(write, agent, "m", [] if is_held else [sdk.LeaseLostError])
+        self.put(write, agent, "m", [] if is_held else [errors.LeaseLostError])
 
     def claim(self):
-        agent, admin, required_errors = self.agent(), self.admin, [sdk.StaleOwnerError]
+        agent, admin, required_errors = self.agent(), self.admin, [errors.StaleOwnerError]
         self.log("claim", agent)
         claim = self.client(agent).claim(agent, LEASE_TTL_S, holder="worker")
         self.take(claim, agent, "")
@@ -727,7 +732,7 @@ class Steps:
         is_lost = any(v.erased or identity(v) in model.trimmable for v in reachable)
         try:
             outcome = client.effect(agent, "run", name, action, on_unknown=unknown)
-        except (TimeoutError, sdk.EffectUnknownError) as error:
+        except (TimeoutError, errors.EffectUnknownError) as error:
             outcome = error
         self.adopt()
         self.trace[-1] += f" -> {outcome!r:.40}"
@@ -738,7 +743,7 @@ class Steps:
             require(unknown or not records, "an interrupted effect ran again")
             require(isinstance(outcome, TimeoutError) if times_out else outcome == result, outcome)
             self.counts["effect"] += 1
-        elif isinstance(outcome, sdk.EffectUnknownError):
+        elif isinstance(outcome, errors.EffectUnknownError):
             is_unknown = is_lost or (reachable and not results and not unknown)
             require(is_unknown, f"{outcome!r}; its records: {records}")
             if self.chance(0.5):
@@ -802,7 +807,7 @@ class Steps:
         }
         for name in self.random.sample(list(calls), 3):
             self.log("as the limited user:", name, other, own_agent)
-            self.attempt(calls[name], [sdk.PermissionDeniedError])
+            self.attempt(calls[name], [errors.PermissionDeniedError])
 
 
 def _is_selected(version, erasure, before):

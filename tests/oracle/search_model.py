@@ -23,6 +23,7 @@ from statehouse._search.text import key_and_value
 from statehouse._values import codec
 
 import statehouse as sdk
+from statehouse import errors
 from tests.helpers.embeddings import EMBEDDER, bag_of_words
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
@@ -36,12 +37,12 @@ OLD_EMBEDDER = sdk.Embedder(
 )
 DAY_S, STEPS_PER_DAY = 25 * 3600, 400
 EXPECTED_ERRORS = (
-    sdk.AgentExistsError,
-    sdk.ConflictError,
-    sdk.InvalidRequestError,
-    sdk.NotFoundError,
-    sdk.TrimmedError,
-    sdk.UnrelatedAgentsError,
+    errors.AgentExistsError,
+    errors.ConflictError,
+    errors.InvalidRequestError,
+    errors.NotFoundError,
+    errors.TrimmedError,
+    errors.UnrelatedAgentsError,
 )
 
 
@@ -100,7 +101,7 @@ class Run:
 
     def fork(self, agent):
         parent = self.random.choice([other for other in AGENTS if other != agent])
-        with suppress(sdk.NotFoundError):
+        with suppress(errors.NotFoundError):
             self.writer.remove_agent(agent)
         self.writer.fork(parent, agent, self.random.choice([None, self.point()]))
 
@@ -162,7 +163,7 @@ class Run:
     def outcome(self, search, *arguments):
         try:
             return [(row.key, row.version, row.value, score) for row, score in search(*arguments)]
-        except sdk.TrimmedError:
+        except errors.TrimmedError:
             return "trimmed"
 
     def cached(self, agent, query, prefix, at, mode):

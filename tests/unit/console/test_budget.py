@@ -176,7 +176,7 @@ def test_accents_are_sorted_a_few_at_a_time(monkeypatch, function, accents):
 
 # -- Regular expressions, whose work no count of Python's lines shows
 
-PACKAGES = ("console", "conversations", "provenance", "integrations.langgraph.decoder")
+PACKAGES = ("console", "conversations", "provenance", "integrations.langgraph._decoder")
 ANCHORED = ("_EMBEDDED_IMAGE", "_UNINDEXED_NAME", "_COMMIT", "_UUID", "_SEND_PATH", "_FIELD_LABEL")
 """The patterns that are only tried at the start of a text."""
 
