@@ -257,7 +257,7 @@ def test_the_nodes_search_rules_out_only_threads_without_a_hit(client):
 
 
 def test_a_search_reads_only_the_threads_that_it_has_reached(client, monkeypatch):
-    monkeypatch.setattr(conversations.text_search, "_THREADS_PER_READ", 10)
+    monkeypatch.setattr("statehouse.conversations._threads.text_search._THREADS_PER_READ", 10)
     graph = graph_of(client)
     for number in range(40):
         say(graph, f"thread-{number:02}", "zebra" if number == 12 else "horse")
@@ -421,7 +421,7 @@ async def test_a_long_list_is_counted_in_full_only_on_request(node, generated, m
 async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(
     client, async_client, monkeypatch
 ):
-    monkeypatch.setattr(conversations.text_search, "_THREADS_PER_READ", 1)
+    monkeypatch.setattr("statehouse.conversations._threads.text_search._THREADS_PER_READ", 1)
     graph = graph_of(client)
     for name in "abc":
         say(graph, name, "hello")

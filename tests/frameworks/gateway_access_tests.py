@@ -17,7 +17,7 @@ from statehouse.integrations.importers.cli import export
 from statehouse.models import Grant
 
 from statehouse import InvalidRequestError, Statehouse
-from tests.frameworks.gateway_requests import EXAMPLES, SECRET, THREAD, checkpoint, populate
+from tests.frameworks.gateway_requests import BATCH, EXAMPLES, SECRET, THREAD, checkpoint, populate
 from tests.helpers.gateway import put, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
@@ -160,12 +160,15 @@ def test_an_erasure_with_a_key_needs_only_the_permission_to_erase(https, secure)
 
 
 def test_an_error_after_some_commits_does_not_claim_that_nothing_was_written(https, admin):
-    https.call("chats/append", chat_id="held", messages=[{"content": SECRET}])
-    admin.fork("chat/held", "chat/copy")
-    with admin.claim("chat/held"):
-        assert https.error("chats/delete", {"chat_id": "held"})[2] == "no"
-        error = https.error("chats/delete", {"chat_id": "held", "erase": True})
-    assert (admin.list_agents(prefix="chat/"), error[2]) == (["chat/held"], "unknown")
+    item = {"op": "put", "namespace": ["free"], "key": "note", "value": "{}"}
+    held, deletion = item | {"namespace": ["held"]}, item | {"value": None}
+    https.call(BATCH, operations=[item, held])
+    with admin.claim("store/held"):
+        assert https.error(BATCH, {"operations": [deletion, held]})[2] == "no"
+        assert admin.list_keys("store/free") == [":note"]
+        # An erasure is a commit of its own, before that of the writes.
+        error = https.error(BATCH, {"operations": [deletion, held], "erase_on_delete": True})
+    assert (admin.list_keys("store/free"), error[2]) == ([], "unknown")
 
 
 def test_revocation_ends_a_watch(https, secure, admin, tokens):
