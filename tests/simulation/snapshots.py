@@ -74,6 +74,7 @@ class SnapshotConnection:
         self._leader_incarnation = 0
         self._frames: Generator[bytes] = (chunk for chunk in ())
         self._idle_s = 0.0
+        self._is_hello_read = False
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
         """Schedule an action on a background thread of the follower, unless it stops first."""
@@ -96,9 +97,20 @@ class SnapshotConnection:
             snapshot_id=self._download.offer.snapshot_id,
         )
         leader.enqueue(partial(self._on_hello, hello))
+        self.after(_TIMEOUT_S, self._check_hello)
+
+    def _check_hello(self) -> None:
+        """Time out, as a socket does, if the leader stopped before it read the hello."""
+        if self._is_hello_read:
+            return
+        if self._has_leader_stopped():
+            self._end(TimeoutError("timed out"))
+        else:
+            self.after(_POLL_S, self._check_hello)
 
     def _on_hello(self, hello: Hello) -> None:
         """Handle the hello during a tick of the leader."""
+        self._is_hello_read = True
         admission = self._leader.components.admission
         if admission.admit(hello).ok:
             admission.on_snapshot_request(self, hello)
@@ -115,7 +127,7 @@ class SnapshotConnection:
 
     def _send_chunk(self) -> None:
         """Send the next chunk, unless the leader is down or unreachable."""
-        if not self._leader.is_up or self._leader.incarnation != self._leader_incarnation:
+        if self._has_leader_stopped():
             self._end(ConnectionError("the leader has stopped"))
         elif self._is_cut(self._leader):
             self._wait()
@@ -157,6 +169,9 @@ class SnapshotConnection:
         self._download.close()
         self._on_done(error)
         self._follower.wake(self._world.now)
+
+    def _has_leader_stopped(self) -> bool:
+        return not self._leader.is_up or self._leader.incarnation != self._leader_incarnation
 
     def _is_cut(self, leader: Node) -> bool:
         return self._world.network.is_cut(leader.host, self._follower.host)
