@@ -186,7 +186,9 @@ def test_a_customer_was_told_an_abandoned_answer(statehouse, tmp_path, channel, 
 def test_every_interface_marks_an_abandoned_answer(url, statehouse, capsys):
     graph = numbering_bot(StatehouseSaver(statehouse))
     first = ask(graph, "hello")
-    ask(graph, "marmalade")
+    # `replay` shows commit order. By default, LangGraph saves an instant answer and its question
+    # from two threads at once.
+    ask(graph, "marmalade", durability="sync")
     ask(graph, "edited", first)
 
     def output_of(*arguments):
