@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import time
 import tracemalloc
+from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
@@ -22,6 +23,7 @@ from tests.unit.sdk.backup_files import MANIFEST_FIELDS, arbitrary_content  # no
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("remote backups")]
 
 MIB = 1024 * 1024
+SCRIPT = Path(__file__).parents[2] / "deploy" / "systemd" / "statehouse-backup"
 
 
 @pytest.fixture(scope="module")
@@ -55,12 +57,12 @@ def last_backup_s(machines):
     return float(re.search(r"^statehouse_last_backup_timestamp_seconds (.*)", text, re.M)[1])
 
 
-def restored_goal(machines, directory):
+def restored_goal(machines, directory, agent="scout"):
     address = machines.nodes[1].client_address
     machines.run(f"statehoused --listen {address} --data {directory}")
     try:
         with Statehouse(address, timeout=60) as client:
-            return client.get("scout", "goal")
+            return client.get(agent, "goal")
     finally:
         machines.kill(machines.pids()[-1])
 
@@ -70,6 +72,23 @@ def test_object_storage_guide(machines):
     machines.run_section("Backups in object storage")
     assert last_backup_s(machines) > started_s
     assert restored_goal(machines, "from-bucket") == "water"
+
+
+def test_scheduled_backups_form_a_chain_that_restores(machines, tmp_path):
+    prefix = "s3://backups/scheduled"
+    # The script names its backups after the time, and starts a new chain at midnight.
+    (tmp_path / "date").write_text('#!/bin/sh\necho "$NOW"\n')
+    (tmp_path / "date").chmod(0o755)
+    with machines.client() as client:
+        for minute in ("00", "15", "30"):
+            client.put("courier", "goal", f"leave at 0:{minute}")
+            settings = f"PATH={tmp_path}:$PATH NOW=2031-05-01T00{minute}00 BACKUP_PREFIX={prefix}"
+            machines.run(f"{settings} {SCRIPT} {tmp_path} 14")
+    newest = (tmp_path / "latest").read_text().strip()
+    assert newest == "incremental-2031-05-01T003000.backup"
+    machines.run(f"statehousectl erasures {prefix}/erasures")
+    machines.run(f"statehoused restore {prefix}/{newest} --erased {prefix}/erasures --data chain")
+    assert restored_goal(machines, "chain", "courier") == "leave at 0:30"
 
 
 def test_encryption_guide(machines):
