@@ -54,7 +54,7 @@ class Rehearsal:
             "127.0.0.1:8601": self.console_address,
             ":50051": f":{client_port}",
             ":51051": ":" + layout.node(1).peer_address.split(":")[1],
-            "cert init": f"cert init --port {client_port}",
+            "--port 50051": f"--port {client_port}",
             **replacements,
         }
 
