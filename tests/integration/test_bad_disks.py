@@ -50,7 +50,7 @@ def test_member_with_corrupt_files_refuses_to_start(fresh_cluster, agent_id):
         cluster.restart(3)
 
 
-def test_leader_that_reads_corrupt_data_stops_and_another_node_responds(fresh_cluster, agent_id):
+def test_leader_that_reads_corrupt_data_stays_up_and_another_node_responds(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     with Statehouse(cluster.endpoints) as client:
         values = write_values(client, agent_id)
@@ -59,11 +59,9 @@ def test_leader_that_reads_corrupt_data_stops_and_another_node_responds(fresh_cl
         cluster.restart(3)
         members.transfer_leadership(client, "n3")
         assert {r.key: r.value for r in client.scan_prefix(agent_id, "")} == values
-        eventually(lambda: cluster.node(3).pid() is None, timeout_s=WAIT_S)
-        log = cluster.node(3).log.read_text()
-        assert "Fatal error; the node is stopping" in log
-        assert "cannot read the database" in log
-        assert "Its data is corrupt: remove this member" in log
+        status = client.cluster.status(cluster.node(3).client_address)
+        assert (status.role, "is corrupt" in status.corruption) == ("follower", True)
+        assert "remove this member" in cluster.node(3).log.read_text()
 
 
 def test_new_member_does_not_inherit_a_corrupt_table(fresh_cluster, agent_id):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from statehouse.cli.main import cli
+from statehouse.errors import ServerError
 from statehouse.testing import processes
 from statehouse_server.core.keys import Table, u64
 from statehouse_server.storage.database import Database
@@ -86,8 +87,9 @@ def test_stopped_member_and_corrupt_table(fresh_cluster, agent_id):
 
     table = corrupt_largest_table(node.data / "state")
     cluster.restart(3)
-    assert "A node stops if it reads a corrupt file" in ctl(url, "verify").output
-    assert node.wait_for_exit(WAIT_S)
+    result = ctl(url, "verify")
+    assert (result.exit_code, f"{table.name} is corrupt" in result.output) == (1, True)
+    cluster.stop_node(3)
     cluster.restart(3)
     # Without waiting: the scrub would find the file too, a minute later.
     for command in (["cluster", "status"], ["verify"], ["cluster", "can-stop", "n2"]):
@@ -104,6 +106,29 @@ def test_stopped_member_and_corrupt_table(fresh_cluster, agent_id):
         members.add(client, node.peer_address)
     wait_until_healthy(url)
     assert ctl(url, "verify").exit_code == 0
+
+
+def test_single_node_fails_only_the_reads_of_a_corrupt_block(fresh_cluster, agent_id):
+    cluster = fresh_cluster(nodes=1)
+    url, node = cluster.endpoints, cluster.node(1)
+    with Statehouse(url) as client:
+        values = write_values(client, agent_id)
+        list(client.cluster.stream_backup(node.client_address, ()))  # Flushes.
+        cluster.stop_node(1)
+        table = corrupt_largest_table(node.data / "state")
+        cluster.restart(1)
+
+        for read in (lambda: client.get(agent_id, "k00"), lambda: list(client.replay(agent_id))):
+            with pytest.raises(ServerError, match=f"{table.name} is corrupt.*restore a backup"):
+                read()
+        assert client.get(agent_id, "k39") == values["k39"]
+        client.put(agent_id, "k39", "new")
+        assert client.get(agent_id, "k39") == "new"
+
+    assert node.log.read_text().count("A database file is corrupt") == 1
+    wait_for_problem(url, f"on n1, {table.name} is corrupt", "statehousedatacorrupt")
+    result = ctl(url, "health")
+    assert (result.exit_code, f"{table.name} is corrupt" in result.output) == (0, True)
 
 
 def test_a_row_that_a_read_misses_is_reported_also_after_a_restart(fresh_cluster):

@@ -15,6 +15,7 @@ from statehouse_server.core.errors import RequestError
 from statehouse_server.logs import Log
 from statehouse_server.storage.integrity.verified_agents import Fault, LargeAgent
 from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import CorruptBlockError
 
 _log = Log("storage")
 
@@ -61,7 +62,7 @@ class AgentVerifier:
             self._agents = self._store.verified_agents
             try:
                 await self._verify_database()
-            except _StartOverError:
+            except (_StartOverError, CorruptBlockError):  # The store has recorded the latter.
                 continue
 
     async def _verify_database(self) -> None:

@@ -35,6 +35,7 @@ from statehouse_server.node.checkpoint import (
 from statehouse_server.node.worker import WorkerHost
 from statehouse_server.storage.compaction import CompactionError, NotEnoughSpaceError
 from statehouse_server.storage.state_store import StateStore
+from statehouse_server.storage.table_rows import CorruptBlockError
 from statehouse_server.ticks import TICK_S, next_tick
 
 _log = Log("erasure")
@@ -143,7 +144,7 @@ class ErasureWorker:
             if is_due or self._unconfirmed:
                 try:
                     await call_in_thread(partial(self._advance, compacts=is_due), "erasure")
-                except (CompactionError, OSError) as error:
+                except (CompactionError, CorruptBlockError, OSError) as error:
                     self._warn(reason=error)
                     await asyncio.sleep(_RETRY_S)
                     continue

@@ -1,8 +1,8 @@
 """Reads the database's files now and then, so that corruption is found while healthy copies exist.
 
 A corrupt node keeps running. RocksDB checks every block that it reads, so it serves no wrong data,
-and its vote and its intact files may still be needed. But it avoids leading: a read of the corrupt
-block would stop it, and it cannot send a snapshot.
+and its vote and its intact files may still be needed. But it avoids leading: it cannot serve reads
+of the corrupt block, and it cannot send a snapshot.
 
 The store remembers corruption across restarts, whatever found it. A node that starts with such a
 finding reports it at once, and checks that file before all others.

@@ -7,7 +7,7 @@ from statehouse_cluster.interfaces import AddProgress, MemberStatus
 
 from statehouse_server.core.access import Access
 from statehouse_server.core.codec import Head
-from statehouse_server.core.errors import LeaderHint
+from statehouse_server.core.errors import LeaderHint, RequestError
 from statehouse_server.core.model import Committed, Submission
 from statehouse_server.status import CopyPart, NodeStatus, Phase
 from statehouse_server.storage.views import StateView as StateView
@@ -137,8 +137,11 @@ class Backend(Protocol):
     async def record_divergence(self, commit_ts: int) -> None:
         """Remember where the history differs from the cluster's, or with 0 that a quorum has it."""
 
-    def record_if_corrupt(self, error: BaseException) -> None:
-        """Remember an unexpected error, if it shows that this node's data is corrupt."""
+    def diagnose(self, error: Exception) -> RequestError | None:
+        """Remember an unexpected error, if it shows that this node's data is corrupt.
+
+        Returns what to tell the client, or None for a plain internal error.
+        """
 
     def fail(self, error: Exception) -> None:
         """Stop this node permanently, because `error` means its data cannot be trusted."""

@@ -63,7 +63,7 @@ class Handlers:
         counts: Counts,
         controller: AccessController | None = None,
         forwarder: Forwarder | None = None,
-        on_unexpected: Callable[[Exception], None] = lambda error: None,
+        on_unexpected: Callable[[Exception], RequestError | None] = lambda error: None,
     ) -> None:
         """Create the factory.
 
@@ -71,7 +71,7 @@ class Handlers:
             request_budget: None if a call starts only once its whole request has arrived.
             controller: Authenticates all calls. None disables access control.
             forwarder: Relays the calls that another node must serve. None serves all here.
-            on_unexpected: Called with each error that a client sees as INTERNAL.
+            on_unexpected: Called with each unexpected error; see `Backend.diagnose`.
         """
         self._request_budget = request_budget
         self._response_budget = response_budget
@@ -282,7 +282,7 @@ def _with_metrics(counts: MethodCounts, handle: Serve) -> Serve:
 
 
 def failure_of(
-    spec: MethodSpec, error: Exception, on_unexpected: Callable[[Exception], None]
+    spec: MethodSpec, error: Exception, on_unexpected: Callable[[Exception], RequestError | None]
 ) -> RequestError:
     """The failure to report for an exception. Logs any that is a bug or a sign of corruption."""
     if isinstance(error, RequestError):
@@ -290,8 +290,7 @@ def failure_of(
         return error.with_traceback(None)
     if isinstance(error, TimeoutError):
         return _timeout_error(spec.method, spec.timeout_reason)
-    on_unexpected(error)
-    return _internal_error(spec.method, error)
+    return on_unexpected(error) or _internal_error(spec.method, error)
 
 
 @contextmanager

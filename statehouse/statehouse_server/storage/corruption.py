@@ -70,6 +70,11 @@ class CorruptionRecord:
             self._replace({**self.findings, path: problem})
         self.on_add(path, problem)
 
+    def add_if_new(self, path: Path, problem: str) -> None:
+        """Like `add`, but keeps an earlier finding, so that a repeated read is not logged again."""
+        if path not in self.findings:
+            self.add(path, problem)
+
     def remove(self, is_obsolete: Callable[[Path], bool]) -> None:
         """Forgets the findings about the paths for which `is_obsolete` is true."""
         with self._lock:

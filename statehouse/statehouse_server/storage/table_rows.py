@@ -29,6 +29,20 @@ class StoreFailedError(Exception):
     """
 
 
+class CorruptBlockError(StoreFailedError):
+    """A read needs a block that does not match its checksum. The other blocks stay readable.
+
+    A node survives this, unless it was applying a log entry or cannot do without the row.
+
+    Attributes:
+        problem: Names the file. Unlike the message, it has no path or key, so any user may see it.
+    """
+
+    def __init__(self, message: str, problem: str) -> None:
+        super().__init__(message)
+        self.problem = problem
+
+
 class MissingRowError(StoreFailedError):
     """A row that another row refers to is missing."""
 

@@ -12,6 +12,7 @@ from statehouse_server.node.node import Node
 from statehouse_server.storage.integrity import large_agents
 
 from statehouse import AsyncStatehouse
+from tests.helpers.corruption import flip_bit
 from tests.helpers.served_node import serving
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import Writer, write
@@ -106,6 +107,21 @@ def test_nothing_is_read_while_a_file_is_known_to_be_corrupt(store):
             await until(lambda: is_verified(store))
 
     asyncio.run(scenario())
+
+
+def test_check_that_meets_a_corrupt_block_records_it_and_keeps_running(store):
+    grow(store)
+    database = store.store._database
+    database.flush()
+    (file,) = database.table_files(Table.RECORDS)
+    flip_bit(database.path / f"{file.number:06}.sst", 10)
+
+    async def scenario():
+        async with verifying(store):
+            await until(lambda: store.store.has_corrupt_file)
+
+    asyncio.run(scenario())
+    assert not is_verified(store)
 
 
 def test_installed_snapshot_is_verified_again(store, tmp_path):

@@ -85,15 +85,15 @@ def restarted(directory):
         return asyncio.run(scenario(store))
 
 
-def test_corruption_that_a_read_finds_is_recorded_before_the_node_stops(tmp_path):
+def test_corruption_that_a_read_finds_is_recorded_at_once(tmp_path):
     values = [write(f"k{number}", b'"%s"' % os.urandom(9000).hex().encode()) for number in range(9)]
     with closing(make_store(tmp_path / "node", *values)) as store:
         store.copy(tmp_path / "flushed")
         table = corrupt_largest_table(store.database_path)
-        # The process would end here, so the next start sees only what is on disk by now.
-        store.on_failure(lambda _: shutil.copytree(tmp_path / "node", tmp_path / "stopped"))
         with pytest.raises(StoreFailedError):
             [list(store._database.forward(table_id, b"", b"")) for table_id in Table]
+        # The process may end here, so the next start sees only what is on disk by now.
+        shutil.copytree(tmp_path / "node", tmp_path / "stopped")
 
     at_start, checked = restarted(tmp_path / "stopped")
     assert at_start == f"{table.name} is corrupt: reading it failed"

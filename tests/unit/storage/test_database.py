@@ -13,7 +13,7 @@ from statehouse_server.core.keys import Table
 from statehouse_server.core.limits import CACHE_BYTES_DEFAULT
 from statehouse_server.storage import options
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.table_rows import StoreFailedError, StoreOpenError
+from statehouse_server.storage.table_rows import CorruptBlockError, StoreFailedError, StoreOpenError
 
 
 @pytest.fixture
@@ -194,9 +194,12 @@ def test_corrupt_row_fails_a_scan_instead_of_ending_it(tmp_path):
             list(database.database.batches(Table.EVENTS, b"", b""))
         failures = []
         database.database.on_failure(failures.append)
-        with pytest.raises(StoreFailedError, match="cannot read") as raised:
+        with pytest.raises(CorruptBlockError, match="cannot read"):
             list(database.database.backward(Table.EVENTS, b"\xff", b""))
-        assert failures == [raised.value]
+        scanned_keys = (key for key, _ in database.database.forward(Table.EVENTS, b"", b""))
+        with pytest.raises(CorruptBlockError, match="cannot read"):
+            list(database.database.get_many(Table.EVENTS, scanned_keys))
+        assert failures == []
         for backward in (False, True):
             keys = [b"%06d" % number for number in range(2000)]
             with pytest.raises(StoreFailedError, match="cannot read"):

@@ -67,7 +67,7 @@ class LocalServer:
             None,
             api.response_budget,
             api.backend.counts,
-            on_unexpected=api.backend.record_if_corrupt,
+            on_unexpected=api.backend.diagnose,
         )
         for spec in api.methods:
             self._routes[spec.method.path.encode()] = Route(spec.method, factory.serving(spec))

@@ -350,7 +350,7 @@ class _Stream:
         self._has_replies.set()
 
     def _fail(self, call_id: int, kind: str | None, started_s: float, error: Exception) -> None:
-        failure = failure_of(self._specs[kind], error, self._reads.backend.record_if_corrupt)
+        failure = failure_of(self._specs[kind], error, self._reads.backend.diagnose)
         if self._is_routed and failure.reason in (Reason.NOT_LEADER, Reason.NO_LEADER):
             # The client's next stream is routed to the next leader.
             failure = no_longer_leader()

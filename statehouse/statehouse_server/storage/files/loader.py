@@ -52,15 +52,19 @@ def make_database(directory: StoreDirectory) -> None:
 
 
 def open_database(
-    path: Path, min_index: int, reserve_bytes: int = DISK_RESERVE_BYTES_MIN
+    path: Path,
+    min_index: int,
+    reserve_bytes: int = DISK_RESERVE_BYTES_MIN,
+    *,
+    pause_compactions: bool = False,
 ) -> tuple[Database, State, bytes]:
     """Opens a database and reads its state and configuration. Raises StoreOpenError.
 
     A database whose applied index is below `min_index` has lost data. See `Database` for
-    `reserve_bytes`.
+    the other arguments.
     """
     check_files(path, min_index)
-    database = Database(path, reserve_bytes=reserve_bytes)
+    database = Database(path, reserve_bytes=reserve_bytes, pause_compactions=pause_compactions)
     try:
         return database, *_read(database, min_index)
     except StoreOpenError:
