@@ -8,7 +8,6 @@ from operator import add
 from typing import Annotated, TypedDict, get_type_hints
 
 import pytest
-from agents.extensions.memory import EncryptedSession
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.sqlite import SqliteSaver
@@ -19,12 +18,11 @@ from langgraph.types import Command, Overwrite, interrupt
 from statehouse.conversations._threads import overview
 from statehouse.conversations._threads.text_search import Candidate, TextQuery, search_thread
 from statehouse.integrations.langgraph import StatehouseSaver
-from statehouse.integrations.openai_agents import StatehouseSession
 
-from statehouse import AsyncStatehouse, conversations
+from statehouse import conversations
 from tests.frameworks import conversation_data as data
-from tests.frameworks import session_data
 from tests.frameworks.conversation_data import CHANNELS, config
+from tests.frameworks.conversation_support import decoded, lines
 from tests.frameworks.databases import FIXTURES
 from tests.frameworks.importing_support import run
 from tests.helpers.conversations import EXPECTED, outline
@@ -32,19 +30,6 @@ from tests.helpers.conversations import EXPECTED, outline
 
 def stored(graph, thread):
     return [message.text for message in graph.get_state(config(thread)).values["messages"]]
-
-
-def decoded(client, thread, **options):
-    return [message.text for message in conversations.read(client, thread, **options).messages]
-
-
-async def test_the_frameworks_still_write_what_was_recorded(statehouse, url):
-    data.write_langgraph(statehouse)
-    await session_data.write_sessions(url, statehouse.namespace)
-    actual = {agent: outline(conversations.read(statehouse, agent)) for agent in EXPECTED}
-    # The parallel nodes of this graph finish in any order.
-    assert sorted(actual.pop("nested")) == sorted(EXPECTED["nested"])
-    assert actual == {agent: lines for agent, lines in EXPECTED.items() if agent != "nested"}
 
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
@@ -149,13 +134,6 @@ def test_imported_runs_keep_their_times(statehouse, tmp_path, is_encrypted):
     )
 
 
-async def test_the_items_of_an_encrypted_session_are_placeholders(statehouse, url):
-    async with AsyncStatehouse(url, namespace=statehouse.namespace) as client:
-        session = EncryptedSession("s", StatehouseSession("s", client), "key")
-        await session.add_items([{"role": "user", "content": "secret"}])
-    assert decoded(statehouse, "openai-agents/s") == ["<encrypted>"]
-
-
 def test_a_stateful_subgraph_nests_only_the_steps_of_each_call(statehouse):
     graph = StateGraph(MessagesState).add_node("inner", data.chat_graph(True))
     compiled = graph.add_edge(START, "inner").compile(checkpointer=StatehouseSaver(statehouse))
@@ -184,10 +162,6 @@ def test_a_breakpoint_is_pending_and_resuming_it_is_a_new_run(statehouse):
 def one_node(client, state, node):
     builder = StateGraph(state).add_node("node", node).add_edge(START, "node")
     return builder.compile(checkpointer=StatehouseSaver(client))
-
-
-def lines(client):
-    return [line for line in outline(conversations.read(client, "t")) if ">" in line]
 
 
 def title(client):

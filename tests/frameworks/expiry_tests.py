@@ -9,9 +9,7 @@ from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
-from google.adk.events import Event
-from google.genai.types import Content, FunctionCall, Part
-from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.messages import HumanMessage
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
@@ -20,8 +18,6 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import add_messages
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import interrupt
-from pydantic_ai.conversation import Conversation
-from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from statehouse._forget import procedure
 from statehouse._forget.model import Request
 from statehouse._session.session import Session
@@ -29,19 +25,17 @@ from statehouse.conversations import find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations._base.database import open_sqlite
 from statehouse.integrations._base.migration import Migration
-from statehouse.integrations.chat import AsyncChat
-from statehouse.integrations.google_adk import StatehouseSessionService
 from statehouse.integrations.importers.progress import with_progress
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import current
 from statehouse.integrations.langgraph._transfer.importer import erasures
 from statehouse.integrations.langgraph._transfer.importer.store import ItemImporter
 from statehouse.integrations.langgraph._transfer.importer.threads import ThreadImporter
-from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse_server.node import retention
 
 from statehouse import AsyncStatehouse, Statehouse, _expiry
 from tests.frameworks.conversation_data import ReversingCipher
+from tests.frameworks.expiry_support import Plain, ask, bot, config_of, expire
 from tests.helpers.served_node import run, serving
 
 
@@ -49,21 +43,8 @@ def add_all(messages, writes):
     return add_messages(messages or [], [message for write in writes for message in write])
 
 
-class Plain(TypedDict):
-    messages: Annotated[list, add_messages]
-
-
 class Deltas(TypedDict):
     messages: Annotated[list, DeltaChannel(add_all, snapshot_frequency=7)]
-
-
-def bot(state_type, checkpointer):
-    def model(state):
-        number = len(state["messages"])
-        return {"messages": [AIMessage(f"answer {number}", id=f"a{time.monotonic_ns()}")]}
-
-    builder = StateGraph(state_type).add_node("model", model, input_schema=state_type)
-    return builder.add_edge(START, "model").compile(checkpointer=checkpointer)
 
 
 def nested(state_type, saver):
@@ -76,15 +57,6 @@ def nested(state_type, saver):
 
     builder = StateGraph(state_type).add_node("call", call, input_schema=state_type)
     return builder.add_edge(START, "call").compile(checkpointer=saver)
-
-
-def config_of(thread, **metadata):
-    return {"configurable": {"thread_id": thread}, "metadata": metadata}
-
-
-async def ask(app, config, text):
-    result = await app.ainvoke({"messages": [HumanMessage(text, id=text)]}, config)
-    return [message.text for message in result["messages"]]
 
 
 async def history_of(app, thread):
@@ -312,46 +284,6 @@ async def test_imported_thread_is_idle_since_its_last_checkpoint(url, tmp_path):
         assert await expire(client, plan) == {"idle"}
 
 
-async def say(store, name, text):
-    conversation = await store.load(name) or Conversation(conversation_id=name)
-    conversation.messages += [ModelRequest.user_text_prompt(text), ModelResponse([TextPart("ok")])]
-    await store.save(conversation)
-
-
-async def expire(client, plan):
-    outcome = await _expiry.expire(client, plan, print, wait_s=0, actor="test", reason="idle")
-    return {thread.thread_id for thread in outcome.threads}
-
-
-@pytest.mark.parametrize("erase", [False, True])
-async def test_threads_of_several_frameworks_expire(url, erase):
-    async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
-        store, app = StatehouseConversationStore(client), bot(Plain, StatehouseSaver(client))
-        for name in ("idle", "source", "late", "root"):
-            await say(store, name, f"text-{name}")
-        await store.fork("source", new_conversation_id="active-fork")
-        await store.fork("root", new_conversation_id="idle-fork")
-        await say(store, "idle-fork", "text-idle-fork")
-        await ask(app, config_of("graph"), "text-graph")
-        await AsyncChat("chat", client).append({"role": "user", "content": "text-chat"})
-        cutoff = datetime.now(UTC)
-        await say(store, "active-fork", "text-active-fork")
-        plan = await _expiry.preview(client, cutoff, ThreadFilter(), print, erase=erase)
-        await say(store, "late", "text-late-again")
-        staying = {name: await store.load(name) for name in ("active-fork", "late")}
-        gone = {"idle", "source", "root", "idle-fork", "graph", "chat"}
-        assert await expire(client, plan) == gone
-
-        assert {thread.thread_id for thread in await find_threads(client)} == staying.keys()
-        for name, conversation in staying.items():
-            assert (await store.load(name)).messages == conversation.messages
-        history = str([event.to_dict() async for event in client.replay()])
-        for name in ("idle", "root", "idle-fork", "chat"):
-            assert await store.load(name) is None
-            assert (f"text-{name}" in history) != erase
-        assert await ask(app, config_of("graph"), "again") == ["again", "answer 1"]
-
-
 async def test_a_thread_at_a_breakpoint_is_spared(url):
     async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
         saver = StatehouseSaver(client)
@@ -439,22 +371,6 @@ async def test_an_approval_beside_a_failed_task_is_spared(url, is_nested):
         assert await expire(client, plan) == {"hello"}
         plan = await _expiry.preview(client, cutoff, ThreadFilter(), print, include_waiting=True)
         assert await expire(client, plan) == {"refund"}
-
-
-async def test_an_adk_session_that_failed_with_a_pending_call_is_spared(url):
-    call = Part(function_call=FunctionCall(id="c1", name="ask_manager"))
-    question = {"content": Content(role="model", parts=[call]), "long_running_tool_ids": {"c1"}}
-    async with AsyncStatehouse(url, namespace=uuid4().hex) as client:
-        service = StatehouseSessionService(client)
-        for name, first in (("waits", question), ("failed", {})):
-            session = await service.create_session(app_name="app", user_id="u1", session_id=name)
-            for fields in (first, {"error_code": "500"}):
-                await service.append_event(
-                    session, Event(author="bot", invocation_id="i", **fields)
-                )
-        plan = await _expiry.preview(client, datetime.now(UTC), ThreadFilter(), print)
-    assert [thread.thread_id.endswith("failed") for thread in plan.threads] == [True]
-    assert [(thread.status, why) for thread, why in plan.spared] == [("failed", "waiting")]
 
 
 def test_an_erasing_expiry_makes_one_call_for_each_thread(url, monkeypatch):

@@ -18,14 +18,10 @@ from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
-from google.adk.events import Event, EventActions
-from google.genai.types import Content, Part
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
-from pydantic_ai.conversation import Conversation
-from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
 from starlette.requests import Request as HttpRequest
 from statehouse._calls import erasure, text_search
 from statehouse._forget.model import Request
@@ -38,11 +34,9 @@ from statehouse.conversations._decoding.tagging import Labels, attribute_value, 
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations.model import CALLING_THREAD
 from statehouse.integrations.chat import Chat
-from statehouse.integrations.google_adk import StatehouseMemoryService, StatehouseSessionService
 from statehouse.integrations.importers.cli import main as import_command
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._saver import retagging
-from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 from statehouse.models import Grant
 from statehouse.testing import LocalCluster
 from statehouse_server.node import retention
@@ -55,6 +49,7 @@ from statehouse import (
     TransactionAbortedError,
 )
 from statehouse import _memories as memories
+from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.served_node import serving
@@ -62,9 +57,6 @@ from tests.helpers.served_node import serving
 U1 = Request(ThreadFilter(where=("user_id=u1",)), ("memories/u1",))
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 BOTH = ("user_id=u1", "--memories", "memories/u1")
-CONFIRMED = ("--yes", "--reason", "request 4711")
-JSON = (*CONFIRMED, "-o", "json")
-EMAIL = "ada@example.com"
 
 
 @pytest.fixture
@@ -126,16 +118,6 @@ def forget_now(client, request=U1, progress=ignore, confirmed=None, wait_s=0):
         confirmed = names(preview(client, request, NOW, ignore), "selected")
     options = {"wait_s": wait_s, "actor": "test", "reason": "request"}
     return forget(client, request, NOW, progress, confirmed=confirmed, **options)
-
-
-def names(report, *states):
-    if isinstance(report, dict):
-        return sorted(item["name"] for state in states for item in report[state])
-    return sorted(item.name for item in report.having(*states))
-
-
-def history_of(client):
-    return str([event.to_dict() for event in client.replay()])
 
 
 def gaps_in(report):
@@ -895,64 +877,6 @@ def test_a_reused_id_is_not_erased_again_and_an_ancestor_is_proposed(client):
     assert report.problems == []
     assert [item.name for item in report.having("erased") if "written" in item.why] == ["t"]
     assert threads_in(client) == ["t"]
-
-
-def test_adks_state_and_memory_of_the_user_are_proposed(url, ctl, client):
-    async def write(user):
-        async with AsyncStatehouse(url, namespace=client.namespace) as connected:
-            service = StatehouseSessionService(connected)
-            session = await service.create_session(app_name="app", user_id=user, session_id="s")
-            actions = EventActions(state_delta={"user:phone": f"phone-{user}."})
-            content = Content(role="user", parts=[Part(text=f"phone-{user}.")])
-            await service.append_event(
-                session, Event(author="user", actions=actions, content=content)
-            )
-            await StatehouseMemoryService(connected).add_session_to_memory(session)
-
-    for user in ("u1", "u2"):
-        asyncio.run(write(user))
-    proposed = names(ctl("user_id=u1", *JSON, code=1), "proposed")
-    assert proposed == ["google-adk-memory/app/u1", "google-adk/app/u1"]
-    ctl("user_id=u1", *JSON, *(f"--erase={name}" for name in proposed))
-    assert ("phone-u1." in history_of(client), "phone-u2." in history_of(client)) == (False, True)
-
-
-@pytest.mark.parametrize("condition", ["user_id=u1", "scope=u1"])
-def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition, monkeypatch):
-    if condition.startswith("scope"):
-        monkeypatch.setenv("STATEHOUSE_USER_METADATA", "scope")
-
-    def turn(text):
-        return [ModelRequest.user_text_prompt(text), ModelResponse([TextPart("Noted.")])]
-
-    async def with_store(function):
-        async with AsyncStatehouse(url, namespace=client.namespace) as connected:
-            return await function(StatehouseConversationStore(connected))
-
-    async def write(store):
-        for name, user in (("live", "u1"), ("deleted", "u1"), ("other", "u10")):
-            text = EMAIL if user == "u1" else "hello"
-            await store.save(Conversation(conversation_id=name, messages=turn(text)), scope=user)
-            await store.update(name, metadata={"user_id": user})
-        await store.delete("deleted", scope="u1")
-        await store.fork("live", new_conversation_id="copy", scope="u2", source_scope="u1")
-        await store.update("copy", metadata={"user_id": "u2"})
-
-    def first_text(name, scope):
-        conversation = asyncio.run(with_store(lambda store: store.load(name, scope=scope)))
-        return conversation.messages[0].parts[0].content
-
-    asyncio.run(with_store(write))
-    for _ in range(2):
-        report = ctl(condition, *JSON, code=1)
-        assert names(report, "erased") == ["pydantic-ai/deleted", "pydantic-ai/live"]
-        assert names(report, "shared") == ["pydantic-ai/copy"]
-    assert (first_text("copy", "u2"), history_of(client).count(EMAIL)) == (EMAIL, 1)
-    for options in (["--dry-run", "-o", "json"], JSON, JSON):
-        report = ctl(condition, "--include-shared", f"--check={EMAIL}", *options)
-        assert report["check"]["findings"] == []
-    assert EMAIL not in history_of(client)
-    assert first_text("other", "u10") == "hello"
 
 
 def test_a_limited_user_is_told_what_they_could_not_erase_or_repair(tmp_path):

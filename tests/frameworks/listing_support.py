@@ -1,0 +1,33 @@
+"""Helpers for the tests of the cost of listings."""
+
+from statehouse._calls import reads
+from statehouse._wire import decode
+
+SIZES = (35, 70)
+
+
+def assert_constant(costs):
+    assert 0 < costs[1] <= costs[0], costs
+
+
+def count_reads(monkeypatch):
+    """Return a function that counts the records and names that the SDK read since its last call."""
+    records, result_of, items = [], decode.result_of, reads.items
+
+    def counting(record, *arguments):
+        records.append(record)
+        return result_of(record, *arguments)
+
+    async def counting_items(*arguments):
+        listed = await items(*arguments)
+        records.extend(listed)
+        return listed
+
+    def count():
+        total = len(records)
+        records.clear()
+        return total
+
+    monkeypatch.setattr(decode, "result_of", counting)
+    monkeypatch.setattr(reads, "items", counting_items)
+    return count
