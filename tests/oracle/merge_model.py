@@ -19,7 +19,7 @@ class KeyState:
     change: int = 0
     """The number of the write, or of a later decision to keep its value."""
     seen: frozenset[int] = frozenset([0])
-    """The numbers of all changes in this key's history."""
+    """The numbers of all changes in this key's history, and of the merges that joined them."""
 
 
 @dataclass
@@ -66,4 +66,14 @@ def merge(source, target, decision, number):
     winner = newer(source, target) if decision is None else source
     if decision == "target" or winner is None:
         return KeyState(target.value, target.write, number, seen | {number})
+    if seen != winner.seen:
+        # Two histories join here. Without this number, the loser would look like a latest change.
+        seen |= {number}
     return KeyState(winner.value, winner.write, winner.change, seen)
+
+
+def latest_common_values(source, target, changes):
+    """The values of the latest changes that both have seen. `changes` has key states by number."""
+    common = source.seen & target.seen
+    older = set().union(*(changes[number].seen - {number} for number in common))
+    return [changes[number].value for number in common - older]

@@ -282,9 +282,8 @@ class SdkModel(Model):
         sides = [
             self._key_states_at(self.generation(name), self.commit_ts) for name in (source, target)
         ]
-        common = sides[0].key_state(key).seen & sides[1].key_state(key).seen
-        older = set().union(*(self.changes[number].seen - {number} for number in common))
-        return [self.changes[number].value for number in common - older]
+        theirs, ours = (side.key_state(key) for side in sides)
+        return merge_model.latest_common_values(theirs, ours, self.changes)
 
     def merge_ancestors(self, agent):
         """The generations whose changes may have reached the agent, by forks and merges."""

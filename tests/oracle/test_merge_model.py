@@ -12,7 +12,14 @@ from statehouse import AsyncStatehouse
 from tests.helpers.failure_context import failure_context
 from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving
-from tests.oracle.merge_model import DELETED, Agent, is_conflict, merge
+from tests.oracle.merge_model import (
+    DELETED,
+    Agent,
+    KeyState,
+    is_conflict,
+    latest_common_values,
+    merge,
+)
 
 pytestmark = pytest.mark.cpu_bound
 
@@ -31,7 +38,8 @@ class History:
         self.past = {}
         """Earlier states of the agents, by name and commit_ts."""
         self.changes = 0
-        self.deletions = {0}
+        self.key_states = {0: KeyState()}
+        """The result of each write and merge of a key, by its number."""
         self.merges = self.conflicts = 0
 
     async def step(self):
@@ -44,12 +52,12 @@ class History:
             for key in keys:
                 self.changes += 1
                 if self.random.random() < 0.35:
-                    self.deletions.add(self.changes)
                     tx.delete(name, key)
                     self.agents[name].write(key, self.changes, DELETED)
                 else:
                     tx.write(name, key, self.changes)
                     self.agents[name].write(key, self.changes, self.changes)
+                self.key_states[self.changes] = self.agents[name].key_state(key)
         self.past[name, tx.commit_ts] = self.agents[name].copy()
 
     async def fork(self):
@@ -104,15 +112,14 @@ class History:
             if resolution is None and is_conflict(key_state, other):
                 resolution = "source" if other.value is DELETED else "target"
             target.key_states[key] = merge(key_state, other, resolution, self.changes)
-            if target.key_state(key).value is DELETED:
-                self.deletions.add(self.changes)
+            self.key_states[self.changes] = target.key_state(key)
         self.merges += 1
         self.conflicts += bool(conflict_keys)
 
     def was_created_then_deleted(self, key_state, other):
         """Whether a side created a key and deleted it again, which is no change."""
-        common = max(key_state.seen & other.seen)
-        return common in self.deletions and DELETED in (key_state.value, other.value)
+        common = latest_common_values(key_state, other, self.key_states)
+        return set(common) == {DELETED} and DELETED in (key_state.value, other.value)
 
     async def check(self):
         for name, agent in self.agents.items():
@@ -185,6 +192,45 @@ def test_no_merge_undoes_what_its_target_did(tmp_path, monkeypatch):
 def test_retention_changes_no_merge(tmp_path, seed):
     async def scenario():
         await compare(tmp_path, seed, steps=100, trim_every=15)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("decision", ["source", "target"])
+@pytest.mark.parametrize(("earlier", "later"), [(DELETED, 2), (1, DELETED)])
+def test_the_winner_of_a_conflict_is_the_base_of_later_forks(tmp_path, earlier, later, decision):
+    winner = earlier if decision == "source" else later
+    changes = [KeyState()]
+    agents = {"main": Agent()}
+
+    async def write(client, name, value):
+        await (client.delete(name, "k") if value is DELETED else client.put(name, "k", value))
+        agents[name].write("k", len(changes), value)
+        changes.append(agents[name].key_state("k"))
+
+    async def fork(client, name):
+        await client.fork("main", name)
+        agents[name] = agents["main"].copy()
+
+    async def scenario():
+        async with serving(tmp_path) as served_node, AsyncStatehouse(served_node.address) as client:
+            await write(client, "main", 0)
+            await fork(client, "first")
+            await write(client, "first", earlier)
+            await write(client, "main", later)
+            await client.merge("first", "main", strategy=decision)
+            changes.append(merge(changes[-2], changes[-1], decision, len(changes)))
+            agents["main"].key_states["k"] = changes[-1]
+
+            await fork(client, "second")
+            await write(client, "second", 3)
+            await write(client, "second", DELETED)
+            await write(client, "main", 4)
+            preview = await client.merge("second", "main", dry_run=True)
+            bases = [conflict.base for conflict in preview.conflicts]
+            assert bases == ([] if winner is DELETED else [winner])
+            assert not preview.written
+            assert latest_common_values(changes[-2], changes[-1], changes) == [winner]
 
     run(scenario)
 
