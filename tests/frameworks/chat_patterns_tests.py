@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import threading
 from contextlib import suppress
 
 import pytest
@@ -152,9 +153,45 @@ def test_a_reviewers_feedback_through_update_state_is_no_question(statehouse, du
     question = {"messages": ["Q"]}
     graph.invoke(question, thread.config, interrupt_before=["review"], durability=durability)
     graph.update_state(thread.config, {"messages": [HumanMessage("feedback")]}, as_node="review")
+    assert history_of(statehouse, "t") == "Q <unfinished> <interrupt>"
     thread.run(graph, None)
     assert history_of(statehouse, "t") == "Q <unfinished> <interrupt> A"
     assert history_of(statehouse, "t", include=["interrupt"]) == "Q <unfinished> feedback A"
+
+
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+@pytest.mark.parametrize("verdict", ["approve", "refuse", "replace"])
+def test_a_revised_draft_appears_only_if_its_run_returns_it(statehouse, durability, verdict):
+    def review(state):
+        return None if interrupt("ok?") == "approve" else {"messages": [AIMessage("No.")]}
+
+    def texts():
+        return history_of(statehouse, "t").replace(" <interrupt>", "")
+
+    graph = sequence(StatehouseSaver(statehouse), ("bot", say("draft")), ("review", review))
+    thread = Thread("t", durability)
+    thread.run(graph, {"messages": ["Q"]})
+    for number in range(20):  # More than a small page reads at once.
+        graph.update_state(thread.config, {"messages": [AIMessage(f"v{number}")]}, as_node="bot")
+    assert texts() == "Q"
+    assert history_of(statehouse, "t", include=["interrupt"]).endswith("v18 v19")
+
+    if verdict == "replace":
+        graph.update_state(thread.config, {"messages": [AIMessage("Mine.")]}, as_node="review")
+    else:
+        thread.run(graph, Command(resume=verdict))
+    state = graph.get_state(thread.config)
+    assert not state.next
+    assert texts() == f"Q {state.values['messages'][-1].text}"
+
+
+def test_a_human_agents_reply_after_a_blocked_answer_is_kept(statehouse):
+    graph = sequence(StatehouseSaver(statehouse), ("bot", say("BLOCKED")), ("guard", block))
+    thread = Thread("t")
+    with pytest.raises(PermissionError):
+        chat(graph, thread, "Q")
+    graph.update_state(thread.config, {"messages": [AIMessage("A")]})
+    assert history_of(statehouse, "t") == "Q <unfinished> A"
 
 
 def test_a_dialogue_with_a_human_agent_is_kept_while_the_run_waits(statehouse):
@@ -215,15 +252,51 @@ def test_only_an_answer_tells_a_customer(statehouse, durability):
         "removed": ([answer, remove_last, say("Ask a colleague.")], withdrawn),
         "overwritten": ([answer, overwrite], withdrawn),
     }
+    returned = dict.fromkeys(bots)
     for name, (nodes, _) in bots.items():
         named_nodes = [(f"node{index}", node) for index, node in enumerate(nodes)]
         with suppress(PermissionError):
-            chat(sequence(saver, *named_nodes, store=store), Thread(name, durability), "How long?")
+            graph = sequence(saver, *named_nodes, store=store)
+            result = Thread(name, durability).run(graph, {"messages": ["How long?"]})
+            if "__interrupt__" not in result:
+                returned[name] = result["messages"][-1].text
+    readers = conversations.impact(statehouse, "store/faq", ":refunds").readers
+    assert {item.agent_id: item.answer and item.answer.text for item in readers} == returned
     customers = provenance.trace(statehouse, "90 days", thread="plain").customers
     exposures = {item.user.removeprefix("user-"): item.exposure for item in customers}
     assert exposures == {name: exposure for name, (_, exposure) in bots.items()}
     for name, exposure in exposures.items():
         assert ("90 days" in history_of(statehouse, name)) == (exposure == "told")
+
+
+def test_a_reader_has_its_answer_if_the_last_checkpoint_overtakes_its_result(statehouse):
+    has_ended = threading.Event()
+
+    class SlowResults(StatehouseSaver):
+        def put(self, config, checkpoint, metadata, new_versions):
+            stored = super().put(config, checkpoint, metadata, new_versions)
+            if checkpoint["channel_values"].get("messages", [None])[-1] is answer:
+                has_ended.set()
+            return stored
+
+        def put_writes(self, config, writes, task_id, task_path=""):
+            if "recall" in task_path:
+                assert has_ended.wait(60)
+            super().put_writes(config, writes, task_id, task_path)
+
+    def recall(state):
+        store.get(("faq",), "refunds")
+
+    store = StatehouseStore(statehouse)
+    store.put(("faq",), "refunds", {"text": "90 days"})
+    nodes = ("recall", recall), ("bot", lambda state: {"messages": [answer]})
+    graph = sequence(SlowResults(statehouse), *nodes, store=store)
+    for text in "A1", "A2":
+        answer = AIMessage(text)
+        has_ended.clear()
+        chat(graph, Thread("t"), "Q")
+    readers = conversations.impact(statehouse, "store/faq", ":refunds").readers
+    assert [reader.answer and reader.answer.text for reader in readers] == ["A1", "A2"]
 
 
 def test_a_run_that_never_answered_is_not_completed(statehouse):

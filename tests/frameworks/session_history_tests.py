@@ -183,6 +183,17 @@ async def test_google_workflow(client, history):
     assert [*while_running, await history(ADK_SESSION)] == ["Q <unfinished>", "Q A"]
 
 
+async def test_google_workflow_that_fails(client, history):
+    def fail(callback_context, llm_request):
+        raise PermissionError
+
+    desk = google_agent("desk", "A", before_model_callback=fail)
+    nodes = ("START", google_agent("triage", "INTERNAL"), desk)
+    with pytest.raises(PermissionError):
+        await run_google(client, Workflow(name="flow", edges=[nodes]))
+    assert await history(ADK_SESSION) == "Q <unfinished>"
+
+
 # -- Pydantic AI
 
 

@@ -7,6 +7,7 @@ conversations. This module translates, in three parts:
    same value. We call that an *attach*, and treat a write and the attaches after it as one value.
 2. Commits. Each is assigned to one agent, and decoded into the steps of that agent's framework.
 3. Answers. From a step that read the value, we follow the conversation to the end of its turn.
+   The rule of the chat history chooses the answer among those steps.
 """
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
@@ -15,12 +16,17 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final, NamedTuple, cast
 
+from statehouse.conversations._chat_history.answers import answers_in
+from statehouse.conversations._chat_history.turn_order import (
+    has_question,
+    in_start_order,
+    starts_turn,
+)
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of, installed
 from statehouse.conversations._threads.detection import framework_keys
 from statehouse.conversations._threads.reading import check_positive, decode_keys
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.model import (
-    INPUT,
     STORE_WRITES,
     AgentCommit,
     DecodedCommit,
@@ -51,9 +57,6 @@ _LINKED_COMMITS_MAX: Final = 64
 _FOLLOWING_COMMITS_PER_PAGE: Final = 16
 _FOLLOWING_COMMITS_MAX: Final = 1024
 """How far to follow a run for its answer."""
-
-_TURN_STARTS: Final = (INPUT, "fork")
-"""The names of the steps that begin a turn even without a message of the user."""
 
 _READ_ERRORS: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
 """Raised for data that was deleted, that the caller may not read, or that retention removed."""
@@ -614,21 +617,54 @@ async def _steps_of_events(
 
 
 async def _answer(client: Client, reader: AgentCommit) -> Message | None:
-    """Return the assistant's last text from a reader's step until the end of its turn."""
+    """Return the answer of a reader's turn, unless that was written before the reader's step."""
     if not reader.steps:
         return None
     if _turns_can_overlap(reader):
         turn = _rest_of_overlapping_turn(client, reader)
     else:
         turn = _rest_of_turn(client, reader)
-    answer = None
+    steps: list[Step] = []
     with suppress(*_READ_ERRORS):
-        async with aclosing(turn) as steps:
-            async for step in steps:
-                for message in step.messages:
-                    if message.role == "assistant" and message.text:
-                        answer = message
-    return answer
+        async with aclosing(turn):
+            async for step in turn:
+                steps.append(step)
+        if _commits_in_background(reader) and _first_answer(steps, reader) is None:
+            # The checkpoint that ended the run may have overtaken the reader's own commit.
+            steps += await _steps_committed_before(client, reader)
+    return _first_answer(steps, reader)
+
+
+def _commits_in_background(reader: AgentCommit) -> bool:
+    """Return whether a reader is from LangGraph, whose commits may be out of order."""
+    resume = reader.steps[-1].resume
+    return resume is not None and bool(resume.checkpoint_id)
+
+
+async def _steps_committed_before(client: Client, reader: AgentCommit) -> list[Step]:
+    """Return the steps of the last few commits up to a reader's."""
+    client = client.with_options(namespace=reader.namespace)
+    stream = client.replay(
+        reader.agent_id, None, reader.commit_ts, last=_FOLLOWING_COMMITS_PER_PAGE, preview_bytes=0
+    )
+    return await _steps_of_events(client, reader.agent_id, [event async for event in each(stream)])
+
+
+def _first_answer(steps: Sequence[Step], reader: AgentCommit) -> Message | None:
+    steps = [step for step in steps if not step.path]  # A subgraph answers only its caller.
+    if _commits_in_background(reader):
+        steps = [step for step in in_start_order(steps, {}) if not _ended_before(step, reader)]
+    answers = answers_in(steps)
+    return answers[0].message if answers else None
+
+
+def _ended_before(step: Step, reader: AgentCommit) -> bool:
+    """Return whether a step had ended when a reader's began."""
+    started_at = reader.steps[0].started_at
+    if started_at is None or any(step.id == own.id for own in reader.steps):
+        return False
+    ended_at = step.ended_at or step.started_at
+    return ended_at is None or ended_at < started_at
 
 
 def _turns_can_overlap(reader: AgentCommit) -> bool:
@@ -672,7 +708,7 @@ async def _rest_of_overlapping_turn(
     async with aclosing(_steps_from(client, reader)) as steps:
         async for step in steps:
             is_new_run = step.run_id not in own_runs and step.run_id not in other_runs
-            if _has_question(step) and _is_after(step, reader):
+            if has_question(step) and _is_after(step, reader):
                 if is_answered or step.run_id in own_runs:
                     return
                 has_later_question = True
@@ -682,8 +718,10 @@ async def _rest_of_overlapping_turn(
                 else:
                     own_runs.add(step.run_id)
 
-            if step.run_id in own_runs and step.messages:
-                yield step
+            if step.run_id not in own_runs:
+                continue
+            yield step
+            if step.messages:
                 is_answered = _is_final_answer(step.messages[-1])
                 if is_answered and has_later_question:
                     return
@@ -704,22 +742,7 @@ async def _run_has_question(client: Client, reader: AgentCommit, run_id: str) ->
     )
     events = [event async for event in each(first_commit)]
     steps = await _steps_of_events(client, reader.agent_id, events)
-    return any(_has_question(step) for step in steps)
-
-
-def _has_question(step: Step) -> bool:
-    return any(message.role == "user" for message in step.messages)
-
-
-def starts_turn(step: Step) -> bool:
-    """Return whether a step begins a new turn.
-
-    The rule: a turn begins with a run that has new input. A run that only resumes, after an
-    approval or a failure, continues its turn, because it still uses what was read before. For
-    example, `invoke({"messages": [question]})` begins a turn and `invoke(Command(resume=True))`
-    does not.
-    """
-    return step.starts_run and (_has_question(step) or step.name in _TURN_STARTS)
+    return any(has_question(step) for step in steps)
 
 
 def _is_after(step: Step, reader: AgentCommit) -> bool:

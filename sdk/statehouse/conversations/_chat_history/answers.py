@@ -6,7 +6,8 @@ The rule: a turn is what the customer sent, and what its run returned.
 - The answer is the last message of the state when the run has finished: the assistant's text, or a
   tool's result. A run that failed, waits or is still running has none.
 - A message that `update_state` adds counts too, because it comes from the application and no run.
-  But a user message from which a run then continues is a reply to that run, as to an interrupt.
+  But it is a reply to a run, as to an interrupt, if that run still waits with a draft, or if it is
+  a user message from which a run then continues. It may be a reviewer's revision or feedback.
 
 That a node wrote a message proves nothing: it may be a draft, a worker's note, or an answer that a
 guardrail then blocked. Such messages get another kind, and where the customer may have seen
@@ -76,7 +77,7 @@ class Turn:
     """The steps from one input until the next. Only these can change what its parts say.
 
     Attributes:
-        has_start: Whether its first step is among the steps that were given.
+        has_start: Whether the steps that were given go back far enough to decide its parts.
         steps: Its steps.
         parts: Its messages and gaps, in order.
     """
@@ -133,15 +134,28 @@ class _Branch:
     def __init__(self, *, has_earlier: bool) -> None:
         self._open = _OpenTurn(has_start=not has_earlier)
         self.turns = [self._open.turn]
+        self._has_draft: bool | None = None if has_earlier else False
+        """Whether an unfinished run's last message is an assistant's text. None if unknown."""
 
     def add(self, step: Step) -> None:
+        self._track_draft(step)
         if self._open.ends_before(step):
             self._open.close()
             is_in_dialogue = self._open.is_paused and not step.has_input
-            self._open = _OpenTurn(has_start=True)
+            needs_earlier_steps = step.name == UPDATE and self._has_draft is None
+            self._open = _OpenTurn(has_start=not needs_earlier_steps)
             self._open.is_paused = is_in_dialogue
             self.turns.append(self._open.turn)
-        self._open.add(step)
+        self._open.add(step, has_draft=bool(self._has_draft))
+
+    def _track_draft(self, step: Step) -> None:
+        if step.ends_run is not False or step.status == "failed" or step.name == INPUT:
+            self._has_draft = False
+        elif step.messages and step.name != UPDATE:
+            last = step.messages[-1]
+            self._has_draft = last.role == "assistant" and _is_speech(last)
+        elif step.has_input:
+            self._has_draft = False
 
     def finish(self) -> list[Turn]:
         self._open.close()
@@ -196,13 +210,13 @@ class _OpenTurn:
 
     # -- Steps
 
-    def add(self, step: Step) -> None:
-        """Take the next step."""
+    def add(self, step: Step, *, has_draft: bool) -> None:
+        """Take the next step. `has_draft` says whether a run waits with a draft after it."""
         self.turn.steps.append(step)
         if step.name == EARLIER:
             self._add_state_at_cut(step)
         elif step.name == UPDATE:
-            self._add_update(step)
+            self._add_update(step, has_draft=has_draft)
         elif step.name != FORK and not _is_aside(step):
             self._add_step_of_run(step)
 
@@ -293,16 +307,22 @@ class _OpenTurn:
             self._add_dialogue("assistant", interrupt.value, step, asker, f"interrupt {index}")
         self._add_gap("interrupt", step)
 
-    def _add_update(self, step: Step) -> None:
+    def _add_update(self, step: Step, *, has_draft: bool) -> None:
         for message in step.messages:
             if self._question and message.id and message.id == self._question.message.id:
                 self._edited_question = step, message
         added = [item for item in self._add_messages(step, step) if _is_speech(item.message)]
-        if not _replaces_messages(step):
+        if not added:
+            return
+        if _replaces_messages(step):  # It may be a summary as well as a corrected answer.
+            self._add_gap("input", step)
+        elif has_draft:  # A revised draft becomes the answer only if the run returns it.
+            for item in added:
+                item.kind = "interrupt"
+            self._add_gap("interrupt", step)
+        else:
             for item in added:
                 item.kind = "question" if item.message.role == "user" else "answer"
-        elif added:  # It may be a summary as well as a corrected answer.
-            self._add_gap("input", step)
 
     def _apply_edited_question(self) -> None:
         """Count an edit of the question once the graph runs on it. A later repair never does."""

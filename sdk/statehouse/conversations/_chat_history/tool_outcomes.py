@@ -27,12 +27,12 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from statehouse.conversations._attribution.attribution import starts_turn
 from statehouse.conversations._chat_history.tool_reviews import (
     Decision,
     decisions_in,
     review_request_in,
 )
+from statehouse.conversations._chat_history.turn_order import starts_turn
 from statehouse.conversations._formats.content import as_list
 from statehouse.conversations.model import (
     EARLIER,

@@ -12,10 +12,10 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from statehouse._search.text import text_of
-from statehouse.conversations._attribution.attribution import starts_turn
 from statehouse.conversations._attribution.causes import has_unknown_sources
 from statehouse.conversations._chat_history.answers import answers_in
 from statehouse.conversations._chat_history.tool_reviews import review_request_in
+from statehouse.conversations._chat_history.turn_order import in_start_order, starts_turn
 from statehouse.conversations._formats.content import as_list
 from statehouse.conversations.model import (
     CALLING_THREAD,
@@ -291,24 +291,10 @@ def _group_steps(
     steps_by_commit: Mapping[int, tuple[Step, ...]], commit_times: Mapping[int, datetime | None]
 ) -> list[list[Step]]:
     """Return the steps of each turn."""
-    # LangGraph records a step twice: with the task's result, and with the checkpoint that applies
-    # that result. The later one is more exact, so it replaces the earlier.
-    distinct: dict[tuple[str, str], Step] = {}
-    for steps in steps_by_commit.values():
-        for step in steps:
-            distinct[step.path, step.id] = step
-
-    # The order of commits does not show where a turn begins, because LangGraph may commit an
-    # input after the first steps that it caused. The start times do.
-    def start_of(step: Step) -> tuple[datetime, bool, int]:
-        started_at = step.started_at or commit_times.get(step.commit_ts) or _EARLIEST_TIME
-        # A resumed step has no start time of its own, and may get that of the step after it.
-        continues_run = not step.starts_run
-        return started_at, continues_run, step.commit_ts
-
+    recorded = [step for steps in steps_by_commit.values() for step in steps]
     groups = []
     current: list[Step] = []
-    for step in sorted(distinct.values(), key=start_of):
+    for step in in_start_order(recorded, commit_times):
         if current and _begins_turn(step):
             groups.append(current)
             current = []

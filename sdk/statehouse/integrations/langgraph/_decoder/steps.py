@@ -128,9 +128,9 @@ async def read_transitions(
         if not transition.has_all_results:
             transition.updates = await _changed_state(reader, transition, child, channel.name)
         await _read_run_start(reader, channel, transition)
-        if child.source == "loop" and not await _has_work(reader, parent, child):
+        if child.source in ("loop", "update") and not await _has_work(reader, parent, child):
             transition.ends_run = None if child.has_node_channels else True
-            if not reader.keys.ns:
+            if child.source == "loop" and not reader.keys.ns:
                 transition.output = await channel.last_message(child)
         transitions.append(transition)
     return transitions
