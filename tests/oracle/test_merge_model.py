@@ -19,6 +19,7 @@ from tests.oracle.merge_model import (
     is_conflict,
     latest_common_values,
     merge,
+    newer,
 )
 
 pytestmark = pytest.mark.cpu_bound
@@ -109,15 +110,18 @@ class History:
             self.changes += 1
             key_state, other = source.key_state(key), target.key_state(key)
             resolution = decision if key in conflict_keys else None
-            if resolution is None and is_conflict(key_state, other):
-                resolution = "source" if other.value is DELETED else "target"
+            if resolution is None and self.was_created_then_deleted(key_state, other):
+                # The side that has a value made the only change, even if the deletion is newer.
+                changed = key_state if other.value is DELETED else other
+                if changed.value is not DELETED and newer(key_state, other) is not changed:
+                    resolution = "source" if changed is key_state else "target"
             target.key_states[key] = merge(key_state, other, resolution, self.changes)
             self.key_states[self.changes] = target.key_state(key)
         self.merges += 1
         self.conflicts += bool(conflict_keys)
 
     def was_created_then_deleted(self, key_state, other):
-        """Whether a side created a key and deleted it again, which is no change."""
+        """Whether a side lacks a key that the bases lack too, which is no change."""
         common = latest_common_values(key_state, other, self.key_states)
         return set(common) == {DELETED} and DELETED in (key_state.value, other.value)
 
@@ -231,6 +235,21 @@ def test_the_winner_of_a_conflict_is_the_base_of_later_forks(tmp_path, earlier, 
             assert bases == ([] if winner is DELETED else [winner])
             assert not preview.written
             assert latest_common_values(changes[-2], changes[-1], changes) == [winner]
+
+    run(scenario)
+
+
+def test_deleting_a_missing_key_does_not_reopen_a_conflict(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as served_node, AsyncStatehouse(served_node.address) as client:
+            await client.put("main", "k", 0)
+            await client.fork("main", "branch")
+            await client.put("main", "k", 1)
+            await client.delete("branch", "k")
+            await client.merge("branch", "main", strategy="target")
+            await client.delete("branch", "k")
+            await client.merge("branch", "main")
+            assert await client.get("main", "k") == 1
 
     run(scenario)
 
