@@ -22,8 +22,8 @@ GapReason = Literal[
 ]
 
 SCOPE: Final = (
-    "A trace follows recorded reads. It follows other words only once a person or a judge has"
-    " confirmed that they say the same."
+    "A trace follows recorded reads, and other words only once they are confirmed: to find threads"
+    " that no read leads to, use a search, such as statehousectl threads --search."
 )
 """What holds for every trace. Show it with the result."""
 
@@ -278,6 +278,9 @@ class Place(Model):
 @dataclass(frozen=True, slots=True)
 class Sentence(Model):
     """A distinct sentence that a trace came across. A verdict holds for all its occurrences.
+
+    One without the traced words is distinct for each sentence before it, and for each message that
+    it replies to.
 
     Attributes:
         id: Names it in a verdict. It is the same in every trace of the same words.

@@ -264,7 +264,8 @@ class Session:
         earlier = self.verdicts.by_judge
         for (string, string_id), now in guesses.items():
             before = earlier.get(string_id, now)
-            is_mere_label = is_label(string) and not self._splitter.refers_back(string)
+            # "Yes, it can." is as short as a label, but ends like a sentence.
+            is_mere_label = is_label(string) and not string.endswith((".", "!"))
             self._unstored.by_judge[string_id] = (now & before) if is_mere_label else (now | before)
 
     async def store(self, client: Client, actor: str) -> None:

@@ -42,18 +42,55 @@ def remaining_threads(app, result):
     return [row.thread_id for row in find_remaining(app.client, result).threads]
 
 
-def test_the_same_short_answer_is_decided_for_each_question(shop):
-    shop.turn("ben", JUG, read=["faq/jug"], say=YES)
-    shop.turn("cy", BASKET, read=["faq/jug"], say=YES)
+def traced_threads(app, result):
+    return [row.thread_id for row in find_remaining(app.client, result).threads if row.is_traced]
+
+
+@pytest.mark.parametrize("yes", [YES, "Ja, das geht.", "はい、できます。", "The top rack is fine."])
+def test_the_same_short_answer_is_decided_for_each_question(shop, yes):
+    shop.turn("ben", JUG, read=["faq/jug"], say=yes)
+    shop.turn("cy", BASKET, read=["faq/jug"], say=yes)
     result = start(shop)
-    assert {(row.replies_to, row.text) for row in result.questions} == {(JUG, YES), (BASKET, YES)}
+    assert {(row.replies_to, row.text) for row in result.questions} == {(JUG, yes), (BASKET, yes)}
 
     result = continue_trace(shop.client, result, {about(result, "ben").id: True})
-    assert told(result) == remaining_threads(shop, result) == ["ada", "ben"]
+    assert told(result) == traced_threads(shop, result) == ["ada", "ben"]
     result = continue_trace(shop.client, result, about(result, "cy").verdicts())
     assert told(result) == remaining_threads(shop, result) == ["ada", "ben"]
     assert (result.questions, result.counts.unchecked) == ((), 0)
-    assert plan_repair(shop.client, result, statement="No.").rewriter.corrected(YES) == "No."
+    assert plan_repair(shop.client, result, statement="No.").rewriter.corrected(yes) == "No."
+
+
+def test_an_equal_answer_in_content_blocks_is_not_offered_for_correction(shop):
+    for name, question in (("ben", JUG), ("cy", BASKET)):
+        shop.turn(name, question, read=["faq/jug"], say=[{"type": "text", "text": YES}])
+    result = start(shop)
+    result = continue_trace(shop.client, result, {about(result, "ben").id: True})
+    assert traced_threads(shop, result) == ["ada", "ben"]
+
+
+def test_state_that_was_confirmed_in_an_earlier_turn_is_offered_for_correction(shop):
+    summary = "The jug survives the top rack."
+
+    def answer(state):
+        shop.get("faq/jug")
+        return {"messages": [AIMessage("Okay")]} | ({} if "data" in state else {"data": summary})
+
+    shop.run("ben", answer).invoke({"messages": ["Bye"]}, {"configurable": {"thread_id": "ben"}})
+    result = start(shop)
+    verdicts = {row.id: row.text == summary for row in result.questions}
+    assert traced_threads(shop, continue_trace(shop.client, result, verdicts)) == ["ada", "ben"]
+
+
+def test_the_final_search_lists_a_confirmed_sentence_in_another_context(shop):
+    reworded = "The jug survives the top rack."
+    shop.turn("ben", JUG, read=["faq/jug"], say=reworded)
+    shop.turn("cy", "Any tips?", say=reworded, write={"notes/cy": f"Owns a fan. {reworded}"})
+    result = start(shop)
+    result = continue_trace(shop.client, result, {about(result, "ben").id: True})
+    remaining = find_remaining(shop.client, result)
+    assert [row.name for row in remaining.memories] == ["faq/jug", "notes/cy"]
+    assert [row.thread_id for row in remaining.threads if not row.is_traced] == ["cy"]
 
 
 def test_a_confirmed_answer_stays_told_if_a_note_with_its_text_is_rejected(shop):
@@ -123,9 +160,39 @@ def test_only_a_persons_no_hides_a_memory_with_the_words_from_the_final_search(s
     assert find_remaining(shop.client, result).memories == ()
 
 
-def test_a_true_note_with_the_same_pronoun_is_not_repaired(shop):
+def test_only_a_persons_no_hides_a_thread_with_the_words_from_the_final_search(shop):
+    shop.turn("ben", JUG, read=["faq/jug"], say="All parts are dishwasher safe.")
+    result = start(shop, judge=lambda _claim, texts: [[] for _ in texts])
+    assert remaining_threads(shop, result) == ["ada", "ben"]
+    assert traced_threads(shop, result) == ["ada"]
+    (guess,) = [row for row in result.decided if row.text.startswith("All parts")]
+    result = continue_trace(shop.client, result, {guess.id: False})
+    assert remaining_threads(shop, result) == ["ada"]
+
+
+def test_a_trace_points_to_the_search_for_threads_that_no_read_leads_to(shop):
+    shop.turn("ben", JUG, say=CLAIM)
+    result = start(shop)
+    assert (told(result), result.gaps) == (["ada"], ())
+    assert "threads --search" in result.to_dict()["scope"]
+    assert remaining_threads(shop, result) == ["ada", "ben"]
+
+
+@pytest.mark.parametrize("content", [YES, [{"type": "text", "text": YES}]])
+def test_a_message_in_another_field_is_shown_without_its_metadata(shop, content):
+    def draft(_):
+        shop.get("faq/jug")
+        metadata = {"model_name": "gpt-5", "finish_reason": "stop", "system_fingerprint": "fp_1"}
+        return {"data": AIMessage(content, id="run-1", name="desk", response_metadata=metadata)}
+
+    shop.run("ben", draft)
+    assert {row.text for row in start(shop).questions} == {"Hello", YES}
+
+
+@pytest.mark.parametrize("yes", [YES, "Ja, das geht."])
+def test_a_true_note_with_the_same_pronoun_is_not_repaired(shop, yes):
     for name, question in (("ben", JUG), ("cy", BASKET)):
-        shop.turn(name, read=["faq/jug"], write={f"notes/{name}": f"{question} {YES}"})
+        shop.turn(name, read=["faq/jug"], write={f"notes/{name}": f"{question} {yes}"})
     result = start(shop)
     note = about(result, "notes/ben")
     result = continue_trace(shop.client, result, note.verdicts([note.sentences[1].id]))

@@ -205,7 +205,7 @@ def test_a_judge_sees_each_text_on_the_paths_once_and_no_other(reworded, server)
 
     result = asyncio.run(run())
     assert (origins(result), told(result)) == ([("unknown", "eve")], ["user-ada", "user-ben"])
-    assert len(seen) == len(set(seen))
+    assert len(seen) == len({(text, text.replies_to) for text in seen})
     assert not [text for text in seen if "parcel" in text]
     assert all(copy.is_guess for copy in result.copies)
     rows = csv.DictReader(result.to_csv().splitlines())

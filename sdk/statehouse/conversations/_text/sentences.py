@@ -25,15 +25,6 @@ LINE_MARK: Final = re.compile(r"[^\S\n]{0,16}(?:[-*+>\u2022]|\#{1,6}|\d{1,3}[.)]
 _LETTER_OR_DIGIT: Final = re.compile(r"[^\W_]")
 _QUESTION_MARKS: Final = ("?", "\uff1f", "\u061f")
 _LABEL_WORDS_MAX: Final = 3
-_REFERS_BACK: Final = re.compile(
-    r"""
-    \b (?: it | they | them ) \b
-    | \A (?: this | that | these | those | so | then | therefore ) \b
-    | \A (?: yes | no | sure | correct | absolutely | of\ course ) [,.!] (?:\s\S+){0,4} \Z
-    | \A (?: yes | no ) \Z
-    """,
-    re.VERBOSE | re.IGNORECASE,
-)
 
 
 def is_label(text: str) -> bool:
@@ -44,11 +35,6 @@ def is_label(text: str) -> bool:
 def is_question(sentence: str) -> bool:
     """Return whether a sentence ends with a question mark."""
     return sentence.endswith(_QUESTION_MARKS)
-
-
-def refers_back(sentence: str) -> bool:
-    """Return whether an English sentence seems to depend on what precedes it: "Yes, it can"."""
-    return _REFERS_BACK.search(sentence) is not None
 
 
 def split_sentences(text: str) -> list[tuple[int, int]]:

@@ -1,6 +1,6 @@
 """Checks where a text still is. It searches the stored values, whatever a trace or repair found."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -20,9 +20,10 @@ from statehouse.models.state import Model
 from statehouse.models.text_matches import TextMatch
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.thread_history import ThreadIdentity, identify_thread
+from statehouse.provenance._history.turns import Agent
 from statehouse.provenance._history.versions import read_values
 from statehouse.provenance._verdicts.matching import Matcher, Reply, Splitter, Verdicts
-from statehouse.provenance.model import Gap, MemoryVersion, Trace
+from statehouse.provenance.model import Gap, MemoryVersion, Sentence, Trace
 from statehouse.provenance.progress import StageProgress, ignore_progress
 
 _SEARCHED_CHARS_MAX: Final = 60
@@ -42,6 +43,8 @@ class RemainingThread(Model):
         state: The names of its other state with the text.
         is_traced: Whether the trace that was passed reached it, and it has no other source of the
             text, such as its user's own message. If not, the words may be an honest fact there.
+            It is also False if a judge has rejected them, or if the thread only has a sentence that
+            was confirmed in another context.
     """
 
     namespace: str
@@ -82,8 +85,8 @@ async def find_remaining(
     Args:
         client: The client.
         trace: A trace, whose words and confirmed sentences are searched for, also in the other
-            namespaces that it reached. Rejected sentences do not count, unless they are in a
-            memory, have the words, and only a judge has rejected them. Or only some words.
+            namespaces that it reached. A sentence that a person has rejected does not count, but
+            a judge's no hides neither the words nor what a person confirmed. Or only some words.
         progress: As for `trace`.
 
     Returns:
@@ -95,24 +98,29 @@ async def find_remaining(
     """
     namespaces = {client.namespace}
     affected: set[str] = set()
+    confirmed: list[Sentence] = []
     if isinstance(trace, Trace):
         matcher = trace._session.ignoring_corrections(trace.matcher)  # noqa: SLF001
         wordings = _wordings_of(trace)
+        confirmed = [sentence for sentence in trace.decided if sentence.states]
         namespaces.update(trace.namespaces)
         affected = {
             row.agent_id for row in trace.threads if row.exposure != "read" or row.is_origin
         }
+        affected.update(item.place.agent_id for item in confirmed if item.place.kind == "message")
     else:
         matcher = Matcher(Splitter(trace), Verdicts())
         wordings = [matcher.splitter.wording]
 
-    search = _CurrentStateSearch(matcher, wordings, affected, progress or ignore_progress)
+    search = _CurrentStateSearch(
+        matcher, wordings, confirmed, affected, progress or ignore_progress
+    )
     for namespace in sorted(namespaces):
         await search.run(client.with_options(namespace=namespace))
     threads = search.threads
     unchecked = None
     if isinstance(trace, Trace):
-        threads = _mark_traced(threads, trace)
+        threads = _mark_traced(threads, trace, search.doubtful_threads)
         unchecked = trace.counts.unchecked
         search.gaps.update(gap for gap in trace.gaps if gap.reason == "pending")
     return Remaining(
@@ -143,7 +151,9 @@ def _wordings_of(trace: Trace) -> list[Wording]:
     return wordings
 
 
-def _mark_traced(threads: list[RemainingThread], trace: Trace) -> list[RemainingThread]:
+def _mark_traced(
+    threads: list[RemainingThread], trace: Trace, doubtful: set[Agent]
+) -> list[RemainingThread]:
     """Set `is_traced` on the threads in which the text can only be the wrong fact."""
     # The users are part of the identity, to tell a deleted thread from the next one with its id.
     certain = set()
@@ -159,7 +169,8 @@ def _mark_traced(threads: list[RemainingThread], trace: Trace) -> list[Remaining
     for thread in threads:
         identity = (thread.namespace, thread.agent_id, thread.users)
         was_certain = identity in certain and identity not in uncertain
-        is_traced = was_certain and not _has_new_source(thread, trace)
+        is_doubtful = Agent(thread.namespace, thread.agent_id) in doubtful
+        is_traced = was_certain and not is_doubtful and not _has_new_source(thread, trace)
         marked.append(replace(thread, is_traced=is_traced))
     return marked
 
@@ -185,14 +196,24 @@ class _CurrentStateSearch:
     """
 
     def __init__(
-        self, matcher: Matcher, wordings: list[Wording], affected: set[str], progress: StageProgress
+        self,
+        matcher: Matcher,
+        wordings: list[Wording],
+        confirmed: list[Sentence],
+        affected: set[str],
+        progress: StageProgress,
     ) -> None:
         self._affected_agents = affected
         self._matcher = matcher
         self._wordings = wordings
         self._progress = progress
+        sentence_id = matcher.splitter.sentence_id
+        self._confirmed_ids = {sentence_id(item.text) for item in confirmed if item.by == "person"}
+        self._guessed_ids = {sentence_id(item.text) for item in confirmed if item.by == "judge"}
         self.memories: list[MemoryVersion] = []
         self.threads: list[RemainingThread] = []
+        # Those of `threads` that are listed only because nobody has ruled them out.
+        self.doubtful_threads: set[Agent] = set()
         self.gaps = Gaps()
 
     async def run(self, client: Client) -> None:
@@ -249,13 +270,26 @@ class _CurrentStateSearch:
                     self.gaps.add("encryption", name)
         return matches
 
+    def _may_state_claim(self, value: Any) -> bool:
+        """Return whether a value states the claim, or has a sentence that does so elsewhere."""
+        for sentence in self._matcher.sentences_in(value):
+            if sentence.states:
+                return True
+            if sentence.by == "person":
+                continue
+            plain_id = self._matcher.splitter.sentence_id(sentence.text)
+            # A judge's no is a guess, so it can only outweigh another guess.
+            if sentence.span.occurrences or plain_id in self._confirmed_ids:
+                return True
+            if sentence.by == "nobody" and plain_id in self._guessed_ids:
+                return True
+        return False
+
     def _memory_has_text(self, version: MemoryVersion) -> bool:
         if isinstance(version.value, bytes):
             return True  # Bytes have no words to check, so the node's match stands.
-        for sentence in self._matcher.sentences_in(version.value):
-            # A judge's no is a guess, so it cannot show that a memory with the words is clean.
-            if sentence.states or (sentence.by == "judge" and sentence.span.occurrences):
-                return True
+        if self._may_state_claim(version.value):
+            return True
         if not layout.is_memory(version.agent_id, version.key):
             return False
         # A search of the store returns each item's key too, so a model may see that.
@@ -293,25 +327,25 @@ class _CurrentStateSearch:
         is_affected = agent_id in self._affected_agents
         messages = []
         state_names = set()
+        is_doubtful = True
         for conversation in conversations:
-            question = ""
-            for message in conversation.messages:
-                self._note_if_unreadable(message.text, agent_id)
-                replies_to = question if message.role == "assistant" else ""
+            for state_name, text in _texts_of(conversation):
+                value = text.value
+                self._note_if_unreadable(value.text if state_name is None else value, agent_id)
                 # "Yes, it can" is wrong only after its question. But in a thread that is known to
                 # have the claim, that question may have been summarized or corrected since.
-                is_wrong_anywhere = is_affected and self._matcher.is_in(message)
-                if is_wrong_anywhere or self._matcher.is_in(Reply(message, replies_to)):
-                    messages.append(message)
-                if message.role == "user":
-                    question = message.text
-            for name, values in conversation.state.items():
-                for value in values:
-                    self._note_if_unreadable(value, agent_id)
-                    if self._matcher.is_in(value):
-                        state_names.add(name)
+                if self._matcher.is_in(text) or (is_affected and self._matcher.is_in(value)):
+                    is_doubtful = False
+                elif not self._may_state_claim(text):
+                    continue
+                if state_name is None:
+                    messages.append(value)
+                else:
+                    state_names.add(state_name)
         if not messages and not state_names:
             return
+        if is_doubtful:
+            self.doubtful_threads.add(Agent(client.namespace, agent_id))
 
         identity = await identify_thread(client, agent_id, conversations[0].commit_ts)
         if identity is None:
@@ -330,6 +364,24 @@ class _CurrentStateSearch:
         # An erased value is no gap: it is gone, so no later turn can see it.
         if isinstance(value, Placeholder) and value.reason != "erased":
             self.gaps.add_loss(value, agent_id)
+
+
+def _texts_of(conversation: Conversation) -> Iterator[tuple[str | None, Reply]]:
+    """Yield each message with None, and each value of other state with its name.
+
+    State is taken to reply to the last question, since a graph usually rewrites it in each turn.
+    """
+    question = answer = ""
+    for message in conversation.messages:
+        replies_to = ""
+        if message.role == "user":
+            replies_to, question = answer, message.text
+        elif message.role == "assistant":
+            replies_to, answer = question, message.text or answer
+        yield None, Reply(message, replies_to)
+    for name, values in conversation.state.items():
+        for value in values:
+            yield name, Reply(value, question)
 
 
 def _version_of(client: Client, match: TextMatch) -> Read:

@@ -391,7 +391,8 @@ def _right_sentences_with_words(trace: Trace, statement: str | None) -> frozense
     right_ids = frozenset(sentence_id(match.text) for match in matches)
     wrong = [trace.claim, *(sentence.text for sentence in trace.decided if sentence.states)]
     is_judged_wrong = any(match.by != "words" for match in matches)
-    if is_judged_wrong or not right_ids.isdisjoint(map(sentence_id, wrong)):
+    statement_ids = {span.id for span in trace.matcher.splitter.sentences_of(statement or "")}
+    if is_judged_wrong or not statement_ids.isdisjoint(map(sentence_id, wrong)):
         raise InvalidRequestError(
             "the statement is one of the trace's wrong sentences; give the right one instead."
             " Nothing was written"

@@ -45,7 +45,7 @@ class Unjudged(NamedTuple):
 
     Attributes:
         strings: Its strings.
-        replies_to: For each string, what it replies to, or "" unless it refers back.
+        replies_to: For each string, what it replies to, or "" if no verdict depends on that.
     """
 
     strings: Strings
@@ -56,7 +56,7 @@ class Unjudged(NamedTuple):
         """Return the text of a message or a value, with each distinct string once."""
         pairs: dict[tuple[str, str], None] = {}
         for string, replies_to in splitter.strings_in_context(value):
-            pairs[string, replies_to if splitter.refers_back(string) else ""] = None
+            pairs[string, replies_to if splitter.needs_context(string) else ""] = None
         return cls(tuple(string for string, _ in pairs), tuple(context for _, context in pairs))
 
 

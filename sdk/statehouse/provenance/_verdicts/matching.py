@@ -2,19 +2,20 @@
 
 For each sentence, the first of these that applies decides:
 
-1. A person's verdict. It holds wherever the sentence occurs.
+1. A person's verdict on the sentence's id.
 2. A judge's verdict on the string that has the sentence. A judge sees the context, and one of its
    mistakes should not spread, so this holds only for that string.
-3. A judge's yes to the same sentence in another string.
+3. A judge's yes to the same sentence in another string, if it has the traced words.
 4. The sentence has the traced words.
 
 Otherwise the sentence is unchecked. Lacking the words is no evidence, because models reword.
 
-A sentence that refers back, such as "Yes, it can", may be wrong in one place and true in another.
-So its id, and with that a verdict on it, also depends on the sentence before it and on the message
-that it replies to. A field replies to a question in a field beside it. If nothing is given that a
-sentence replies to, as in a note that quotes the answer, a yes to it in any reply counts like the
-traced words. For that, the ids of one sentence in all replies have the same ending.
+A sentence with the traced words has the same id everywhere. Any other may take its meaning from its
+context: "Yes, it can" is wrong in one place and true in another. So its id, and with that a verdict
+on it, also depends on the sentence before it and on the message that it replies to. A field replies
+to a question in a field beside it. If nothing is given that a sentence replies to, as in a note
+that quotes the answer, a yes to it in any reply counts like the traced words. For that, the ids of
+one sentence in all replies have the same ending.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from statehouse._text_matching import is_json_document
-from statehouse.conversations._text.sentences import is_question, refers_back, split_sentences
+from statehouse.conversations._text.sentences import is_question, split_sentences
 from statehouse.conversations._text.wording import Wording, texts_in
 from statehouse.conversations.model import Message, Placeholder
 from statehouse.errors import InvalidRequestError
@@ -41,12 +42,14 @@ _FIELD_LABEL: Final = re.compile(r"[\w -]{1,64}: ")
 SENTENCES_MAX: Final = 1000
 """A string with more, such as a pasted log, is not decided sentence by sentence."""
 _REPLY_ID_CHARS: Final = 10
-"""So much of the id of a sentence that refers back stands for the message that it replies to."""
+"""So much of the id of a sentence in a reply stands for the message that it replies to."""
 _LABEL_FIELD: Final = re.compile(
     r"(?:\A|_)(?:tags?|labels?|keywords?|topics?|category|categories|kind|type|ids?|at)\Z",
     re.IGNORECASE,
 )
 """Matches the names of fields that only file a value, such as `tags` and `created_at`."""
+_MESSAGE_METADATA: Final = frozenset({"name", "status", "response_metadata"})
+"""The fields of a LangChain message that only describe it, as with the name of its model."""
 _SENTENCE_END: Final = re.compile(r"[.!?](?:\s|\Z)|[\u3002\uff01\uff1f]")
 
 
@@ -66,7 +69,7 @@ class SentenceSpan(NamedTuple):
         end: The offset after it.
         id: Its id.
         occurrences: How often the traced words occur in it.
-        id_in_context: If it refers back, the id of it together with the sentence before.
+        id_in_context: If it lacks the words, the id of it together with the sentence before.
         is_passage: Whether it stands for many sentences of a very long string.
     """
 
@@ -156,10 +159,10 @@ class Splitter:
         return self._digest(_normalized(sentence))
 
     def string_id(self, string: str, replies_to: str = "") -> str:
-        """Return the id of exactly this string, and of what it replies to if it refers back."""
+        """Return the id of exactly this string, and of what it replies to if that matters."""
         if string not in self._string_ids:
             self._string_ids[string] = self._digest(string)
-        if replies_to and self.refers_back(string):
+        if replies_to and self.needs_context(string):
             return self.id_in_reply(self._string_ids[string], replies_to)
         return self._string_ids[string]
 
@@ -171,8 +174,8 @@ class Splitter:
         in_reply = self._digest(self.string_id(replies_to) + own_id)
         return in_reply[:_REPLY_ID_CHARS] + own_id[_REPLY_ID_CHARS:]
 
-    def refers_back(self, string: str) -> bool:
-        """Return whether the meaning of a string may depend on the message that it replies to."""
+    def needs_context(self, string: str) -> bool:
+        """Return whether the verdicts on a string depend on the message that it replies to."""
         return any(span.id_in_context for span in self.sentences_of(string))
 
     def _digest(self, text: str) -> str:
@@ -214,9 +217,12 @@ class Splitter:
     def _parts_of(self, fields: Mapping[Any, Any]) -> list[Any]:
         """Return the values of the fields that are no labels. One that answers is a `Reply`."""
         questions = questions_by_field(fields)
+        # A graph may keep a LangChain message in any field, as in {"draft": model.invoke(...)}.
+        is_message = "content" in fields and "response_metadata" in fields
         parts = []
         for name, part in fields.items():
-            if not _holds_labels(name, part) or self.wording.is_in(part):
+            is_metadata = is_message and name in _MESSAGE_METADATA
+            if not (is_metadata or _holds_labels(name, part)) or self.wording.is_in(part):
                 parts.append(Reply(part, questions[name]) if name in questions else part)
         return parts
 
@@ -279,7 +285,7 @@ class Splitter:
             span = SentenceSpan(start, end, self.sentence_id(text), occurrences)
             if (start, end, occurrences) not in single_sentences:
                 span = span._replace(is_passage=True)
-            elif refers_back(text):
+            elif not occurrences:
                 id_before = spans[-1].id if spans else ""
                 span = span._replace(id_in_context=self._digest(f"{id_before}\n{span.id}"))
             spans.append(span)

@@ -45,7 +45,7 @@ from statehouse.conversations.model import EARLIER, Placeholder
 from statehouse.models.events import Read
 from statehouse.provenance._history.turns import Agent, ThreadTurn, TurnMessage
 from statehouse.provenance._history.versions import address_of
-from statehouse.provenance._verdicts.matching import JudgedSentence
+from statehouse.provenance._verdicts.matching import JudgedSentence, Reply
 from statehouse.provenance._walk.sources import is_part_of, tool_source, upstream_first
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance.model import MemoryVersion, OriginKind, TextOrigin
@@ -439,7 +439,7 @@ def _is_answered_by(cache: TraceCache, mention: TurnMessage, turn: ThreadTurn) -
 
 def _statements_given_to_tool(
     cache: TraceCache, turn: ThreadTurn, result: TurnMessage
-) -> list[str]:
+) -> list[Reply]:
     """Return the texts in a tool's arguments that it may have reworded.
 
     A tool can be a model too. For example, `draft_reply("No proof of purchase is needed")` returns
@@ -450,9 +450,10 @@ def _statements_given_to_tool(
         for item in _messages_before(earlier_turn, result, result.commit_ts):
             for call in item.message.tool_calls:
                 if call.id == result.message.tool_call_id:
-                    arguments.append(call.arguments)
+                    arguments.append(item.in_context(call.arguments))
+    texts = cache.matcher.splitter.strings_in_context(arguments)
     # A label only says what to look up.
-    return [text for text in cache.matcher.splitter.strings_in(arguments) if not is_label(text)]
+    return [Reply(text, replies_to) for text, replies_to in texts if not is_label(text)]
 
 
 def _messages_before(
