@@ -279,8 +279,7 @@ class Place(Model):
 class Sentence(Model):
     """A distinct sentence that a trace came across. A verdict holds for all its occurrences.
 
-    One without the traced words is distinct for each sentence before it, and for each message that
-    it replies to.
+    One without the traced words is distinct for each message or question that it replies to.
 
     Attributes:
         id: Names it in a verdict. It is the same in every trace of the same words.

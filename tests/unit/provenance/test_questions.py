@@ -85,7 +85,7 @@ def test_state_that_was_confirmed_in_an_earlier_turn_is_offered_for_correction(s
 def test_the_final_search_lists_a_confirmed_sentence_in_another_context(shop):
     reworded = "The jug survives the top rack."
     shop.turn("ben", JUG, read=["faq/jug"], say=reworded)
-    shop.turn("cy", "Any tips?", say=reworded, write={"notes/cy": f"Owns a fan. {reworded}"})
+    shop.turn("cy", "Any tips?", say=reworded, write={"notes/cy": f"Any tips? {reworded}"})
     result = start(shop)
     result = continue_trace(shop.client, result, {about(result, "ben").id: True})
     remaining = find_remaining(shop.client, result)
@@ -200,6 +200,16 @@ def test_a_true_note_with_the_same_pronoun_is_not_repaired(shop, yes):
         "faq/jug",
         "notes/ben",
     ]
+
+
+def test_one_yes_settles_the_same_sentence_in_each_customers_note(shop):
+    copy = "Puts the jug on the top rack."
+    for name in ("ben", "cy"):
+        shop.turn(name, read=["faq/jug"], write={f"notes/{name}": f"Is called {name}. {copy}"})
+    result = start(shop)
+    note = about(result, "notes/ben")
+    result = continue_trace(shop.client, result, note.verdicts([note.sentences[1].id]))
+    assert [row.name for row in result.copies] == ["faq/jug", "notes/ben", "notes/cy"]
 
 
 def test_what_follows_from_the_claim_is_preselected_and_repaired(shop):

@@ -12,10 +12,10 @@ Otherwise the sentence is unchecked. Lacking the words is no evidence, because m
 
 A sentence with the traced words has the same id everywhere. Any other may take its meaning from its
 context: "Yes, it can" is wrong in one place and true in another. So its id, and with that a verdict
-on it, also depends on the sentence before it and on the message that it replies to. A field replies
-to a question in a field beside it. If nothing is given that a sentence replies to, as in a note
-that quotes the answer, a yes to it in any reply counts like the traced words. For that, the ids of
-one sentence in all replies have the same ending.
+on it, also depends on what it replies to: a message, a question earlier in its string, or one in a
+field beside it. If no message is given, as in a note that quotes the answer, a yes to the sentence
+in any reply counts like the traced words. For that, the ids of one sentence in all replies have the
+same ending.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class SentenceSpan(NamedTuple):
         end: The offset after it.
         id: Its id.
         occurrences: How often the traced words occur in it.
-        id_in_context: If it lacks the words, the id of it together with the sentence before.
+        id_in_context: If it lacks the words, its id together with the last question before it.
         is_passage: Whether it stands for many sentences of a very long string.
     """
 
@@ -280,15 +280,17 @@ class Splitter:
             merged = _as_passages(merged)
 
         spans: list[SentenceSpan] = []
+        question_id = ""
         for start, end, occurrences in merged:
             text = string[start:end]
             span = SentenceSpan(start, end, self.sentence_id(text), occurrences)
             if (start, end, occurrences) not in single_sentences:
                 span = span._replace(is_passage=True)
             elif not occurrences:
-                id_before = spans[-1].id if spans else ""
-                span = span._replace(id_in_context=self._digest(f"{id_before}\n{span.id}"))
+                span = span._replace(id_in_context=self._digest(f"{question_id}\n{span.id}"))
             spans.append(span)
+            if is_question(text):
+                question_id = span.id
         return spans
 
 
