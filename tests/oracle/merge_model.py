@@ -45,6 +45,8 @@ class Agent:
 
 def newer(source, target):
     """Returns the key state whose history includes the other, or None if they are concurrent."""
+    if source.seen > target.seen:
+        return source  # Even with an old value, which the resolution of a conflict has chosen.
     if source.change in target.seen:
         return target
     if target.change in source.seen:
