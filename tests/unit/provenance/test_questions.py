@@ -212,6 +212,29 @@ def test_one_yes_settles_the_same_sentence_in_each_customers_note(shop):
     assert [row.name for row in result.copies] == ["faq/jug", "notes/ben", "notes/cy"]
 
 
+def test_a_yes_to_a_memory_counts_for_the_answers_that_repeat_it(shop):
+    reworded = "The jug survives the top rack."
+    shop.turn("job", read=["faq/jug"], write={"faq/care": reworded})
+    for name in ("ben", "cy"):
+        shop.turn(name, f"I am {name}. Any tips?", read=["faq/care"], say=f"Hello! {reworded}")
+    result = start(shop)
+    result = continue_trace(shop.client, result, {about(result, "faq/care").id: True})
+    assert told(result) == traced_threads(shop, result) == ["ada", "ben", "cy"]
+
+    # Nobody has read these answers yet, so each can still be rejected.
+    (answer,) = [row for row in result.questions if row.replies_to.startswith("I am cy")]
+    assert told(continue_trace(shop.client, result, answer.verdicts())) == ["ada", "ben"]
+
+
+@pytest.mark.parametrize("yes", [YES, "Ja, das geht.", "はい、できます。"])
+def test_a_yes_to_a_short_note_does_not_count_for_an_equal_answer(shop, yes):
+    shop.turn("ben", JUG, read=["faq/jug"], write={"notes/ben": yes})
+    shop.turn("cy", BASKET, read=["faq/jug"], say=yes)
+    result = start(shop)
+    result = continue_trace(shop.client, result, {about(result, "notes/ben").id: True})
+    assert told(result) == ["ada"]
+
+
 def test_what_follows_from_the_claim_is_preselected_and_repaired(shop):
     note = f"Lives in Bern. {CLAIM} So no sponge is needed. Pays by card."
     shop.turn("ben", read=["faq/jug"], write={"notes/ben": note})

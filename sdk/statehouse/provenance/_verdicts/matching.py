@@ -15,7 +15,8 @@ context: "Yes, it can" is wrong in one place and true in another. So its id, and
 on it, also depends on what it replies to: a message, a question earlier in its string, or one in a
 field beside it. If no message is given, as in a note that quotes the answer, a yes to the sentence
 in any reply counts like the traced words. For that, the ids of one sentence in all replies have the
-same ending.
+same ending. In turn, a yes to a memory's sentence counts like the traced words in a reply that
+repeats it. Otherwise, one FAQ entry would take a decision for each customer who was told it.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ SENTENCES_MAX: Final = 1000
 """A string with more, such as a pasted log, is not decided sentence by sentence."""
 _REPLY_ID_CHARS: Final = 10
 """So much of the id of a sentence in a reply stands for the message that it replies to."""
+_QUOTATION_CHARS_MIN: Final = 20
+"""A shorter sentence, such as "Yes, it can.", recurs in answers that have not copied it."""
 _LABEL_FIELD: Final = re.compile(
     r"(?:\A|_)(?:tags?|labels?|keywords?|topics?|category|categories|kind|type|ids?|at)\Z",
     re.IGNORECASE,
@@ -400,12 +403,14 @@ class Matcher:
         self, string: str, span: SentenceSpan, replies_to: str, by_judge: frozenset[str] | None
     ) -> JudgedSentence:
         plain_id = span.id
-        in_any_reply = None
+        elsewhere = None
         if span.id_in_context and replies_to:
             span = span._replace(id=self.splitter.id_in_reply(span.id_in_context, replies_to))
+            if self._quotes_confirmed_memory(span):
+                elsewhere = True
         elif span.id_in_context:
             span = span._replace(id=span.id_in_context)
-            in_any_reply = self._in_any_reply.get(span.id[_REPLY_ID_CHARS:])
+            elsewhere = self._in_any_reply.get(span.id[_REPLY_ID_CHARS:])
 
         by_person = self.verdicts.by_person.get(span.id)
         if by_person is None:
@@ -415,8 +420,8 @@ class Matcher:
         by: DecidedBy
         if by_person is not None:
             states, by = by_person, "person"
-        elif in_any_reply is not None:
-            states, by = (True, "words") if in_any_reply else (None, "nobody")
+        elif elsewhere is not None:
+            states, by = (True, "words") if elsewhere else (None, "nobody")
         elif by_judge is not None:
             states, by = plain_id in by_judge, "judge"
         elif span.id in self._confirmed_by_judge:
@@ -427,6 +432,11 @@ class Matcher:
         if span.id in self._start_ids and not (states and by == "person"):
             states, by = True, "words"
         return JudgedSentence(string, span, states, by)
+
+    def _quotes_confirmed_memory(self, span: SentenceSpan) -> bool:
+        """Return whether a person has confirmed a reply's sentence where it replied to nothing."""
+        is_long_enough = span.end - span.start >= _QUOTATION_CHARS_MIN
+        return is_long_enough and self.verdicts.by_person.get(span.id_in_context) is True
 
     def spans(self, text: str) -> list[tuple[int, int]]:
         """Return what to highlight in a text: the words, or else a whole confirmed sentence."""
