@@ -387,7 +387,7 @@ class Session:
         for text in await texts_found_by_search(cache):
             if cache.has_text(text.value) or sentences_with_words(cache.matcher, text.value):
                 off_paths.append(text)
-        sentences = list_sentences(cache.matcher, walk.texts, off_paths, source_ids)
+        sentences = list_sentences(walk.texts, off_paths, source_ids)
         is_any_uncertain = any(copy.is_uncertain for copy in (*copies, *unlinked))
         is_any_uncertain |= any(thread.is_uncertain for thread in threads)
         claim = self._claim(cache.matcher)
@@ -396,7 +396,7 @@ class Session:
         )
         settled_ids = self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain)
         texts = [*walk.texts, *off_paths]
-        sentences = without_mere_questions(cache.matcher, texts, sentences)
+        sentences = without_mere_questions(texts, sentences)
         questions = list_questions(cache.matcher, texts, sentences, ranking, settled_ids)
 
         cache.gaps.update(self.history.gaps.result())

@@ -149,6 +149,7 @@ class Splitter:
         self.wording = Wording(words)
         self._digest_key = _encoded(_normalized(words))
         self._sentences: dict[str, list[SentenceSpan]] = {}
+        self._in_context: dict[tuple[SentenceSpan, str], SentenceSpan] = {}
         self._string_ids: dict[str, str] = {}
         self._strings: dict[str, list[str]] = {}
 
@@ -176,6 +177,17 @@ class Splitter:
         """
         in_reply = self._digest(self.string_id(replies_to) + own_id)
         return in_reply[:_REPLY_ID_CHARS] + own_id[_REPLY_ID_CHARS:]
+
+    def in_context(self, span: SentenceSpan, replies_to: str) -> SentenceSpan:
+        """Return a sentence with the id that names it in a verdict. `replies_to` may be empty."""
+        if not span.id_in_context:
+            return span
+        if (span, replies_to) not in self._in_context:
+            sentence_id = span.id_in_context
+            if replies_to:
+                sentence_id = self.id_in_reply(sentence_id, replies_to)
+            self._in_context[span, replies_to] = span._replace(id=sentence_id)
+        return self._in_context[span, replies_to]
 
     def needs_context(self, string: str) -> bool:
         """Return whether the verdicts on a string depend on the message that it replies to."""
@@ -403,13 +415,12 @@ class Matcher:
         self, string: str, span: SentenceSpan, replies_to: str, by_judge: frozenset[str] | None
     ) -> JudgedSentence:
         plain_id = span.id
+        span = self.splitter.in_context(span, replies_to)
         elsewhere = None
         if span.id_in_context and replies_to:
-            span = span._replace(id=self.splitter.id_in_reply(span.id_in_context, replies_to))
             if self._quotes_confirmed_memory(span):
                 elsewhere = True
         elif span.id_in_context:
-            span = span._replace(id=span.id_in_context)
             elsewhere = self._in_any_reply.get(span.id[_REPLY_ID_CHARS:])
 
         by_person = self.verdicts.by_person.get(span.id)

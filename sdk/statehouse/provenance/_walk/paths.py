@@ -15,7 +15,7 @@ from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.history import KeyVersion
 from statehouse.provenance._history.turns import ThreadTurn, TurnMessage
 from statehouse.provenance._history.versions import address_of
-from statehouse.provenance._verdicts.matching import Reply
+from statehouse.provenance._verdicts.matching import JudgedSentence, Reply
 from statehouse.provenance._walk.origins import OriginSearch
 from statehouse.provenance._walk.spread import SpreadSearch
 from statehouse.provenance._walk.trace_cache import TraceCache
@@ -23,10 +23,18 @@ from statehouse.provenance.model import Place
 
 
 class PlacedText(NamedTuple):
-    """A message or the value of a version, where it is, and its turn if the walk knows that."""
+    """A message or the value of a version, as one walk sees it.
+
+    Attributes:
+        place: Where it is.
+        value: The message or the value.
+        sentences: Its sentences, with the verdicts of that walk.
+        turn: Its turn, if the walk knows that.
+    """
 
     place: Place
     value: Any
+    sentences: list[JudgedSentence]
     turn: ThreadTurn | None = None
 
     @property
@@ -59,7 +67,8 @@ async def texts_on_paths(
             values[_place_of(address, stored.version, stored.commit_ts)] = stored.value
     for place, value in values.items():
         writer = forward.writers.get((place.namespace, place.commit_ts))
-        texts.append(PlacedText(place, value, writer))
+        sentences = list(cache.matcher.sentences_in(value))
+        texts.append(PlacedText(place, value, sentences, writer))
     return texts
 
 
@@ -76,7 +85,8 @@ def answers_of(cache: TraceCache, turn: ThreadTurn) -> list[PlacedText]:
 def _placed(cache: TraceCache, turn: ThreadTurn, item: TurnMessage) -> PlacedText:
     thread_id = cache.threads.history_of(turn).thread_id
     place = Place("message", thread_id, *turn.thread, item.commit_ts, item.message.role)
-    return PlacedText(place, item.content, turn)
+    sentences = list(cache.matcher.sentences_in(item.content))
+    return PlacedText(place, item.content, sentences, turn)
 
 
 async def texts_found_by_search(cache: TraceCache) -> list[PlacedText]:
@@ -90,7 +100,8 @@ async def texts_found_by_search(cache: TraceCache) -> list[PlacedText]:
         for stored in await cache.history.key_history(address, cache.end_ts):
             if stored.exists and not stored.attached:
                 place = _place_of(address, stored.version, stored.commit_ts)
-                texts.append(PlacedText(place, stored.value))
+                sentences = list(cache.matcher.sentences_in(stored.value))
+                texts.append(PlacedText(place, stored.value, sentences))
     return texts
 
 

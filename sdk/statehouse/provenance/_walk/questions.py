@@ -34,25 +34,21 @@ class _Occurrences:
 
 
 def list_sentences(
-    matcher: Matcher,
-    on_paths: Iterable[PlacedText],
-    found_by_search: Iterable[PlacedText],
-    source_ids: set[str],
+    on_paths: Iterable[PlacedText], found_by_search: Iterable[PlacedText], source_ids: set[str]
 ) -> list[Sentence]:
     """Return each distinct sentence once.
 
     Args:
-        matcher: Has the verdicts.
         on_paths: The texts on the recorded paths. All their sentences are listed.
         found_by_search: Other texts. Only sentences with the words or the claim are listed.
         source_ids: The sentences that an origin may have reworded.
     """
     by_id: dict[str, _Occurrences] = {}
     for text in on_paths:
-        for sentence in matcher.sentences_in(text.value):
+        for sentence in text.sentences:
             _add_occurrence(by_id, sentence, text)
     for text in found_by_search:
-        for sentence in matcher.sentences_in(text.value):
+        for sentence in text.sentences:
             if sentence.states or sentence.span.occurrences:
                 _add_occurrence(by_id, sentence, text)
 
@@ -103,7 +99,7 @@ def _evidence(sentence: JudgedSentence) -> int:
 
 
 def without_mere_questions(
-    matcher: Matcher, texts: Iterable[PlacedText], sentences: Sequence[Sentence]
+    texts: Iterable[PlacedText], sentences: Sequence[Sentence]
 ) -> list[Sentence]:
     """Leave out the messages in which a user only asks something, such as "How do I clean it?".
 
@@ -112,9 +108,8 @@ def without_mere_questions(
     """
     kept_ids = {item.id for item in sentences if item.by != "nobody" or item.may_be_source}
     for text in texts:
-        own = list(matcher.sentences_in(text.value))
-        if text.place.role != "user" or not all(is_question(item.text) for item in own):
-            kept_ids.update(item.span.id for item in own)
+        if text.place.role != "user" or not all(is_question(item.text) for item in text.sentences):
+            kept_ids.update(item.span.id for item in text.sentences)
     return [sentence for sentence in sentences if sentence.id in kept_ids]
 
 
@@ -163,7 +158,7 @@ def list_questions(
 
     equal_texts: dict[tuple[str, ...], dict[Place, PlacedText]] = {}
     for text in texts:
-        sentence_ids = tuple(sentence.span.id for sentence in matcher.sentences_in(text.value))
+        sentence_ids = tuple(sentence.span.id for sentence in text.sentences)
         if not to_decide.keys().isdisjoint(sentence_ids):
             equal_texts.setdefault(sentence_ids, {}).setdefault(text.place, text)
 

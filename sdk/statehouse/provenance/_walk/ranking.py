@@ -15,6 +15,7 @@ A text is as likely as its likeliest undecided sentence. The work is linear in t
 texts.
 """
 
+import functools
 import math
 import re
 from collections import Counter, defaultdict
@@ -91,8 +92,10 @@ class Ranking:
         self._is_origin_open = any(sentence.may_be_source for sentence in sentences)
         self._subject = {stem for stem in _stems_of(claim) if len(stem) >= _SUBJECT_CHARS_MIN}
         self._numbers = set(filter(str.isdigit, _stems_of(matcher.splitter.words)))
-        self._stems = {sentence.id: _stems_of(sentence.text) for sentence in sentences}
-        texts = _with_contexts(matcher, on_paths, self._stems)
+        # Many answers repeat a sentence, which has another id in each of them.
+        stems_of = functools.cache(_stems_of)
+        self._stems = {sentence.id: stems_of(sentence.text) for sentence in sentences}
+        texts = _with_contexts(on_paths, self._stems)
         filler_ids = self._filler_ids(texts)
         topicality = _topicality(texts, filler_ids)
         chances = {sentence.id: _chance_of(sentence, topicality) for sentence in sentences}
@@ -182,15 +185,12 @@ def _stems_of(text: str) -> Stems:
     return frozenset([word[:_STEM_CHARS] for word in WORD.findall(text.casefold())])
 
 
-def _with_contexts(
-    matcher: Matcher, on_paths: Iterable[PlacedText], stems: dict[str, Stems]
-) -> list[_Text]:
+def _with_contexts(on_paths: Iterable[PlacedText], stems: dict[str, Stems]) -> list[_Text]:
     parts = []
     stems_of_turn: dict[ThreadTurn | None, set[str]] = defaultdict(set)
     for text in on_paths:
-        sentences = list(matcher.sentences_in(text.value))
-        own_stems = Stems().union(*[stems[sentence.span.id] for sentence in sentences])
-        parts.append((sentences, own_stems, text))
+        own_stems = Stems().union(*[stems[sentence.span.id] for sentence in text.sentences])
+        parts.append((text.sentences, own_stems, text))
         if text.place.kind == "message":
             stems_of_turn[text.turn].update(own_stems)
     return [
