@@ -220,6 +220,7 @@ def test_a_yes_to_a_memory_counts_for_the_answers_that_repeat_it(shop):
     result = start(shop)
     result = continue_trace(shop.client, result, {about(result, "faq/care").id: True})
     assert told(result) == traced_threads(shop, result) == ["ada", "ben", "cy"]
+    assert not any(row.is_uncertain for row in result.threads)
 
     # Nobody has read these answers yet, so each can still be rejected.
     (answer,) = [row for row in result.questions if row.replies_to.startswith("I am cy")]
@@ -233,6 +234,24 @@ def test_a_yes_to_a_short_note_does_not_count_for_an_equal_answer(shop, yes):
     result = start(shop)
     result = continue_trace(shop.client, result, {about(result, "notes/ben").id: True})
     assert told(result) == ["ada"]
+
+
+def test_an_equal_reply_is_uncertain_unless_its_turn_read_the_confirmed_memory(shop):
+    yes = "Yes, that is no problem at all."
+    shop.turn("ben", JUG, read=["faq/jug"], write={"notes/ben": yes})
+    shop.turn("cy", BASKET, read=["faq/jug"], say=yes)
+    shop.turn("di", BASKET, read=["faq/jug"], write={"notes/di": {"q": BASKET, "a": yes}})
+    shop.turn("ed", JUG, read=["notes/ben"], write={"notes/ed": {"q": JUG, "a": yes}}, say=yes)
+    result = start(shop)
+    result = continue_trace(shop.client, result, {about(result, "notes/ben").id: True})
+
+    apply_repair(shop.client, plan_repair(shop.client, result), reason="test")
+    unchanged = []
+    for copy in result.copies:
+        if shop.client.get_state(copy.agent_id, copy.key).version == copy.version:
+            unchanged.append(copy.name)
+    assert unchanged == ["notes/di"]
+    assert [row.thread_id for row in result.threads if row.is_uncertain] == ["cy"]
 
 
 def test_what_follows_from_the_claim_is_preselected_and_repaired(shop):

@@ -97,6 +97,12 @@ class JudgedSentence(NamedTuple):
         """The sentence."""
         return self.string[self.span.start : self.span.end]
 
+    @property
+    def is_quotation(self) -> bool:
+        """Whether it is in a reply, and counts only because a person confirmed it in a memory."""
+        has_id_of_reply = self.span.id_in_context not in ("", self.span.id)
+        return has_id_of_reply and self.by == "words"
+
 
 @dataclass(slots=True)
 class Verdicts:

@@ -1,7 +1,8 @@
 """Turns the versions and turns that a trace reached into its lists of copies and threads."""
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 
+from statehouse.models.events import Read
 from statehouse.provenance._history.thread_cache import WriteContext
 from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn
 from statehouse.provenance._verdicts.matching import DecidedBy
@@ -62,6 +63,34 @@ class Findings:
             own_sources = await sources.of_turn(history.turns[-1], after_last_commit)
             if not _is_same_fact(own_sources, wrong_sources):
                 self._uncertain.add(history)
+        await self._mark_unread_quotations()
+
+    async def _mark_unread_quotations(self) -> None:
+        """Note the replies that equal a confirmed memory which their writer had not read.
+
+        "Yes, that is no problem at all" may be wrong in Ann's note, and true in an answer to Bob.
+        """
+        for version in self._spread.linked:
+            if quoted_ids := self._quoted_ids(version.stored.value):
+                seen = self._versions_seen_by_writer(version, await self._cache.write_of(version))
+                if not quoted_ids <= self._stated_ids(seen):
+                    self._uncertain.add(version)
+        for turn in self._spread.reached:
+            said = [mention.content for mention in self._cache.mentions(turn)]
+            if quoted_ids := self._quoted_ids(said):
+                seen = self._matches_among(_reads_up_to(turn))
+                if not quoted_ids <= self._stated_ids(seen):
+                    self._uncertain.add(self._cache.threads.history_of(turn))
+
+    def _quoted_ids(self, value: object) -> set[str]:
+        """Return the ids of the memories' sentences that a value seems to quote."""
+        sentences = self._cache.matcher.stating(value)
+        return {sentence.span.id_in_context for sentence in sentences if sentence.is_quotation}
+
+    def _stated_ids(self, versions: Iterable[MatchingVersion]) -> set[str]:
+        """Return the ids of the sentences in which some versions state the claim."""
+        values = [version.stored.value for version in versions]
+        return {sentence.span.id for sentence in self._cache.matcher.stating(values)}
 
     def _is_judged(self, history: ThreadHistory) -> bool:
         """Return whether a thread has the text, and only in sentences that someone confirmed."""
@@ -114,11 +143,14 @@ class Findings:
         """Return the matching versions that a write replaced, or that its writer had read."""
         reads = list(write.reads)
         for turn in write.turns:
-            for earlier_turn in turn.with_earlier_turns():
-                reads.extend(earlier_turn.reads)
-        seen = set()
+            reads.extend(_reads_up_to(turn))
+        seen = self._matches_among(reads)
         if version.previous is not None:
             seen.add(version.previous)
+        return seen
+
+    def _matches_among(self, reads: Iterable[Read]) -> set[MatchingVersion]:
+        seen = set()
         for read in reads:
             match = self._cache.known_match(read)
             if match is not None:
@@ -155,6 +187,14 @@ class Findings:
             is_origin=not self._origin_turns.isdisjoint(turns),
             is_uncertain=history in self._uncertain,
         )
+
+
+def _reads_up_to(turn: ThreadTurn) -> list[Read]:
+    """Return what a turn and the earlier turns of its thread have read."""
+    reads: list[Read] = []
+    for earlier_turn in turn.with_earlier_turns():
+        reads.extend(earlier_turn.reads)
+    return reads
 
 
 def _is_same_fact(own_sources: set[Hashable], wrong_sources: set[Hashable]) -> bool:
