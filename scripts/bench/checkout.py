@@ -8,9 +8,9 @@ from typing import Final
 from scripts.bench.results import STATEHOUSE
 from scripts.bench.run import ROOT, Run
 
-RELEASE: Final = "0.5.0"
+RELEASE: Final = "0.6.0"
 RELEASE_DATE: Final = "2026-12-28"
-RELEASE_COMMIT: Final = "2e071215"
+RELEASE_COMMIT: Final = "c2d207a8"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
