@@ -7,7 +7,7 @@ import os
 import tomllib
 from pathlib import Path
 
-from hypothesis import core, given, settings, strategies
+from hypothesis import HealthCheck, core, given, settings, strategies
 from hypothesis.internal.conjecture import providers
 
 FIXED_SEEDS = Path(__file__).resolve().parents[1] / "data" / "fixed_seeds.toml"
@@ -35,8 +35,14 @@ def seeds_of(name: str, *, fresh: int = 1) -> list[int]:
 def configure_hypothesis() -> None:
     """Makes Hypothesis deterministic for a given test and TEST_SEED."""
     seed = core.global_force_seed = fresh_seed()
-    # No deadline: how long one example takes depends on the machine more than on the code.
-    settings.register_profile("suite", deadline=None, derandomize=seed is None, database=None)
+    settings.register_profile(
+        "suite",
+        derandomize=seed is None,
+        database=None,
+        # How long it takes to generate or run an example depends mostly on the machine's load.
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
     # A tenth of the default budget. scripts/test selects it, except with --all and --rest.
     settings.register_profile("quick", settings.get_profile("suite"), max_examples=10)
     settings.load_profile("suite")
