@@ -51,22 +51,18 @@ async def describe_readers(client: Client, readers: Sequence[AgentCommit]) -> li
     threads = ThreadCache(client, end_ts=head.commit_ts, gaps=Gaps(), progress=ignore_progress)
     writes_by_commit: dict[int, list[Read]] = {}
     turn_by_commit: dict[int, ThreadTurn | None] = {}
-    turns_of_steps = []
     for reader in readers:
         written = await _written_in_commit(client, reader)
         turn = await _turn_of(threads, reader, written)
         writes_by_commit[reader.commit_ts] = written
         turn_by_commit[reader.commit_ts] = turn
-        if turn is not None and reader.steps:
-            turns_of_steps.append(turn)
-    writes_by_turn = await threads.writes_of(turns_of_steps, [client.namespace])
 
     described = []
     for reader in readers:
         turn = turn_by_commit[reader.commit_ts]
         # What a step read stays in the conversation, so it may be in any write of its turn.
         if turn is not None and reader.steps:
-            written = writes_by_turn[turn]
+            written = await threads.writes_of(turn, client.namespace)
         else:
             written = writes_by_commit[reader.commit_ts]
         # A write from before the version existed cannot depend on it.

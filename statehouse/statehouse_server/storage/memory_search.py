@@ -104,10 +104,9 @@ def _terms_of(rows: Rows, record: bytes, row: bytes) -> set[Term]:
     if key.startswith(system_records.PREFIX):
         return set()
     terms: set[Term] = {("name", name) for name in _names_of(agent_id, key)}
-    if has_value(row):
-        terms.update([("thread", thread) for thread in _threads_of(rows, record)])
-        if (details := _details_of(row)) is not None:
-            terms.update([("user", user) for user in _users_in(details)] or [_NO_USER])
+    terms.update([("thread", thread) for thread in _threads_of(rows, record)])
+    if has_value(row) and (details := _details_of(row)) is not None:
+        terms.update([("user", user) for user in _users_in(details)] or [_NO_USER])
     return terms
 
 

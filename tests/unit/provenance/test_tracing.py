@@ -111,7 +111,7 @@ def test_a_trace_scans_once_and_reads_only_the_threads_that_it_reaches(poisoned,
     trace(poisoned.client, WRONG, thread="ada")
     assert [call[0] for call in calls].count("impact") == 1
     replays = [call[1:] for call in calls if call[0] == "replay"]
-    assert {call[0] for call in replays} == {"", "ada", "eve", "job", "store/faq", "store/notes"}
+    assert {call[0] for call in replays} == {"", "ada", "eve", "job"}
     assert all(call[1] == call[2] for call in replays if not call[0])
 
 

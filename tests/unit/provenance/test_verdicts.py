@@ -251,6 +251,13 @@ def test_what_background_work_reworded_is_a_question(reworded):
     assert [(copy.name, copy.thread) for copy in result.copies] == [("notes/later", "ada")]
 
 
+def test_erased_background_work_is_a_gap(reworded):
+    write = RunnableLambda(lambda text: reworded.put("notes/later", text))
+    write.invoke("Needs no paperwork.", {"configurable": {"thread_id": "ada"}})
+    reworded.erase("notes/later")
+    assert {gap.reason: gap.names for gap in start(reworded).gaps}["erasure"] == ("notes/later",)
+
+
 def test_a_decision_repeats_no_read_and_can_leave_the_scan_for_later(reworded, monkeypatch):
     client, result = reworded.client, start(reworded)
     calls = record_calls(client, monkeypatch)

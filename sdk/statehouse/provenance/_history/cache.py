@@ -18,31 +18,20 @@ from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations.langgraph._format import store_layout as layout
-from statehouse.models.events import Metadata, Read, ReplayEvent
+from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.thread_cache import ThreadCache
 from statehouse.provenance._history.turns import Agent
 from statehouse.provenance._history.versions import (
-    THREAD_FIELDS,
     address_of,
-    event_at,
     read_values,
-    versions_written_by,
 )
 from statehouse.provenance.model import MemoryVersion
 from statehouse.provenance.progress import StageProgress, ignore_progress
 
 VERSIONS_PER_SCAN: Final = 1024
 """How many more versions the node accepts in one scan for the readers of a version."""
-
-
-class StoreCommit(NamedTuple):
-    """A commit that wrote memories, and names the thread that made it."""
-
-    commit_ts: int
-    metadata: Metadata
-    versions: list[Read]
 
 
 class TrimmedHistory(NamedTuple):
@@ -74,8 +63,6 @@ class HistoryCache:
         self._agents_with_words: dict[str, dict[Agent, list[Read]]] = {}
         self._trimmed: dict[tuple[str, str], TrimmedHistory | None] = {}
         self._versions_with_words: dict[str, set[tuple[int, Key]]] = {}
-        self._store_commits: dict[str, dict[str, list[StoreCommit]]] = {}
-        self._written: dict[tuple[str, int], list[Read]] = {}
         self._key_histories: dict[tuple[Key, int], list[KeyVersion]] = {}
         self._exists: dict[Key, bool] = {}
         # None for a version that the caller may not read.
@@ -229,58 +216,6 @@ class HistoryCache:
             self._values.update(found)
         values = [self._values[name] for name in wanted]
         return [value for value in values if value is not None]
-
-    # -- Writes
-
-    async def versions_written_at(self, namespace: str, commit_ts: int) -> list[Read]:
-        """Return the memories and other keys of the application that a commit wrote."""
-        if (namespace, commit_ts) not in self._written:
-            event = await event_at(self.client(namespace), commit_ts)
-            self._written[namespace, commit_ts] = versions_written_by(event) if event else []
-        return self._written[namespace, commit_ts]
-
-    async def store_commits_naming(self, thread: Agent) -> list[StoreCommit]:
-        """Return the commits of the store that name a thread as their writer.
-
-        Only these show what a turn's background work wrote, such as a memory manager that rewords
-        an answer. The store's commits are read once, without their values, for all threads.
-        """
-        namespace = thread.namespace
-        if namespace not in self._store_commits:
-            self._store_commits[namespace] = await self._read_store_commits(namespace)
-        recorded_name = thread.agent_id[: layout.WRITER_NAME_CHARS_MAX]
-        return self._store_commits[namespace].get(recorded_name, [])
-
-    async def _read_store_commits(self, namespace: str) -> dict[str, list[StoreCommit]]:
-        client = self.client(namespace)
-        by_thread: dict[str, list[StoreCommit]] = defaultdict(list)
-        count = 0
-        for agent_id in await self._store_agents(client):
-            try:
-                replay = client.replay(agent_id, end_ts=self.end_ts, preview_bytes=0)
-                async for event in each(replay):
-                    count += 1
-                    self.progress("listing the store's writes", count, 0)
-                    commit = StoreCommit(
-                        event.commit_ts, event.metadata, versions_written_by(event)
-                    )
-                    names = {event.metadata.extra.get(field) for field in THREAD_FIELDS}
-                    for name in names:
-                        if name and commit.versions:
-                            by_thread[name].append(commit)
-            except PermissionDeniedError:
-                self.gaps.add("permissions")
-            except (NotFoundError, TrimmedError):
-                self.gaps.add("retention")
-        return by_thread
-
-    async def _store_agents(self, client: Client) -> list[str]:
-        try:
-            agent_ids: list[str] = await resolved(client.list_agents(prefix=layout.AGENTS))
-        except PermissionDeniedError:
-            self.gaps.add("permissions")
-            return []
-        return agent_ids
 
     # -- Readers
 

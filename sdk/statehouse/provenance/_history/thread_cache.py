@@ -1,6 +1,5 @@
 """Reads threads on demand, and finds the turn that made a commit or wrote a version."""
 
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from statehouse.conversations._attribution.attribution import written_by
@@ -25,7 +24,7 @@ from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTur
 from statehouse.provenance._history.versions import (
     application_reads,
     event_at,
-    store_commits_naming,
+    store_commits_by_thread,
     versions_written_by,
 )
 from statehouse.provenance.progress import StageProgress
@@ -77,6 +76,9 @@ class ThreadCache:
         self._field_histories: dict[ThreadTurn, FieldHistory] = {}
         self._abandoned_steps: dict[ThreadHistory, set[str]] = {}
         self._write_by_commit: dict[int, WriteContext] = {}
+        self._store_commits: dict[Agent, dict[int, str]] = {}
+        self._background_writes: dict[tuple[ThreadHistory, str], dict[ThreadTurn, list[Read]]] = {}
+        self._written: dict[tuple[str, int], list[Read]] = {}
 
     def use(self, client: Client) -> None:
         """Make the next reads with this client."""
@@ -163,38 +165,64 @@ class ThreadCache:
 
     # -- From turns to their writes
 
-    async def writes_of(
-        self, turns: Sequence[ThreadTurn], namespaces: Iterable[str]
-    ) -> dict[ThreadTurn, list[Read]]:
-        """Return the versions that each turn wrote, oldest first.
+    async def writes_of(self, turn: ThreadTurn, store_namespace: str) -> list[Read]:
+        """Return the versions that a turn wrote, oldest first.
 
         Args:
-            turns: The turns.
-            namespaces: The stores in which to look for the turns' background work.
+            turn: The turn.
+            store_namespace: The store in which to look for the turn's background work.
         """
-        by_commit: dict[ThreadTurn, dict[int, list[Read]]] = {turn: {} for turn in turns}
-        thread_names = list(dict.fromkeys(turn.thread.agent_id for turn in turns))
-        for namespace in namespaces:
-            for event in await store_commits_naming(self._client_for(namespace), thread_names):
-                written = versions_written_by(event)
-                if not written or event.commit_ts > self._end_ts:
-                    continue
+        written = []
+        for commit_ts in dict.fromkeys(turn.write_commits):
+            written += await self.versions_written_at(turn.thread.namespace, commit_ts)
+        scope = self.history_of(turn), store_namespace
+        if scope not in self._background_writes:
+            self._background_writes[scope] = await self._find_background_writes(*scope)
+        written += self._background_writes[scope].get(turn, [])
+        return sorted(written, key=lambda version: version.commit_ts)
+
+    async def versions_written_at(self, namespace: str, commit_ts: int) -> list[Read]:
+        """Return the memories and other keys of the application that a commit wrote."""
+        if (namespace, commit_ts) not in self._written:
+            event = await event_at(self._client_for(namespace), commit_ts)
+            self._written[namespace, commit_ts] = versions_written_by(event) if event else []
+        return self._written[namespace, commit_ts]
+
+    async def _find_background_writes(
+        self, thread: ThreadHistory, namespace: str
+    ) -> dict[ThreadTurn, list[Read]]:
+        """Return the writes that name a thread, and that none of its turns is known to list."""
+        listed = set()
+        for turn in thread.turns:
+            listed.update(turn.write_commits)
+        by_turn: dict[ThreadTurn, list[Read]] = {}
+        commits = await self._store_commits_naming(Agent(namespace, thread.agent.agent_id))
+        for commit_ts, agent_id in commits.items():
+            # A list names no agents, so only a caller who may read the whole namespace can use it.
+            is_known = commit_ts in listed and await self.versions_written_at(
+                thread.agent.namespace, commit_ts
+            )
+            if is_known or commit_ts > self._end_ts:
+                continue
+            event = await event_at(self._client_for(namespace), commit_ts, agent_id)
+            if event is None:
+                self._gaps.add("retention")
+            elif written := versions_written_by(event):
                 write = await self.write_of(written[0], event.metadata)
                 for turn in write.turns:
-                    if turn in by_commit:
-                        by_commit[turn][event.commit_ts] = written
+                    by_turn.setdefault(turn, []).extend(written)
+        return by_turn
 
-        result = {}
-        for turn, writes in by_commit.items():
-            for commit_ts in set(turn.write_commits).difference(writes):
-                listed = await event_at(self._client_for(turn.thread.namespace), commit_ts)
-                if listed is not None:
-                    writes[commit_ts] = versions_written_by(listed)
-            versions = []
-            for commit_ts in sorted(writes):
-                versions.extend(writes[commit_ts])
-            result[turn] = versions
-        return result
+    async def _store_commits_naming(self, thread: Agent) -> dict[int, str]:
+        if thread not in self._store_commits:
+            # One request serves many threads, and those that have been read are usually next.
+            namespace = thread.namespace
+            known = {Agent(namespace, agent.agent_id) for agent in self._generations}
+            names = [agent.agent_id for agent in known if agent not in self._store_commits]
+            found = await store_commits_by_thread(self._client_for(namespace), names)
+            for name, commits in found.items():
+                self._store_commits[Agent(namespace, name)] = commits
+        return self._store_commits[thread]
 
     # -- From a write to its turns
 

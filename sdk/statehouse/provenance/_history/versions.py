@@ -1,13 +1,13 @@
 """Reads commits, and the versions of memories that they read or wrote."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import aclosing
 from typing import Any, Final
 
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations.clients import Client, each
+from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import CALLING_THREAD, Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations.langgraph._format import store_layout as layout
@@ -17,9 +17,6 @@ from statehouse.provenance.model import MemoryVersion
 
 THREAD_FIELDS: Final = ("thread_id", CALLING_THREAD)
 """In a store write's `extra` metadata: its thread, and the one that called that as a subagent."""
-
-_SEARCHED_CHARS_MAX: Final = 200
-"""Keeps a thread's id below the size limit of a searched text."""
 
 
 def address_of(version: Read | MemoryVersion) -> Key:
@@ -123,26 +120,19 @@ def versions_written_by(event: ReplayEvent) -> list[Read]:
     return versions
 
 
-async def store_commits_naming(client: Client, threads: Sequence[str]) -> list[ReplayEvent]:
-    """Return the store's commits whose metadata may name one of the threads, oldest first.
+async def store_commits_by_thread(
+    client: Client, threads: Sequence[str]
+) -> dict[str, dict[int, str]]:
+    """Return the store's commits that name each thread as their writer, oldest first.
 
-    This finds background work, which its turn does not list. The node searches metadata as text,
-    so the caller must check which thread a commit really names.
+    Only these show what a turn's background work wrote, such as a memory manager that rewords an
+    answer. Each commit_ts comes with an agent that the commit wrote, for `event_at`.
     """
-    agent_by_commit: dict[int, str] = {}
+    names = {thread: thread[: layout.WRITER_NAME_CHARS_MAX] for thread in threads}
+    by_name: dict[str, dict[int, str]] = defaultdict(dict)
     for start in range(0, len(threads), SEARCH_TEXTS_MAX):
-        batch = threads[start : start + SEARCH_TEXTS_MAX]
-        texts = [f"thread_id={name};"[:_SEARCHED_CHARS_MAX] for name in batch]
-        search = client.find_text(texts, history=True, prefix=layout.AGENTS)
-        async with aclosing(each(search)) as pages:
-            async for page in pages:
-                for match in page.matches:
-                    if match.place == "commit":
-                        agent_by_commit[match.commit_ts] = match.agent_id
-
-    events = []
-    for commit_ts, agent_id in sorted(agent_by_commit.items()):
-        event = await event_at(client, commit_ts, agent_id)
-        if event is not None:
-            events.append(event)
-    return events
+        batch = [names[thread] for thread in threads[start : start + SEARCH_TEXTS_MAX]]
+        for version in await resolved(client.find_memories(threads=batch)):
+            for name in version.threads:
+                by_name[name][version.commit_ts] = version.agent_id
+    return {thread: dict(sorted(by_name[name].items())) for thread, name in names.items()}

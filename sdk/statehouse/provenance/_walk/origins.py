@@ -512,7 +512,7 @@ async def describe_origin(
         users = await cache.threads.users_of(point.turn)
     elif point.version is not None:
         actor = point.version.stored.metadata.actor
-        writes = await cache.history.versions_written_at(point.namespace, point.commit_ts)
+        writes = await cache.threads.versions_written_at(point.namespace, point.commit_ts)
 
     inputs = await cache.history.read_values(await _reads_of(cache, point))
     other_writes = []

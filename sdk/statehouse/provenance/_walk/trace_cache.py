@@ -21,7 +21,7 @@ from statehouse.models.history import KeyVersion
 from statehouse.provenance._history.cache import VERSIONS_PER_SCAN, HistoryCache
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.thread_cache import WriteContext
-from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, TurnMessage
+from statehouse.provenance._history.turns import Agent, ThreadTurn, TurnMessage
 from statehouse.provenance._history.versions import THREAD_FIELDS, address_of
 from statehouse.provenance._verdicts.matching import Matcher
 
@@ -94,7 +94,6 @@ class TraceCache:
         self._by_named_thread: dict[str, list[MatchingVersion]] = defaultdict(list)
         self._successors: dict[MatchingVersion, list[MatchingVersion]] = defaultdict(list)
         self._mentions: dict[ThreadTurn, list[TurnMessage]] = {}
-        self._background_writes: dict[ThreadHistory, dict[ThreadTurn, list[Read]]] = {}
         self._answer_tools: dict[str, frozenset[str] | None] = {}
 
     def has_text(self, value: Any) -> bool:
@@ -232,27 +231,7 @@ class TraceCache:
 
     async def writes_of(self, turn: ThreadTurn) -> list[Read]:
         """Return all versions that a turn wrote, also in the background, oldest first."""
-        written = []
-        for commit_ts in turn.write_commits:
-            written += await self.history.versions_written_at(turn.thread.namespace, commit_ts)
-        thread = self.threads.history_of(turn)
-        if thread not in self._background_writes:
-            self._background_writes[thread] = await self._find_background_writes(thread)
-        written += self._background_writes[thread].get(turn, [])
-        return sorted(written, key=lambda version: version.commit_ts)
-
-    async def _find_background_writes(self, thread: ThreadHistory) -> dict[ThreadTurn, list[Read]]:
-        """Return the writes that name a thread, and that none of its turns lists."""
-        listed: set[int] = set()
-        for turn in thread.turns:
-            listed.update(turn.write_commits)
-        by_turn: dict[ThreadTurn, list[Read]] = {}
-        for commit in await self.history.store_commits_naming(thread.agent):
-            if commit.commit_ts not in listed:
-                write = await self.threads.write_of(commit.versions[0], commit.metadata)
-                for turn in write.turns:
-                    by_turn.setdefault(turn, []).extend(commit.versions)
-        return by_turn
+        return await self.threads.writes_of(turn, turn.thread.namespace)
 
     def successors_of(self, version: MatchingVersion) -> list[MatchingVersion]:
         """Return the matching versions that replaced this one, or restored its value."""
