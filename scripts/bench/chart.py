@@ -5,7 +5,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from scripts.bench.results import STATEHOUSE, Report
+from scripts.bench.results import Report
 
 ROW_NAME: Final = re.compile(r"Conversation of (\d+) turns: a turn, (\w+) saver")
 TEXT_COLOR: Final = "#777"
@@ -28,7 +28,7 @@ def draw(report: Report, file: Path) -> None:
                 axes.plot(
                     list(rows),
                     [median(row.samples[column]) for row in rows.values()],
-                    "o-" if column in (STATEHOUSE, *report.rows[0].peers) else "o--",
+                    "o-",
                     color="#d97706" if column in report.rows[0].peers else "#0d9488",
                     label=column,
                 )

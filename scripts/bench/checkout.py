@@ -5,11 +5,9 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from scripts.bench.results import STATEHOUSE
-from scripts.bench.run import ROOT, Run
+from scripts.bench.run import ROOT
 
 RELEASE: Final = "0.6.0"
-RELEASE_DATE: Final = "2026-12-28"
 RELEASE_COMMIT: Final = "c2d207a8"
 
 
@@ -38,10 +36,3 @@ def export(commit: str, directory: Path) -> Path:
     archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
     subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
     return directory
-
-
-def beside_release(
-    run: Run, release: str = RELEASE, commit: str = RELEASE_COMMIT
-) -> dict[str, Path]:
-    """Return this checkout and a new one of a release, by the names of their columns."""
-    return {STATEHOUSE: ROOT, release: export(commit, run.directory / "release")}

@@ -6,27 +6,23 @@ out. Its other rows appear only if `FIGURES` or `GRIDS` has a pattern for their 
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from scripts.bench import tables
-from scripts.bench.checkout import RELEASE, RELEASE_DATE
 from scripts.bench.results import Report, Row
 
 FIGURES: Final = {
     "memories": ".*",
-    "recent": ".*",
-    "leader": ".*",
     "chat_history": ".*",
     "importing": ".*",
-    "totals": ".*",
     "forget": ".*, node CPU: .*",
     "expiry": "Expire --erase .*",
     "rewording": "Repair: .*|Wrong answers .*",
     "poisoning": "Attack.*: traces that find the origin|Repair: poisoned memories left",
     "capacity": ("(Restart after a crash|Full backup|Erasing one agent|Adding a member): time"),
 }
-"""The rows that are shown with all their columns and their targets, by section."""
+"""The rows that are shown with all their columns, by section."""
 GRIDS: Final = {
     "saturation": "Recorded turns, .*: (latency, .*|leader CPU|throughput)",
     "rewording": ".*: (traces that .*|.* named|named .*|decisions.*|default repair.*)",
@@ -53,45 +49,21 @@ def excerpt(reports: Mapping[str, Report]) -> str:
         parts.append(tables.grid(grid_rows))
     if compared_rows:
         parts.append(tables.summary(compared_rows))
-    note = sources(reports)
-    # A grid has no room for targets, so the note says how they went.
-    if any(row.targets for row in grid_rows):
-        note = f"{_score(reports.values())} {note}"
-    return "\n\n".join([*parts, note])
-
-
-def missed_targets(reports: Mapping[str, Report]) -> str:
-    """Return every target that was missed, or that could not be checked."""
-    missed = {
-        section: [row.with_unmet_targets() for row in report.rows if row.unmet_targets]
-        for section, report in reports.items()
-    }
-    rows = [row for section_rows in missed.values() for row in section_rows]
-    score = _score(reports.values())
-    if not rows:
-        return score
-    note = sources({section: reports[section] for section in reports if missed[section]})
-    return f"{score} These are the others:\n\n{tables.targets(rows)}\n\n{note}"
+    return "\n\n".join([*parts, sources(reports)])
 
 
 def sources(reports: Mapping[str, Report]) -> str:
-    """Return a sentence for each commit that was measured, which names its sections."""
+    """Return sentences that say when these sections were measured, and with which command."""
     sections = defaultdict(list)
     for section, report in reports.items():
-        order = "after" if report.environment["Date"] > RELEASE_DATE else "before"
-        source = f"measured {order} release {RELEASE}, at {report.environment['Statehouse']}."
-        if report.caveat:
-            source += f" **These results are {report.caveat}.**"
-        sections[source].append(f"`{section}`")
-    return " ".join(f"{', '.join(names)}: {source}" for source, names in sections.items())
+        sections[report.environment["Date"], report.caveat].append(section)
+    sentences = []
+    for (date, caveat), names in sections.items():
+        sentences.append(f"Measured on {date} with `scripts/bench.py {' '.join(names)}`.")
+        if caveat:
+            sentences.append(f"**These results are {caveat}.**")
+    return " ".join(sentences)
 
 
 def _is_chosen(patterns: Mapping[str, str], section: str, row: Row) -> bool:
     return section in patterns and re.fullmatch(patterns[section], row.name) is not None
-
-
-def _score(reports: Iterable[Report]) -> str:
-    rows = [row for report in reports for row in report.rows]
-    total = sum(len(row.targets) for row in rows)
-    unmet = sum(len(row.unmet_targets) for row in rows)
-    return f"{total - unmet} of {total} targets are met."

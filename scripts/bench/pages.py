@@ -4,7 +4,6 @@ A block starts with `<!-- results: NAME -->`. NAME is one or more sections, of w
 an excerpt, or one of the summaries in `_SUMMARIES`.
 """
 
-import csv
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -15,15 +14,6 @@ from scripts.bench import excerpts, sizing, tables
 from scripts.bench.results import Report
 
 BLOCK: Final = re.compile(r"(<!-- results: ([\w ]+) -->\n).*?(<!-- end of results -->)", re.DOTALL)
-README: Final = (
-    ("Support agent, 1 ms round trip: a turn", "PostgreSQL with standbys"),
-    ("Support agent, 1 ms round trip: a turn", "PostgreSQL"),
-    ("Conversation of 200 turns: a turn, (warm|cold) saver", "PostgreSQL"),
-    ("Chat of .*: storage per node", "PostgreSQL"),
-)
-"""The README's rows, as patterns, and the peer that each is compared with."""
-EARLIER_RUNS: Final = Path(__file__).parents[1] / "results" / "earlier_runs.csv"
-"""The medians of those rows in other runs since 0.4.0. Add a saved result before replacing it."""
 MACHINE: Final = ("CPUs", "PostgreSQL")
 """What the performance page shows of the saved environments."""
 
@@ -58,21 +48,7 @@ def update(root: Path) -> None:
         page.write_text(text, "utf-8")
 
 
-def _readme(reports: Mapping[str, Report]) -> str:
-    rows = [row for report in reports.values() for row in report.rows]
-    comparisons = (
-        (row, peer)
-        for pattern, peer in README
-        for row in rows
-        if re.fullmatch(pattern, row.name) and peer in row.peers
-    )
-    earlier_runs = csv.DictReader(EARLIER_RUNS.read_text("utf-8").splitlines())
-    return tables.headline(comparisons, list(earlier_runs))
-
-
 _SUMMARIES: Final[Mapping[str, Callable[[Mapping[str, Report]], str]]] = {
-    "readme": _readme,
-    "missed": excerpts.missed_targets,
     "environment": partial(tables.environment, labels=MACHINE),
     "sizing": sizing.figures,
     "throughput": sizing.throughput,

@@ -15,7 +15,10 @@ BUSY: Final = "busy"
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A bound on a row's value, or on its ratio to the column `relative_to`."""
+    """A bound on a row's value, or on its ratio to the column `relative_to`.
+
+    A run prints whether it met its targets, which shows a regression. The docs do not show them.
+    """
 
     bound: float
     relative_to: str | None = None
@@ -28,7 +31,7 @@ class Row:
     name: str
     unit: str
     samples: dict[str, list[float]]
-    target: Target | tuple[Target, ...] | None = None
+    target: Target | None = None
     higher_is_better: bool = False
     totals: dict[str, int] | None = None
     """For an exact count, what each column's value is out of. A target bounds their sum."""
@@ -46,11 +49,6 @@ class Row:
         return next(iter(self.samples.values()))
 
     @property
-    def targets(self) -> tuple[Target, ...]:
-        """The row's targets, of which most have one or none."""
-        return (self.target,) if isinstance(self.target, Target) else self.target or ()
-
-    @property
     def peers(self) -> list[str]:
         """The columns of other systems, except those with a zero, whose ratio is undefined."""
         return [
@@ -59,25 +57,11 @@ class Row:
             if column.startswith(OTHER_SYSTEMS) and all(values)
         ]
 
-    @property
-    def unmet_targets(self) -> tuple[Target, ...]:
-        """The targets that were missed, or whose column was not measured."""
-        unmet = []
-        for target in self.targets:
-            values = self.target_values(target)
-            if values is None or not self.reaches(values, target.bound):
-                unmet.append(target)
-        return tuple(unmet)
-
-    def with_unmet_targets(self) -> Self:
-        """Return the row without the targets that it meets."""
-        return replace(self, target=self.unmet_targets)
-
     def beside_peers(self) -> Self:
-        """Return the row without its targets and without the variants of Statehouse."""
+        """Return the row without the variants of Statehouse."""
         columns = [next(iter(self.samples)), *self.peers]
         samples = {column: self.samples[column] for column in columns}
-        return replace(self, samples=samples, target=None)
+        return replace(self, samples=samples)
 
     def ratios(self, column: str) -> list[float]:
         """Return the subject's ratio to a column within each round."""
@@ -129,7 +113,5 @@ class Report:
         return cls(**fields | {"rows": rows})
 
 
-def _load_target(saved: Any) -> Target | tuple[Target, ...] | None:
-    if isinstance(saved, list):
-        return tuple(Target(**fields) for fields in saved)
-    return saved and Target(**saved)
+def _load_target(saved: dict[str, Any] | None) -> Target | None:
+    return Target(**saved) if saved else None

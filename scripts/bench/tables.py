@@ -32,9 +32,7 @@ def summary(rows: Sequence[Row]) -> str:
         # The columns of a count are its seeds, which `_value` has added up.
         if not row.totals:
             for column in list(row.samples)[1:]:
-                cells[column] = _comparison(row, column, with_range=_is_close(row, column))
-        if row.targets:
-            cells["Target"] = "; ".join(_verdict(row, target) for target in row.targets)
+                cells[column] = _comparison(row, column, with_range=False)
         lines.append(cells)
     return _sparse_table(lines)
 
@@ -51,28 +49,8 @@ def grid(rows: Sequence[Row]) -> str:
 
 def targets(rows: Iterable[Row]) -> str:
     """Return a table of the rows that have targets."""
-    lines = [_target_cells(row, target) for row in rows for target in row.targets]
+    lines = [_target_cells(row, row.target) for row in rows if row.target]
     return _table(["", "Target", "Measured", "Result"], lines)
-
-
-def headline(rows: Iterable[tuple[Row, str]], earlier_runs: Sequence[Mapping[str, str]]) -> str:
-    """Return a table that compares each row with one peer, as ranges over all runs.
-
-    `earlier_runs` are the lines of scripts/results/earlier_runs.csv. A loss in any run is bold.
-    """
-    lines = []
-    for row, peer in rows:
-        ratios, differences = [median(row.ratios(peer))], [_difference(row, peer)]
-        for run in earlier_runs:
-            if (run["row"], run["peer"]) == (row.name, peer):
-                ratios.append(float(run["ratio"]))
-                if run["difference"]:
-                    differences.append(float(run["difference"]))
-        ratio = _range(ratios, "x")
-        if not all(row.reaches([value], 1) for value in ratios):
-            ratio = f"**{ratio}**"
-        lines.append([row.name, peer, ratio, _range(differences, row.unit, plus="+")])
-    return _table(["", "Compared with", "Ratio", "Difference"], lines)
 
 
 def environment(reports: Mapping[str, Report], labels: Container[str] | None = None) -> str:
@@ -120,12 +98,6 @@ def _comparison(row: Row, column: str, *, with_range: bool) -> str:
     return f"{value}, **{ratio}**" if is_loss else f"{value}, {ratio}"
 
 
-def _is_close(row: Row, column: str) -> bool:
-    """Return whether some rounds met a target on the ratio to this column, and others missed it."""
-    bounds = [target.bound for target in row.targets if target.relative_to == column]
-    return any(min(row.ratios(column)) < bound < max(row.ratios(column)) for bound in bounds)
-
-
 def _split_shared_title(names: list[str]) -> tuple[str, list[str]]:
     """Split off what all names start with: "A: b" and "A: c" give "A", and "b" and "c"."""
     for separator in reversed(list(re.finditer("[,:] ", names[0]))):
@@ -135,28 +107,11 @@ def _split_shared_title(names: list[str]) -> tuple[str, list[str]]:
     return "", names
 
 
-def _difference(row: Row, column: str) -> float:
-    """Return the median of the rounds' differences."""
-    return median(a - b for a, b in zip(row.values, row.samples[column], strict=True))
-
-
-def _range(values: Sequence[float], unit: str, plus: str = "") -> str:
-    """Format the lowest and the highest value, with `plus` before a positive one."""
-    low, high = (
-        (plus if value > 0 else "") + _quantity(value, unit) for value in (min(values), max(values))
-    )
-    return low if low == high else f"{low} to {high}"
-
-
 def _target_cells(row: Row, target: Target) -> list[str]:
     column, values = target.relative_to, row.target_values(target)
     bound = f"{_bound(row, target)} {column}" if column else _bound(row, target)
     measured = "" if values is None else _spread(values, "x" if column else row.unit)
     return [row.name, bound, measured, _result(row, target)]
-
-
-def _verdict(row: Row, target: Target) -> str:
-    return f"{_bound(row, target)}, {_result(row, target)}"
 
 
 def _bound(row: Row, target: Target) -> str:
@@ -165,9 +120,10 @@ def _bound(row: Row, target: Target) -> str:
 
 
 def _result(row: Row, target: Target) -> str:
-    if row.target_values(target) is None:
+    values = row.target_values(target)
+    if values is None:
         return "**not measured**"
-    return "**missed**" if target in row.unmet_targets else "met"
+    return "met" if row.reaches(values, target.bound) else "**missed**"
 
 
 def _spread(values: Sequence[float], unit: str) -> str:
@@ -192,7 +148,6 @@ def _number(value: float) -> str:
 def _sparse_table(lines: list[dict[str, str]]) -> str:
     """Return a table of lines that have their cells by heading, and may lack some."""
     header = list(dict.fromkeys(heading for line in lines for heading in line))
-    header.sort(key=lambda heading: heading == "Target")
     return _table(header, [[line.get(heading, "") for heading in header] for line in lines])
 
 

@@ -14,14 +14,13 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from itertools import chain, count
-from pathlib import Path
 from typing import Any, Final, Self
 
 from scripts.bench import checkout
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads.generators import Window, latency_metrics
 from scripts.bench.machine import cpu_clock
-from scripts.bench.run import ROOT, Run
+from scripts.bench.run import Run
 
 PROCESSES: Final = 4
 """The number of processes over which a fleet of clients is spread."""
@@ -35,10 +34,10 @@ _load_ids = count()
 class Worker:
     """A client process."""
 
-    def __init__(self, source: Path) -> None:
+    def __init__(self) -> None:
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", __name__],
-            env=checkout.environment(source),
+            env=checkout.environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -70,9 +69,9 @@ class Worker:
         return json.loads(line)
 
 
-def start(run: Run, processes: int = 1, source: Path = ROOT) -> list[Worker]:
-    """Start workers that use the SDK in `source`. Start the servers first: they must end last."""
-    return [run.enter(Worker(source)) for _ in range(processes)]
+def start(run: Run, processes: int = 1) -> list[Worker]:
+    """Start workers. Start the servers first: they must end last."""
+    return [run.enter(Worker()) for _ in range(processes)]
 
 
 class Load:

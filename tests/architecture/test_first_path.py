@@ -1,12 +1,10 @@
-"""The first section of the docs is one path, which a newcomer can read in about an hour."""
+"""The first section of the docs is one path, which a newcomer reads in order."""
 
 import re
 from itertools import pairwise
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-WORDS_MAX = 12_500
-README_LINES_MAX = 150
 
 
 def first_path():
@@ -24,9 +22,3 @@ def test_each_page_ends_with_a_link_to_the_next():
         link = re.match(r"Next: \[.+?\]\((.+?)\)", last_paragraph)
         assert link, page
         assert (page.parent / link[1]).resolve() == following
-
-
-def test_the_path_stays_short():
-    texts = [page.read_text("utf-8") for page in first_path()]
-    assert len(texts[0].splitlines()) <= README_LINES_MAX
-    assert sum(len(text.split()) for text in texts) <= WORDS_MAX

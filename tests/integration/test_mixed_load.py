@@ -6,7 +6,6 @@ import pytest
 
 from scripts.bench.errors import BenchmarkError
 from scripts.bench.loads.mixed import fill, mixed
-from scripts.bench.run import ROOT
 from scripts.bench.sections.interference import run_concurrently
 from scripts.bench.workers import Load, Worker
 from tests.helpers.stalls import retry_after_stall
@@ -23,7 +22,7 @@ def test_concurrent_readers_writers_and_watchers_all_make_progress(fresh_cluster
 
     def run():
         with ExitStack() as stack:
-            workers = [stack.enter_context(Worker(ROOT)) for _ in LOADS]
+            workers = [stack.enter_context(Worker()) for _ in LOADS]
             processes = [Load([worker], mixed, cluster.endpoints) for worker in workers]
             return run_concurrently(processes, 6, *LOADS)
 

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin
 from urllib.request import HTTPCookieProcessor, OpenerDirector, ProxyHandler, build_opener
@@ -20,7 +19,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 
 from scripts.bench import checkout
 from scripts.bench.results import STATEHOUSE, Row
-from scripts.bench.run import ROOT, Run
+from scripts.bench.run import Run
 from scripts.bench.servers import start_peers, start_statehouse
 from scripts.bench.timing import p50_ms
 from statehouse import Statehouse
@@ -51,11 +50,11 @@ def stored_bytes(client: Statehouse, agent_id: str) -> int:
 
 
 @contextmanager
-def console(url: str, source: Path = ROOT) -> Iterator[tuple[OpenerDirector, str]]:
+def console(url: str) -> Iterator[tuple[OpenerDirector, str]]:
     """Start a console, and yield an HTTP client that is logged in and the console's address."""
     command = [sys.executable, "-P", "-m", "statehouse.cli", "--url", url]
     command += ["console", "--listen", "127.0.0.1:0"]
-    environment = checkout.environment(source)
+    environment = checkout.environment()
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             address = next(iter(process.stdout or ())).strip()

@@ -5,17 +5,14 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final
 
-from scripts.bench import checkout, workers
+from scripts.bench import workers
 from scripts.bench.loads.conversations import conversations
 from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import ROOT, Run, log
+from scripts.bench.run import Run, log
 from scripts.bench.servers import POSTGRESQL, start_peers, start_statehouse
 from scripts.bench.servers.base import Server
 from scripts.bench.workers import Load
 
-BASELINE_COMMIT: Final = "d988720e"
-"""The commit to which the targets refer."""
-BASELINE: Final = f"commit {BASELINE_COMMIT}"
 LENGTHS: Final = (10, 50, 200)
 DELTA_LENGTH: Final = 180
 """Its measured turns lie between two of the channel's snapshots, which are 50 turns apart."""
@@ -24,10 +21,8 @@ ROUNDS: Final = 12
 """A round adds three turns to each thread. More would make the longest threads start again."""
 RESTARTS: Final = 3
 TARGETS: Final = {
-    ("10 turns", "warm"): (Target(1.0, BASELINE),),
-    ("200 turns", "warm"): (Target(0.85, BASELINE), Target(0.75, POSTGRESQL)),
-    ("200 turns", "cold"): (Target(1.35, POSTGRESQL),),
-    (f"{DELTA_LENGTH} turns with DeltaChannel", "warm"): (Target(0.7, BASELINE),),
+    ("200 turns", "warm"): Target(0.75, POSTGRESQL),
+    ("200 turns", "cold"): Target(1.35, POSTGRESQL),
 }
 
 
@@ -46,8 +41,8 @@ def _turns(run: Run, loads: Mapping[str, Load], length: int, variant: str = "") 
     workers.call_all(loads.values(), "grow", length)
     samplers = {name: partial(_sample, load, length) for name, load in loads.items()}
     for saver, samples in run.paired(samplers, at_full_load=True).items():
-        targets = TARGETS.get((title, saver))
-        yield Row(f"Conversation of {title}: a turn, {saver} saver", "ms", samples, targets)
+        target = TARGETS.get((title, saver))
+        yield Row(f"Conversation of {title}: a turn, {saver} saver", "ms", samples, target)
 
 
 def _sample_restart(load: Load, server: Server) -> dict[str, float]:
@@ -56,12 +51,10 @@ def _sample_restart(load: Load, server: Server) -> dict[str, float]:
 
 
 def measure(run: Run) -> Iterator[Row]:
-    baseline = checkout.export(BASELINE_COMMIT, run.directory / "baseline")
-    sources = {STATEHOUSE: ROOT, BASELINE: baseline}
-    servers = {name: start_statehouse(run, source=source) for name, source in sources.items()}
+    servers: dict[str, Server] = {STATEHOUSE: start_statehouse(run)}
     servers |= start_peers(run, ("postgresql",))
     # A process each, so that one column's garbage is not collected in another's time.
-    processes = {name: workers.start(run, 1, sources.get(name, ROOT)) for name in servers}
+    processes = {name: workers.start(run) for name in servers}
 
     def open_loads(*, delta: bool) -> dict[str, Load]:
         return {

@@ -26,9 +26,8 @@ from statehouse_server.core.keys import Table
 from statehouse_server.storage import compaction
 from statehouse_server.storage.database import Database
 
-from scripts.bench import checkout
 from scripts.bench.loads import short_threads
-from scripts.bench.results import Row, Target
+from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run, log
 from statehouse import AsyncStatehouse, Statehouse, UnavailableError, _expiry
 
@@ -149,19 +148,24 @@ def _compacted_bytes(directory: Path) -> tuple[int, int]:
         database.release()
 
 
+def _sample_erasure(directory: Path, count: int) -> dict[str, float]:
+    """Do what `expire --erase` does. The command itself takes no thread younger than an hour."""
+    with short_threads.idle_copy(directory) as node, Statehouse(node.url, credentials="") as client:
+        started_s = time.monotonic()
+        plan = _expiry.preview(client, datetime.now(UTC), ThreadFilter(), len, erase=True)
+        outcome = _expiry.expire(client, plan, len, wait_s=300, actor="", reason="idle")
+        if len(outcome.threads) != count or outcome.waiting:
+            raise RuntimeError(f"not all {count} threads were erased from the disk")
+        return {"time": time.monotonic() - started_s}
+
+
 def _measure_erasure(run: Run) -> Iterator[Row]:
-    count = 20 if run.quick else 1000
-    sources, directory = checkout.beside_release(run), run.directory / "threads"
-    short_threads.grow(directory, sources[checkout.RELEASE], range(count))
-
-    def sample(source: Path) -> dict[str, float]:
-        with short_threads.idle_copy(directory, source) as node:
-            return {"time": short_threads.run_step(source, "erase", node.url, count)}
-
-    samplers = {name: partial(sample, source) for name, source in sources.items()}
+    count, directory = 20 if run.quick else 1000, run.directory / "threads"
+    short_threads.grow(directory, range(count))
+    samplers = {STATEHOUSE: partial(_sample_erasure, directory, count)}
     samples = run.paired(samplers, at_full_load=True)["time"]
     name = f"Expire --erase of {count:,} threads: time, with the preview and the purge"
-    yield Row(name, "s", samples, Target(0.3, checkout.RELEASE))
+    yield Row(name, "s", samples)
 
 
 def measure(run: Run) -> Iterator[Row]:

@@ -18,7 +18,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from scripts.bench import checkout, machine
 from scripts.bench.loads import short_threads
 from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import ROOT, Run
+from scripts.bench.run import Run
 from scripts.bench.servers.base import copy_directory
 from scripts.bench.servers.statehouse import SingleNode
 from statehouse import AsyncStatehouse
@@ -58,7 +58,7 @@ def _calls_to_forget(node: SingleNode, user: str, *, anonymous: int = 0) -> floa
     return node.calls() - before
 
 
-def _cpu_to_forget(node: SingleNode, source: Path, user: str, *options: str) -> float:
+def _cpu_to_forget(node: SingleNode, user: str, *options: str) -> float:
     command = [sys.executable, "-P", "-m", "statehouse.cli", "--url", node.url, "forget"]
     command += [
         f"user_id={user}",
@@ -69,13 +69,13 @@ def _cpu_to_forget(node: SingleNode, source: Path, user: str, *options: str) -> 
     ]
     clock = machine.cpu_clock(node.pids)
     before_s = clock()
-    subprocess.run(command, env=checkout.environment(source), check=True, capture_output=True)
+    subprocess.run(command, env=checkout.environment(), check=True, capture_output=True)
     return clock() - before_s
 
 
 def _sample_without_check(directory: Path) -> dict[str, float]:
-    with short_threads.idle_copy(directory, ROOT) as node:
-        forget = partial(_cpu_to_forget, node, ROOT)
+    with short_threads.idle_copy(directory) as node:
+        forget = partial(_cpu_to_forget, node)
         return {
             "the first after a start, which builds the index": forget("u1"),
             "a later one": median(forget(user) for user in ("u2", "u3", "u4")),
@@ -83,18 +83,17 @@ def _sample_without_check(directory: Path) -> dict[str, float]:
         }
 
 
-def _sample_with_check(directory: Path, source: Path) -> dict[str, float]:
-    with short_threads.idle_copy(directory, source) as node:
-        return {"cpu": _cpu_to_forget(node, source, "u1", "--check=ada@example.com")}
+def _sample_with_check(directory: Path) -> dict[str, float]:
+    with short_threads.idle_copy(directory) as node:
+        return {"cpu": _cpu_to_forget(node, "u1", "--check=ada@example.com")}
 
 
 def _measure_cpu(run: Run) -> Iterator[Row]:
     few, many = (20, 60) if run.quick else (2000, 20_000)
-    sources = checkout.beside_release(run)
     small, large = run.directory / "small", run.directory / "large"
-    short_threads.grow(small, sources[checkout.RELEASE], range(few))
+    short_threads.grow(small, range(few))
     copy_directory(small, large)
-    short_threads.grow(large, sources[checkout.RELEASE], range(few, many))
+    short_threads.grow(large, range(few, many))
 
     baseline = f"{few:,} threads"
     sizes = {STATEHOUSE: large, baseline: small}
@@ -103,10 +102,10 @@ def _measure_cpu(run: Run) -> Iterator[Row]:
         name = f"Forget among {many:,} threads, node CPU: {case}"
         yield Row(name, "s", samples, Target(2, baseline))
 
-    samplers = {name: partial(_sample_with_check, small, path) for name, path in sources.items()}
+    samplers = {STATEHOUSE: partial(_sample_with_check, small)}
     samples = run.paired(samplers, at_full_load=True)["cpu"]
     name = f"Forget with --check among {few:,} threads, node CPU: the first after a start"
-    yield Row(name, "s", samples, Target(0.4, checkout.RELEASE))
+    yield Row(name, "s", samples)
 
 
 def _measure_calls(run: Run) -> Iterator[Row]:

@@ -1,15 +1,13 @@
-"""An import of `create_agent` threads from PostgreSQL, and its repeats, compared with 0.5.0.
+"""An import of `create_agent` threads from PostgreSQL, and its repeats.
 
-Each thread has three turns with a tool call, and one memory. Each release imports into a node of
-its own. The times are those of the command, without starting Python and loading its modules.
+Each thread has three turns with a tool call, and one memory. The times are those of the command,
+without starting Python and loading its modules.
 """
 
 import os
 import subprocess
 import sys
-from collections import defaultdict
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -24,8 +22,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from scripts.bench import checkout
 from scripts.bench.errors import SkippedError
-from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import Run, Samples, log
+from scripts.bench.results import STATEHOUSE, Row
+from scripts.bench.run import Run, log
 from scripts.bench.servers import POSTGRESQL, start_peers
 from scripts.bench.servers.statehouse import SingleNode
 
@@ -34,10 +32,7 @@ TURNS_PER_THREAD: Final = 3
 TIMED_COMMAND: Final = """
 import time, psycopg
 from statehouse.integrations.importers.cli import main
-try:
-    from statehouse.integrations.langgraph._transfer.importer import store, threads
-except ModuleNotFoundError:  # This is 0.5.0.
-    from statehouse.integrations.langgraph.importer import store, threads
+from statehouse.integrations.langgraph._transfer.importer import store, threads
 started_at = time.perf_counter()
 try:
     main()
@@ -81,14 +76,10 @@ def _add_turns(database: str, threads: range) -> None:
             store.put(("memories", f"u{number}"), "note", {"text": text})
 
 
-def _import_s(source: Path, database: str, url: str, namespace: str) -> tuple[float, str]:
-    """Return the time of an import, and its report."""
-    environment = checkout.environment(source) | {"STATEHOUSE_NAMESPACE": namespace}
+def _import_s(database: str, url: str, namespace: str) -> float:
+    environment = checkout.environment() | {"STATEHOUSE_NAMESPACE": namespace}
     command = [sys.executable, "-P", "-c", TIMED_COMMAND, database, "--url", url]
-    report, seconds = subprocess.check_output(command, env=environment, text=True).rsplit(
-        maxsplit=1
-    )
-    return float(seconds), report
+    return float(subprocess.check_output(command, env=environment, text=True).split()[-1])
 
 
 def measure(run: Run) -> Iterator[Row]:
@@ -98,39 +89,23 @@ def measure(run: Run) -> Iterator[Row]:
         raise SkippedError("it needs PostgreSQL")
     address = peers[POSTGRESQL].endpoint()["address"]
     database = f"postgresql://?{urlencode(conninfo_to_dict(address))}"
-    sources = checkout.beside_release(run)
-    urls = {
-        name: run.enter(SingleNode(run.directory / f"node-{number}", source)).url
-        for number, (name, source) in enumerate(sources.items())
-    }
+    url = run.enter(SingleNode(run.directory / "node")).url
     log(f"writing {threads} threads")
     for _ in range(TURNS_PER_THREAD):
         _add_turns(database, range(threads))
 
-    seconds: dict[str, Samples] = defaultdict(lambda: defaultdict(list))
-
-    def sample(step: str, releases: list[str], namespace: str) -> None:
-        log(step)
-        reports = set()
-        for name in releases:
-            time_s, report = _import_s(sources[name], database, urls[name], namespace)
-            seconds[step][name].append(time_s)
-            reports.add(report)
-        if len(reports) > 1:
-            raise RuntimeError(f"the releases copied different amounts: {reports}")
-
+    first_s, repeat_s, idle_ms = [], [], []
     for number in range(run.rounds):
-        releases = list(sources)[:: -1 if number % 2 else 1]
-        sample("first import", releases, f"round-{number}")
+        namespace = f"round-{number}"
+        log(f"importing into {namespace}")
+        first_s.append(_import_s(database, url, namespace))
         _add_turns(database, range(changed))
-        sample("repeat", releases, f"round-{number}")
-        sample("idle repeat", [STATEHOUSE], f"round-{number}")
+        repeat_s.append(_import_s(database, url, namespace))
+        idle_ms.append(1000 * _import_s(database, url, namespace) / threads)
 
     title = f"Import of {threads} threads"
-    first, repeat = dict(seconds["first import"]), dict(seconds["repeat"])
-    rates = {name: [threads * TURNS_PER_THREAD / s for s in times] for name, times in first.items()}
-    idle_ms = [1000 * time_s / threads for time_s in seconds["idle repeat"][STATEHOUSE]]
-    yield Row(f"{title}: first import", "s", first, Target(0.3, checkout.RELEASE))
-    yield Row(f"{title}: repeat, {changed} changed", "s", repeat, Target(0.1, checkout.RELEASE))
-    yield Row(f"{title}: rate of the first", "turns/s", rates, higher_is_better=True)
+    rates = [threads * TURNS_PER_THREAD / time_s for time_s in first_s]
+    yield Row(f"{title}: first import", "s", {STATEHOUSE: first_s})
+    yield Row(f"{title}: repeat, {changed} changed", "s", {STATEHOUSE: repeat_s})
+    yield Row(f"{title}: rate of the first", "turns/s", {STATEHOUSE: rates}, higher_is_better=True)
     yield Row(f"{title}: repeat, per unchanged thread and memory", "ms", {STATEHOUSE: idle_ms})

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from uuid import uuid4
 
-from scripts.bench.run import PEERS, ROOT, Run, log
+from scripts.bench.run import PEERS, Run, log
 from scripts.bench.servers import etcd, postgresql
 from scripts.bench.servers.base import NODES, Server, copy_directory
 from scripts.bench.servers.network import HOST
@@ -22,11 +22,10 @@ def start_statehouse(
     *,
     tls: bool = False,
     distant: bool = False,
-    source: Path = ROOT,
     copy_of: Path | None = None,
 ) -> StatehouseCluster:
-    """Start three nodes that run the code in `source`, with new data or a copy of saved data."""
-    return run.enter(StatehouseCluster(*_directories(run, tls, copy_of), source, distant=distant))
+    """Start three nodes, with new data or a copy of saved data."""
+    return run.enter(StatehouseCluster(*_directories(run, tls, copy_of), distant=distant))
 
 
 def start_peers(

@@ -16,7 +16,6 @@ from statehouse.testing.processes import PEER_PORT_OFFSET, free_base_port
 
 from scripts.bench import checkout
 from scripts.bench.errors import BenchmarkError
-from scripts.bench.run import ROOT
 from scripts.bench.servers import network
 from scripts.bench.servers.network import DISTANT_HOST, HOST
 
@@ -121,11 +120,11 @@ class Server(ABC):
         self._port_ranges.append(ports)
         return ports
 
-    def _spawn(self, number: int, command: list[Any], source: Path = ROOT, **options: Any) -> None:
+    def _spawn(self, number: int, command: list[Any], **options: Any) -> None:
         with self._log(number).open("ab") as log:
             self._processes[number] = subprocess.Popen(
                 [str(argument) for argument in command],
-                env=self._environment(source),
+                env=self._environment(),
                 cwd=self.directory,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -134,9 +133,9 @@ class Server(ABC):
                 **options,
             )
 
-    def _environment(self, source: Path = ROOT) -> dict[str, str]:
+    def _environment(self) -> dict[str, str]:
         # libpq looks for certificates in the home directory, which another user cannot read.
-        return checkout.environment(source) | {"HOME": str(self.directory)}
+        return checkout.environment() | {"HOME": str(self.directory)}
 
     def _wait_for(self, is_ready: Callable[[], bool], timeout_s: float = START_TIMEOUT_S) -> None:
         deadline_s = time.monotonic() + timeout_s

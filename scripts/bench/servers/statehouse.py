@@ -9,7 +9,6 @@ from urllib.request import ProxyHandler, build_opener
 
 from statehouse.testing.processes import is_listening
 
-from scripts.bench.run import ROOT
 from scripts.bench.servers.base import Server, free_ports
 from scripts.bench.servers.network import HOST
 from scripts.bench.servers.raft import RaftCluster
@@ -20,20 +19,18 @@ _CALLS: Final = re.compile(r"^statehouse_requests_total\{(.*)\} (\S+)", re.MULTI
 
 
 class StatehouseCluster(RaftCluster):
-    """See base.Server. `source` is the checkout whose code the nodes run."""
+    """See base.Server."""
 
     def __init__(
         self,
         directory: Path,
         certificates: Path | None,
-        source: Path = ROOT,
         *,
         distant: bool = False,
     ) -> None:
         super().__init__(directory, certificates, distant=distant)
         self._fast_path_ports, _ = self._take_ports()
         self._exposed_ports += self._fast_path_ports
-        self._source = source
         self._credentials = str(certificates / "admin.toml") if certificates else ""
         self.url = ",".join(self._addresses)
 
@@ -52,7 +49,7 @@ class StatehouseCluster(RaftCluster):
         ]
         if self.certificates:
             command += ["--certs-dir", self.certificates / f"n{number}", "--client-auth", "tokens"]
-        self._spawn(number, command, self._source)
+        self._spawn(number, command)
 
     def _agreed_leader(self) -> int | None:
         if not all(is_listening(f"{HOST}:{port}") for port in self._ports):
@@ -72,11 +69,10 @@ class StatehouseCluster(RaftCluster):
 
 
 class SingleNode(Server):
-    """One node, which counts its calls. `source` is the checkout whose code it runs."""
+    """One node, which counts its calls."""
 
-    def __init__(self, directory: Path, source: Path = ROOT) -> None:
+    def __init__(self, directory: Path) -> None:
         super().__init__(directory, None)
-        self._source = source
 
     def start(self) -> None:
         self.url, self._metrics = (f"127.0.0.1:{port}" for port in free_ports()[0][:2])
@@ -85,7 +81,7 @@ class SingleNode(Server):
             *("--listen", self.url, "--http-listen", self._metrics),
             *("--disk-reserve-mib", 64, "--parent-pid", os.getpid()),
         ]
-        self._spawn(0, command, self._source)
+        self._spawn(0, command)
         self._wait_for(lambda: is_listening(self.url) and is_listening(self._metrics))
 
     def leader_pid(self) -> int:

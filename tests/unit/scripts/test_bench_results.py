@@ -80,12 +80,10 @@ def test_an_excerpt_has_every_comparison_with_a_peer_and_no_unchosen_row():
     ]
 
 
-def test_a_chosen_row_keeps_its_variants_and_says_whether_it_met_its_target():
-    row = Row("CPU", "ms", {"Statehouse": [1, 3], "0.4.0": [2, 2]}, Target(0.95, "0.4.0"))
-    table, _ = excerpts.excerpt({"leader": _report(row)}).split("\n\n")
-    assert _table_cells(table) == [
-        ["CPU", "2 ms", "2 ms, 1x (0.500 to 1.50)", "≤ 0.950x, **missed**"]
-    ]
+def test_a_chosen_row_keeps_its_variants_and_shows_no_target():
+    row = Row("page", "ms", {"Statehouse": [1, 3], "short": [2, 2]}, Target(0.95, "short"))
+    table, _ = excerpts.excerpt({"chat_history": _report(row)}).split("\n\n")
+    assert _table_cells(table) == [["page", "2 ms", "2 ms, 1x"]]
 
 
 def test_a_grid_has_a_column_for_each_case_and_adds_up_the_seeds():
@@ -103,24 +101,12 @@ def test_a_grid_has_a_column_for_each_case_and_adds_up_the_seeds():
     assert _table_cells(table) == [["found", "3 of 10", "10 of 10"], ["x", "", "1 of 10"]]
 
 
-def test_an_excerpt_names_the_commit_and_release_of_each_section():
-    old = _report(Date="2026-12-26", Statehouse="commit old")
-    new = _report(Date="2026-12-29")
+def test_an_excerpt_says_when_each_section_was_measured():
+    old, new = _report(Date="2026-12-26"), _report(Date="2026-12-29")
     assert excerpts.sources({"a": new, "b": old, "c": new}) == (
-        "`a`, `c`: measured after release 0.5.0, at commit abc. "
-        "`b`: measured before release 0.5.0, at commit old."
+        "Measured on 2026-12-29 with `scripts/bench.py a c`. "
+        "Measured on 2026-12-26 with `scripts/bench.py b`."
     )
-
-
-def test_only_the_targets_that_are_not_met_are_listed():
-    targets = Target(1, "etcd 3.4"), Target(1, "SQLite"), Target(1, "PostgreSQL")
-    report = _report(Row("latency", "ms", LATENCY_ROW.samples, targets), LATENCY_ROW)
-    score, table, _ = excerpts.missed_targets({"a": report}).split("\n\n")
-    assert score.startswith("2 of 4 targets are met.")
-    assert _table_cells(table) == [
-        ["latency", "≤ 1x SQLite", "5x", "**missed**"],
-        ["latency", "≤ 1x PostgreSQL", "", "**not measured**"],
-    ]
 
 
 def test_a_peer_below_the_clock_resolution_has_no_ratio():
@@ -153,30 +139,10 @@ def test_a_mean_of_counts_weighs_each_seed_by_its_total():
     assert "| decisions | ≤ 78 | 75 | met |" in text
 
 
-def test_a_row_may_have_several_targets(tmp_path):
-    targets = Target(1, "etcd 3.4"), Target(1, "SQLite")
-    report = _report(Row("latency", "ms", LATENCY_ROW.samples, targets))
+def test_a_saved_report_keeps_its_targets(tmp_path):
+    report = _report(COMMITS_ROW, LATENCY_ROW)
     report.save(tmp_path / "saved.json")
     assert Report.load(tmp_path / "saved.json") == report
-    assert [cells[-1] for cells in _table_cells(tables.targets(report.rows))] == [
-        "met",
-        "**missed**",
-    ]
-
-
-def test_the_headline_has_the_differences():
-    table = tables.headline([(LATENCY_ROW, "SQLite"), (LATENCY_ROW, "etcd 3.4")], [])
-    assert [cells[-2:] for cells in _table_cells(table)] == [
-        ["**5x**", "+2 ms"],
-        ["0.500x", "-2.50 ms"],
-    ]
-
-
-def test_the_headline_has_the_range_of_all_runs():
-    run = {"row": "latency", "peer": "etcd 3.4", "ratio": "2", "difference": "3"}
-    earlier = [run, run | {"ratio": "3", "difference": ""}, run | {"peer": "SQLite", "ratio": "9"}]
-    (cells,) = _table_cells(tables.headline([(LATENCY_ROW, "etcd 3.4")], earlier))
-    assert cells[-2:] == ["**0.500x to 3x**", "-2.50 ms to +3 ms"]
 
 
 def test_environment_names_the_sections_that_differ():
@@ -215,7 +181,7 @@ def test_the_docs_match_the_saved_results():
     assert list(pages.outdated(ROOT)) == [], "run scripts/bench.py --render"
 
 
-def test_the_performance_page_has_every_comparison_and_missed_target():
+def test_the_performance_page_has_every_comparison():
     page = (ROOT / "docs" / "performance.md").read_text("utf-8")
     shown = {name for block in pages.BLOCK.finditer(page) for name in block[2].split()}
     compared = {
@@ -223,7 +189,7 @@ def test_the_performance_page_has_every_comparison_and_missed_target():
         for section, report in pages.saved_reports(ROOT).items()
         if any(row.peers for row in report.rows)
     }
-    assert {"missed", *compared} <= shown
+    assert compared <= shown
 
 
 def test_no_pattern_of_the_excerpts_is_out_of_date():
