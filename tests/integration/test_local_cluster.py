@@ -5,12 +5,14 @@ import os
 import re
 import runpy
 import select
+import shlex
 import signal
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from threading import Barrier, BrokenBarrierError
 from types import SimpleNamespace
@@ -22,6 +24,7 @@ from statehouse.testing.node import Node
 from statehouse.testing.processes import Process, free_base_port
 
 from statehouse import Statehouse
+from tests.helpers import markdown
 from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.extended
@@ -32,6 +35,33 @@ SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "local_cluster.py"
 def _run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(SCRIPT), *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
+
+
+@pytest.mark.slow
+def test_the_readme_replaces_a_crashed_node(tmp_path):
+    page = markdown.snippets("README.md", (SCRIPT.parents[1] / "README.md").read_text("utf-8"))
+    (transcript,) = [snippet for snippet in page if "cluster add" in snippet.code]
+    port = free_base_port(4)
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        # Each command gets a new shell, so the transcript's `export` does not last.
+        "STATEHOUSE_URL": ",".join(f"127.0.0.1:{port + offset}" for offset in range(3)),
+    }
+    replacements = {
+        ".py start": f".py start --base-port {port}",
+        ":51054": f":{port + 1003}",
+        "scripts/local_cluster.py": shlex.quote(str(SCRIPT)),
+    }
+    try:
+        executed = markdown.run(
+            [replace(transcript, not_run="")],
+            directory=tmp_path,
+            environment=environment,
+            replacements=replacements,
+        )
+    finally:
+        _run("wipe", "--data", tmp_path / "local-cluster")
+    assert executed == 1
 
 
 @pytest.mark.slow
