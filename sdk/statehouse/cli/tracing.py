@@ -85,6 +85,8 @@ def trace(
     Models reword, so it asks which of the texts on the recorded paths say the same, and
     follows each yes. The verdicts are stored for the console, for `memory repair` and for the
     next trace of the same words.
+
+    To see only what one answer had read, use `explain`.
     """
     if as_csv and settings.json:
         raise click.UsageError("--csv cannot be combined with -o json")

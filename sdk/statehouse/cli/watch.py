@@ -40,6 +40,8 @@ def watch(
 
     No event is skipped or repeated across failovers. With --subscribe, each event is acknowledged
     after it is printed, so an event may be repeated if the command is killed in between.
+
+    To print past events and exit, use `replay` or `tail`.
     """
     maximum = min(limit, sys.maxsize) or None
     if not name:
