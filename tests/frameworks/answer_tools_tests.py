@@ -137,11 +137,10 @@ def test_an_application_that_was_imported_from_postgresql(statehouse, official, 
     trace = provenance.trace(statehouse, MARKER, thread="accepted")
     assert told(trace) == recipients(outbox)
     assert exposures(trace) == EXPECTED
-    assert [gap.reason for gap in trace.gaps] == ["unrecorded", "imported"]
+    assert [gap.reason for gap in trace.gaps] == ["imported"]
     # The reviewer's feedback is an input, although the thread's reads are not known.
-    (origin,) = provenance.trace(statehouse, MARKER, thread="planted").origins
-    assert (origin.kind, origin.question) == ("message", "Can I return it?")
-    assert WRONG in origin.message.text
+    first = next(item for item in trace.timeline if item.place.name == "planted")
+    assert (first.kind, WRONG in first.text) == ("message", True)
 
     # The application goes on here: the imported draft is approved, and the memory is read again.
     graph = assistant.build(outbox, **persistence(statehouse))

@@ -40,8 +40,8 @@ def test_langgraph_threads_resume(statehouse, tmp_path):
         check_that_threads_resume(file, official)
     # What the thread read before the import is not known, so the model is not to blame.
     trace = provenance.trace(statehouse, "north", thread="b/ü")
-    assert [origin.kind for origin in trace.origins] == ["unknown"]
-    assert [gap.reason for gap in trace.gaps] == ["unrecorded", "imported"]
+    assert trace.origins == ()
+    assert [gap.reason for gap in trace.gaps] == ["imported"]
     assert [thread.agent_id for thread in trace.threads] == ["a", "b/ü"]
 
 

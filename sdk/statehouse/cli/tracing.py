@@ -15,7 +15,8 @@ from statehouse.cli.model import load_judge, model_option
 from statehouse.cli.settings import Point, Settings, at_option, command, key_address
 from statehouse.conversations._attribution.causes import UNRECORDED_NOTICE
 from statehouse.conversations.users import no_user_notice
-from statehouse.provenance import Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
+from statehouse.provenance import Appearance, Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
+from statehouse.provenance.model import FIRST_SEARCH_LIMIT
 
 _QUESTIONS_SHOWN_MAX: Final = 5
 _TEXT_CHARS_MAX: Final = 160
@@ -26,6 +27,13 @@ _ORIGINS: Final = {
     "model": "a model, or the application's code, first produced it",
     "write": "it was written outside any thread",
     "unknown": "it first appears here, but what came before is not known",
+}
+_APPEARANCES: Final = {
+    "message": "wrote it",
+    "tool": "from a tool",
+    "answer": "told",
+    "other": "in a thread",
+    "memory": "in a memory",
 }
 _EXPOSURES: Final = {
     "told": "told",
@@ -61,7 +69,7 @@ start_at_option = at_option(
 )
 @model_option
 @click.option("--reset", is_flag=True, help="First delete all verdicts about these words.")
-@click.option("--all", "lists_all", is_flag=True, help="List all questions and all verdicts.")
+@click.option("--all", "lists_all", is_flag=True, help="List all questions, verdicts and threads.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print the customers as CSV.")
 def trace(
     settings: Settings,
@@ -99,7 +107,9 @@ def trace(
         provenance.clear_verdicts(settings.client, text, actor=settings.metadata["actor"])
 
     began = time.monotonic()
-    first = run_trace(settings, start, key, text, at=at, version=version)
+    # A CSV has no place to say that it is partial.
+    limit = None if lists_all or as_csv else FIRST_SEARCH_LIMIT
+    first = run_trace(settings, start, key, text, at=at, version=version, search_limit=limit)
     decisions = questions.Decisions(settings, first, judge)
     is_slow = questions.is_slow_since(began)
     # The model is asked here and not in `run_trace`, so that an interrupt keeps its earlier rounds.
@@ -119,7 +129,8 @@ def trace(
         notes.insert(0, one_line(judge.summary()))
     if as_csv:
         notes.insert(0, f"sentences: {result.counts}")
-    if result.copies and not any(thread.read for thread in result.threads):
+    has_readers = any(thread.read for thread in result.threads)
+    if result.copies and not has_readers and not result.timeline:
         notes.append(UNRECORDED_NOTICE)
     if result.threads and not any(thread.users for thread in result.threads):
         notes.append(no_user_notice(len(result.threads)))
@@ -134,6 +145,7 @@ def run_trace(
     *,
     at: Point | None,
     version: int | None,
+    search_limit: int | None = None,
 ) -> Trace:
     """Trace from a thread, a memory's name, or an agent and its key."""
     is_thread = key is None and (
@@ -147,28 +159,64 @@ def run_trace(
     if at is not None:
         start["at"] = settings.client.as_of(at, agent).commit_ts
     with output.stage_progress() as report:
-        return provenance.trace(settings.client, text, **start, version=version, progress=report)
+        return provenance.trace(
+            settings.client,
+            text,
+            **start,
+            version=version,
+            search_limit=search_limit,
+            progress=report,
+        )
 
 
 def trace_lines(trace: Trace) -> Iterator[str]:
-    """Yield the waiting drafts, the origins, the copies and the customers."""
+    """Yield the waiting drafts, the timeline, the origins, the copies and the customers."""
     if trace.totals["drafts"]:
         yield from draft_lines(trace)
         yield ""
+    yield from _timeline_lines(trace)
     for origin in trace.origins:
         yield from origin_lines(origin, trace)
-    totals = trace.totals
-    yield f"\ncopies: {counted(len(trace.copies), 'version')}, {totals['memories']:,} current"
-    yield from map(_copy_line, trace.copies)
-    if trace.unlinked:
+    if not trace.is_only_imported:
+        versions = counted(len(trace.copies), "version")
+        yield f"\ncopies: {versions}, {trace.totals['memories']:,} current"
+        yield from map(_copy_line, trace.copies)
+    if unlinked := [copy for copy in trace.unlinked if not (copy.is_imported and trace.timeline)]:
         yield "\nalso found by a search, although no recorded read leads there:"
-        yield from map(_copy_line, trace.unlinked)
+        yield from map(_copy_line, unlinked)
     yield f"\n{summary(trace)}"
     known_origins = {origin.thread for origin in trace.origins if origin.kind != "unknown"}
     for customer in trace.customers:
         yield _customer_line(customer, known_origins)
     if trace.counts.unchecked and trace.totals["threads_read"]:
-        yield "  those who only read it may have been told in a sentence that is unchecked"
+        who = "the others" if trace.timeline else "those who only read it"
+        yield f"  {who} may have been told in a sentence that is unchecked"
+    if trace.unread_threads:
+        unread = counted(trace.unread_threads, "later thread")
+        yield f"this list is partial: {unread} may have the words too. To read all, add --all"
+
+
+def _timeline_lines(trace: Trace) -> Iterator[str]:
+    if trace.timeline:
+        yield "timeline of the imported history, from the first appearance:"
+    for item in trace.timeline:
+        yield f"  {_appearance_line(item)}"
+        yield f"      {excerpt(item.text, trace)}"
+    if trace.timeline and trace.origins:
+        yield ""
+
+
+def _appearance_line(item: Appearance) -> str:
+    parts = [format_ts(item.time) if item.time else "(time unknown)", _APPEARANCES[item.kind]]
+    if item.time and item.may_be_older:
+        parts[0] += " or earlier"
+    if item.kind == "memory":
+        parts.append(item.place.name)
+    else:
+        parts += [item.user or "(no user)", f"thread={item.place.agent_id}"]
+    if item.is_guess:
+        parts.append("(guessed)")
+    return one_line("  ".join(parts))
 
 
 def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
@@ -204,7 +252,9 @@ def _doubtful_rejection_lines(trace: Trace) -> Iterator[str]:
 
 def note_lines(trace: Trace) -> list[str]:
     """Return the limits of a trace."""
-    notes = [*gap_lines(trace.gaps), provenance.SCOPE]
+    notes = list(gap_lines(trace.gaps))
+    if not trace.is_only_imported:
+        notes.append(provenance.SCOPE)
     if trace.counts.guessed:
         notes.append(
             "A model's verdicts are guesses, and so are the copies and customers that follow from"
@@ -235,9 +285,11 @@ def summary(trace: Trace) -> str:
         occurs = totals[f"threads_{exposure}"] or totals[f"customers_{exposure}"]
         if occurs or exposure in ("told", "read"):
             exposures.append(exposure)
+    # Nothing shows that an imported thread read it.
+    labels = _EXPOSURES | {"read": "other"} if trace.timeline else _EXPOSURES
     parts = []
     for kind in ("customers", "threads"):
-        counts = [f"{totals[f'{kind}_{name}']:,} {_EXPOSURES[name]}" for name in exposures]
+        counts = [f"{totals[f'{kind}_{name}']:,} {labels[name]}" for name in exposures]
         parts.append(f"{kind}: {', '.join(counts)}")
     text = "; ".join(parts)
     if totals["threads_without_user"]:
@@ -311,6 +363,8 @@ def _copy_line(copy: Copy) -> str:
             parts.append("uncertain")
     if copy.is_guess:
         parts.append("guessed")
+    if copy.is_imported:
+        parts.append("imported")
     if copy.thread:
         parts.append(f"thread={copy.thread}")
     return f"  {one_line('  '.join(parts))}"
@@ -319,7 +373,10 @@ def _copy_line(copy: Copy) -> str:
 def _customer_line(customer: Customer, known_origins: set[str]) -> str:
     """Return a customer's line. `known_origins` are the threads whose origin is not unknown."""
     threads = [row.agent_id for row in customer.threads if row.exposure == customer.exposure]
-    parts = [f"{_EXPOSURES[customer.exposure]:<9}", customer.user or "(no user)"]
+    label = _EXPOSURES[customer.exposure]
+    if customer.exposure == "read" and customer.first_appearance:
+        label = "mentioned"
+    parts = [f"{label:<9}", customer.user or "(no user)"]
     parts.append(", ".join(threads[:_NAMES_SHOWN_MAX]))
     others = len(customer.threads) - len(threads[:_NAMES_SHOWN_MAX])
     if others:

@@ -192,7 +192,8 @@ def ago(timestamp: datetime, now: datetime) -> Markup:
 
 def clock(timestamp: datetime, now: datetime) -> Markup:
     """Format the time, with the date unless it is today. The browser converts it to local time."""
-    style = "%H:%M:%S" if timestamp.date() == now.date() else f"{timestamp.day} %b %H:%M"
+    date = f"{timestamp.day} %b" if timestamp.year == now.year else f"{timestamp.day} %b %Y"
+    style = "%H:%M:%S" if timestamp.date() == now.date() else f"{date} %H:%M"
     return _time(timestamp, "clock", timestamp.strftime(style))
 
 

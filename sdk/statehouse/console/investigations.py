@@ -30,6 +30,7 @@ from statehouse.console.permissions import read_access
 from statehouse.console.worker_loop import WorkerLoop
 from statehouse.models import AccessCheck
 from statehouse.provenance import Remaining, RepairPlan, RepairResult, Trace
+from statehouse.provenance.model import FIRST_SEARCH_LIMIT
 
 if TYPE_CHECKING:
     from statehouse.integrations.langgraph import ModelJudge
@@ -97,6 +98,7 @@ class Investigation:
         now: The clock.
         actor: Who is recorded with the verdicts.
         may_store: False on a read-only console, and once the node has refused to store verdicts.
+        search_limit: As for `provenance.trace`. None once the user has asked for all threads.
         traced_at: When the trace, and the search after it, ended.
         is_seen: Whether a page has shown the trace since it was made anew.
         has_news: Whether the trace has changed since a page last showed it.
@@ -119,6 +121,7 @@ class Investigation:
     actor: str
     may_store: bool
     id: str = field(default_factory=lambda: secrets.token_urlsafe(12))
+    search_limit: int | None = FIRST_SEARCH_LIMIT
     trace: Trace | None = None
     traced_at: datetime | None = None
     is_seen: bool = False
@@ -317,7 +320,12 @@ class Investigation:
     async def _trace(self, client: AsyncStatehouse) -> None:
         trace = await self.worker.run(
             provenance.trace(
-                client, self.text, **self.start, verdicts=dict(self.unstored), progress=self._report
+                client,
+                self.text,
+                **self.start,
+                verdicts=dict(self.unstored),
+                search_limit=self.search_limit,
+                progress=self._report,
             )
         )
         self.trace, self.traced_at, self.checked_ts = trace, self.now(), trace.commit_ts

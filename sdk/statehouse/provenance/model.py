@@ -5,9 +5,9 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
 from statehouse.conversations.model import Message
@@ -17,8 +17,16 @@ from statehouse.provenance._verdicts.matching import DecidedBy, Matcher
 
 Exposure = Literal["told", "unknown", "waiting", "read"]
 OriginKind = Literal["message", "tool", "model", "write", "unknown"]
+AppearanceKind = Literal["message", "tool", "answer", "other", "memory"]
 GapReason = Literal[
-    "retention", "erasure", "permissions", "encryption", "unrecorded", "imported", "pending"
+    "retention",
+    "erasure",
+    "permissions",
+    "encryption",
+    "unrecorded",
+    "imported",
+    "partial",
+    "pending",
 ]
 
 SCOPE: Final = (
@@ -26,6 +34,9 @@ SCOPE: Final = (
     " that no read leads to, use a search, such as statehousectl threads --search."
 )
 """What holds for every trace. Show it with the result."""
+
+FIRST_SEARCH_LIMIT: Final = 100
+"""The `search_limit` with which the console and the CLI begin."""
 
 _EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "unknown", "waiting", "read")
 """From the most serious to the least. A customer gets the most serious of their threads."""
@@ -39,6 +50,8 @@ _CSV_COLUMNS: Final = (
     "answer",
     "waiting_drafts",
     "is_guess",
+    "appeared_at",
+    "appeared_in",
 )
 _FORMULA_SIGNS: Final = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 """A spreadsheet runs a cell that begins with one of these. The last four are full-width forms."""
@@ -72,7 +85,7 @@ class Copy(MemoryVersion):
     """A version that contains the text.
 
     Attributes:
-        committed_at: When it was written.
+        committed_at: When it was written. If it is imported, its last update in the source.
         is_current: Whether it is still the memory's value.
         thread: The agent of the thread that wrote it. Empty if none did, as for a job or a script.
         hops: The number of writes from the origin to it, from 1. None if no recorded read leads
@@ -82,6 +95,7 @@ class Copy(MemoryVersion):
             that was traced, such as a customer's own message. It may then be an honest fact.
             Only a match of the words that nobody has judged can be uncertain.
         is_guess: Whether only a judge says that it states the claim.
+        is_imported: Whether it was copied from another database.
     """
 
     committed_at: datetime | None
@@ -91,6 +105,7 @@ class Copy(MemoryVersion):
     sources: tuple[int, ...]
     is_uncertain: bool
     is_guess: bool = False
+    is_imported: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields as a JSON-compatible dict, with an ISO 8601 time."""
@@ -150,7 +165,7 @@ class Answer(Model):
     Attributes:
         text: The whole message, or the arguments of the call after a reviewer's edits.
         commit_ts: The commit that recorded the message, the call's result, or that it waits.
-        committed_at: Its time.
+        committed_at: Its time. If it is imported, the time in the source, if that is known.
         user: The id of the user whose turn it answered. Empty if that is unknown.
         tool: The tool that was called. Empty for a message.
         is_guess: Whether only a judge says that it states the claim.
@@ -165,6 +180,16 @@ class Answer(Model):
     tool: str = ""
     is_guess: bool = False
     is_abandoned: bool = False
+
+
+def time_order(time: datetime | None) -> datetime:
+    """Return a key that sorts an unknown time last."""
+    return time or datetime.max.replace(tzinfo=UTC)
+
+
+def answer_order(answer: Answer) -> tuple[datetime, int]:
+    """Return a key that sorts the oldest answer first. An import commits in any order."""
+    return time_order(answer.committed_at), answer.commit_ts
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,11 +233,13 @@ class Customer:
         exposure: The first of `told`, `unknown`, `waiting` and `read` that one of the threads has.
         threads: The threads, each with only the answers to this user. One in which only someone
             else was told is `unknown`: the application may show its users each other's turns.
+        first_appearance: Their first entry in the trace's `timeline`, if they have one.
     """
 
     user: str
     exposure: Exposure
     threads: tuple[AffectedThread, ...]
+    first_appearance: Appearance | None = None
 
     @property
     def answers(self) -> tuple[Answer, ...]:
@@ -220,7 +247,7 @@ class Customer:
         answers: list[Answer] = []
         for thread in self.threads:
             answers.extend(thread.answers)
-        return tuple(sorted(answers, key=lambda answer: answer.commit_ts))
+        return tuple(sorted(answers, key=answer_order))
 
     @property
     def is_guess(self) -> bool:
@@ -239,8 +266,8 @@ class Gap(Model):
     """A reason why a result may be incomplete.
 
     Attributes:
-        reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded`, `imported` or
-            `pending`.
+        reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded`, `imported`,
+            `partial` or `pending`.
         message: A sentence for a person.
         names: The threads or memories concerned, if they are known.
     """
@@ -273,6 +300,31 @@ class Place(Model):
     role: str = ""
     key: str = ""
     version: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Appearance(Model):
+    """A place in imported history that has the text. Nothing shows where it got the text from.
+
+    Attributes:
+        kind: `message` for a user's input, `tool` for a tool's result, `answer` if the user was
+            told it, `other` for anything else in a thread, or `memory`.
+        place: Where it is.
+        user: The id of the turn's user. Empty if that is unknown, and for a memory.
+        text: The whole message or memory.
+        time: Its time in the source, or None if that is unknown.
+        may_be_older: Whether `time` is only the latest possible. The source keeps just the last
+            update of a memory, and may have pruned the checkpoint that added a message.
+        is_guess: Whether only a judge says that it states the claim.
+    """
+
+    kind: AppearanceKind
+    place: Place
+    user: str
+    text: str
+    time: datetime | None
+    may_be_older: bool
+    is_guess: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -423,7 +475,11 @@ class Trace(Model):
     Attributes:
         text: The words that were traced.
         claim: The sentence in which the trace's start has them.
-        origins: Where it came from, oldest first. There may be several.
+        origins: Where it came from, oldest first. There may be several, but none is imported.
+        timeline: Where imported history has it, oldest first by the source's times: its first
+            appearance in each thread and memory, and a thread's first answer to each user.
+        unread_threads: How many more threads may have the words, beyond the `search_limit`. If
+            there are any, the lists and totals are partial, and there is the gap `partial`.
         copies: The versions that recorded reads lead to, oldest first.
         unlinked: The other versions of memories that contain the text.
         threads: The threads that it reached, those that were told first.
@@ -444,6 +500,8 @@ class Trace(Model):
     text: str
     claim: str
     origins: tuple[TextOrigin, ...]
+    timeline: tuple[Appearance, ...]
+    unread_threads: int
     copies: tuple[Copy, ...]
     unlinked: tuple[Copy, ...]
     threads: tuple[AffectedThread, ...]
@@ -469,6 +527,13 @@ class Trace(Model):
         return self.matcher.spans(text)
 
     @property
+    def is_only_imported(self) -> bool:
+        """Whether the `timeline` is the whole result, as no later turn or write is involved."""
+        if self.origins or not all(copy.is_imported for copy in self.copies):
+            return False
+        return bool(self.timeline) and not any(thread.read for thread in self.threads)
+
+    @property
     def tools_notice(self) -> str:
         """Which tools were not counted as answers and how to name them, or empty if none."""
         if not self.other_tools:
@@ -485,7 +550,11 @@ class Trace(Model):
 
     @property
     def customers(self) -> tuple[Customer, ...]:
-        """The threads by user: those who were told first, and threads without a user last."""
+        """The threads by user: those who were told first, and threads without a user last.
+
+        With a `timeline`, they are ordered by when they were told, or else by when the text first
+        appears in their threads.
+        """
         threads_by_user: dict[str, list[AffectedThread]] = {}
         without_user: dict[str, list[AffectedThread]] = {}
         for thread in self.threads:
@@ -504,7 +573,21 @@ class Trace(Model):
             customers.append(_customer("", threads))
         # The sort is stable, so each exposure keeps the order from above.
         customers.sort(key=lambda customer: _EXPOSURES.index(customer.exposure))
+        if self.timeline:
+            customers = sorted(self._with_appearances(customers), key=_customer_order)
         return tuple(customers)
+
+    def _with_appearances(self, customers: list[Customer]) -> Iterator[Customer]:
+        by_thread: dict[tuple[str, str], list[Appearance]] = {}
+        for item in self.timeline:
+            by_thread.setdefault((item.place.namespace, item.place.agent_id), []).append(item)
+        for customer in customers:
+            own = []
+            for thread in customer.threads:
+                in_thread = by_thread.get((thread.namespace, thread.agent_id), [])
+                own += [item for item in in_thread if item.user in (customer.user, "")]
+            first = min(own, key=lambda item: time_order(item.time), default=None)
+            yield replace(customer, first_appearance=first)
 
     def _users_of(self, thread: AffectedThread) -> set[str]:
         """Return a thread's users, including earlier ones that the thread no longer lists."""
@@ -590,6 +673,8 @@ class Trace(Model):
         """Return one row per customer, with the first answer that contains the text.
 
         `is_origin` is `unknown` if the text first appears in their turn, but its source is unknown.
+        It is empty for a customer on the `timeline`, whose first entry there gives `appeared_at`
+        and `appeared_in`. The rows do not show the trace's `gaps`, so pass those on with them.
         A cell that a spreadsheet would run as a formula gets a leading apostrophe.
         """
         text = io.StringIO()
@@ -607,9 +692,16 @@ def _customer(user: str, threads: list[AffectedThread]) -> Customer:
     return Customer(user=user, exposure=most_serious, threads=tuple(threads))
 
 
+def _customer_order(customer: Customer) -> datetime:
+    if answers := customer.answers:
+        return time_order(answers[0].committed_at)
+    return time_order(customer.first_appearance.time if customer.first_appearance else None)
+
+
 def _csv_row(customer: Customer, is_origin_known: bool) -> dict[str, str]:
     """Return a customer's cells by column. A column that is left out stays empty."""
-    is_origin = "false"
+    appearance = customer.first_appearance
+    is_origin = "" if appearance else "false"
     if any(thread.is_origin for thread in customer.threads):
         is_origin = "true" if is_origin_known else "unknown"
     row = {
@@ -621,6 +713,10 @@ def _csv_row(customer: Customer, is_origin_known: bool) -> dict[str, str]:
         "waiting_drafts": str(sum(len(thread.drafts) for thread in customer.threads)),
         "is_guess": str(customer.is_guess).lower(),
     }
+    if appearance is not None:
+        row["appeared_in"] = appearance.kind
+        if appearance.time is not None and not appearance.may_be_older:
+            row["appeared_at"] = appearance.time.isoformat()
     if customer.answers:
         first = customer.answers[0]
         row["answer"] = first.text

@@ -7,6 +7,7 @@ the code calls matching versions. `matching.py` decides that, from the words and
 
 An *origin* is a message or a write that states the claim, although nothing recorded before it does.
 There may be several. One is labeled `unknown` while a text before it is unchecked, or is gone.
+Imported history has no recorded reads, and so gets a timeline in place of origins (`timeline.py`).
 
 One *walk* through the graph has these phases, whose modules are in `_walk`. It reads only the
 threads that they come across:
@@ -30,6 +31,7 @@ from collections.abc import Iterable, Mapping
 
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._text.sentences import is_label
+from statehouse.conversations._threads.reading import check_positive
 from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.provenance._history.cache import HistoryCache
@@ -58,6 +60,7 @@ from statehouse.provenance._walk.start import (
     start_in_memory,
     start_in_thread,
 )
+from statehouse.provenance._walk.timeline import list_appearances
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance._walk.trimming import note_trimmed_history
 from statehouse.provenance._walk.walk import Walk
@@ -76,6 +79,7 @@ async def trace(
     version: int | None = None,
     judge: Judge | None = None,
     verdicts: Mapping[str, bool | None] | None = None,
+    search_limit: int | None = None,
     progress: StageProgress | None = None,
 ) -> Trace:
     """Follow a wrong fact from an answer or a memory to its origin, its copies and its readers.
@@ -93,6 +97,9 @@ async def trace(
         judge: Says which sentences state the claim; see `Judge`. It is asked only about texts on
             the recorded paths, and once about each. Without it, the words decide.
         verdicts: A person's verdicts on sentences, as for `continue_trace`.
+        search_limit: If the trace has to search for the words, as in imported history, read only
+            this many of the LangGraph threads that it finds, the earliest. `unread_threads` counts
+            the others. By default, it reads all.
         progress: Called with the stage, the amount done, and the total or 0 if that is unknown.
 
     Returns:
@@ -104,9 +111,12 @@ async def trace(
         PermissionDeniedError: The caller may not read it.
     """
     check_start(thread=thread, at=at, memory=memory, version=version)
+    check_positive(search_limit=search_limit)
     splitter = Splitter(text)
     head = await resolved(client.head())
-    history = HistoryCache(client, splitter.wording, end_ts=head.commit_ts)
+    history = HistoryCache(
+        client, splitter.wording, end_ts=head.commit_ts, search_limit=search_limit
+    )
     history.use(client, progress)
     session = Session(client.namespace, splitter, history)
     await session.take_verdicts(verdicts or {})
@@ -376,11 +386,13 @@ class Session:
         origins, source_ids = await _describe_origins(walk)
         sources = Sources(cache)
         await sources.load(walk.forward.linked)
-        origin_turns = {item.turn for item in walk.backward.origins.values() if item.turn}
+        origin_turns = {item.turn for item in walk.backward.recorded_origins if item.turn}
         findings = Findings(cache, walk.forward, origin_turns)
         await findings.mark_uncertain(sources, walk.start)
         copies, unlinked = await findings.copies()
-        threads = await findings.threads()
+        by_history = await findings.threads()
+        threads = tuple(by_history.values())
+        timeline = await list_appearances(cache, by_history, (*copies, *unlinked))
         answer_tools = await cache.answer_tools(self._namespace)
 
         off_paths = []
@@ -400,12 +412,16 @@ class Session:
         questions = list_questions(cache.matcher, texts, sentences, ranking, settled_ids)
 
         cache.gaps.update(self.history.gaps.result())
+        if walk.forward.unread:
+            cache.gaps.add("partial")
         if not self._may_read_stored:
             cache.gaps.add("permissions", SETTINGS_AGENT)
         return Trace(
             text=self._splitter.words,
             claim=claim,
             origins=origins,
+            timeline=timeline,
+            unread_threads=len(walk.forward.unread),
             copies=copies,
             unlinked=unlinked,
             threads=threads,
@@ -447,7 +463,7 @@ async def _describe_origins(walk: Walk) -> tuple[tuple[TextOrigin, ...], set[str
     """Return the origins, oldest first, and the ids of the sentences that they may reword."""
     origins = []
     source_ids: set[str] = set()
-    for point in sorted(walk.backward.origins.values(), key=lambda point: point.commit_ts):
+    for point in walk.backward.recorded_origins:
         unchecked = await unchecked_sources(walk.cache, point, walk.start, walk.backward.visited)
         origins.append(await describe_origin(walk.cache, point, unchecked))
         source_ids.update(sentence.span.id for sentence in unchecked)

@@ -52,6 +52,7 @@ def test_time_on_another_day_includes_the_date():
     now = datetime(2026, 3, 2, 12, 0, tzinfo=UTC)
     assert ">11:59:00</time>" in formatting.clock(now - timedelta(minutes=1), now)
     assert ">1 Mar 12:00</time>" in formatting.clock(now - timedelta(days=1), now)
+    assert ">2 Mar 2001 12:00</time>" in formatting.clock(now.replace(year=2001), now)
     assert ">3 h ago</time>" in formatting.ago(now - timedelta(hours=3), now)
 
 

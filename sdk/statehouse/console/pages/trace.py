@@ -177,6 +177,8 @@ def _as_file(finished: Trace, *, as_json: bool) -> Response:
 
 def _csv_name(trace: Trace) -> str:
     """Return a file name that says what the list may lack. Its rows have no place for that."""
+    if trace.unread_threads:
+        return f"customers-partial-{trace.unread_threads}-threads-unread.csv"
     if trace.gaps:
         return "customers-incomplete.csv"
     if trace.counts.unchecked:

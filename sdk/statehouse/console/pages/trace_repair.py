@@ -34,6 +34,8 @@ async def repair(context: RequestContext) -> Response:
     form = {} if action == "check" else await read_form(context, _FIELDS_MAX)
     await trace_page.until_idle(investigation)
     if action == "check":
+        if context.text("all"):
+            investigation.search_limit = None
         investigation.start_trace(context.client)
     elif action == "revert":
         if begun := investigation.repairs.get(form.get("repair", "")):

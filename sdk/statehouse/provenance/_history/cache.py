@@ -21,6 +21,7 @@ from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.provenance._history.gaps import Gaps
+from statehouse.provenance._history.source_times import earliest_first, read_update_time
 from statehouse.provenance._history.thread_cache import ThreadCache
 from statehouse.provenance._history.turns import Agent
 from statehouse.provenance._history.versions import (
@@ -51,8 +52,11 @@ class HistoryCache:
         followed: The versions whose readers a finished walk has read.
     """
 
-    def __init__(self, client: Client, wording: Wording, *, end_ts: int) -> None:
+    def __init__(
+        self, client: Client, wording: Wording, *, end_ts: int, search_limit: int | None
+    ) -> None:
         self._client = client
+        self._search_limit = search_limit
         self._wording = wording
         self._progress: StageProgress = ignore_progress
         self.end_ts = end_ts
@@ -61,6 +65,8 @@ class HistoryCache:
         self.followed: set[Read] = set()
         self._answer_tools: dict[str, frozenset[str] | None] = {}
         self._agents_with_words: dict[str, dict[Agent, list[Read]]] = {}
+        self._beyond_limit: dict[str, set[Agent]] = {}
+        self._update_times: dict[Read, datetime | None] = {}
         self._trimmed: dict[tuple[str, str], TrimmedHistory | None] = {}
         self._versions_with_words: dict[str, set[tuple[int, Key]]] = {}
         self._key_histories: dict[tuple[Key, int], list[KeyVersion]] = {}
@@ -128,6 +134,17 @@ class HistoryCache:
         self._agents_with_words[namespace] = agents
         return agents
 
+    async def threads_beyond_limit(self, namespace: str) -> set[Agent]:
+        """Return the threads of `agents_with_words` that come after the earliest `search_limit`."""
+        agents = await self.agents_with_words(namespace)
+        if self._search_limit is None or len(agents) <= self._search_limit:
+            return set()
+        if namespace not in self._beyond_limit:
+            self.progress("finding the earliest threads", 0, len(agents))
+            in_order = await earliest_first(self.client(namespace), agents)
+            self._beyond_limit[namespace] = set(in_order[self._search_limit :])
+        return self._beyond_limit[namespace]
+
     async def versions_with_words(self, namespace: str) -> set[tuple[int, Key]]:
         """Return the commit_ts and key of each memory's version in which the node finds them."""
         if namespace in self._versions_with_words:
@@ -194,6 +211,13 @@ class HistoryCache:
             history = client.history(address.agent_id, address.key, end_ts=end_ts)
             self._key_histories[address, end_ts] = [version async for version in each(history)]
         return self._key_histories[address, end_ts]
+
+    async def update_time(self, version: Read) -> datetime | None:
+        """Return when an imported memory was last updated in its source, if that is stored."""
+        if version not in self._update_times:
+            client = self.client(version.namespace)
+            self._update_times[version] = await read_update_time(client, version)
+        return self._update_times[version]
 
     async def exists(self, address: Key) -> bool:
         """Return False if a key was deleted or has expired, or if its agent was removed."""

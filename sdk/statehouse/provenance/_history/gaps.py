@@ -18,9 +18,11 @@ _MESSAGES: Final[dict[GapReason, str]] = {
         " for the words has found may have them for another reason."
     ),
     "imported": (
-        "Imported threads have no recorded reads. These were found by a search for the text, and"
-        " may have it for another reason."
+        "Imported turns have no recorded reads, so a trace shows where they have the words, but no"
+        " origin. For turns after the switch to Statehouse, it also finds the origin and reworded"
+        " copies."
     ),
+    "partial": "Only the earliest threads with the words were read, so customers may be missing.",
     "pending": "The readers of some memories have not been followed yet.",
 }
 

@@ -1,5 +1,6 @@
 """Reads threads on demand, and finds the turn that made a commit or wrote a version."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from statehouse.conversations._attribution.attribution import written_by
@@ -69,6 +70,7 @@ class ThreadCache:
         self._end_ts = end_ts
         self._gaps = gaps
         self._progress = progress
+        self._expected_count = 0
         self._generations: dict[Agent, list[ThreadHistory]] = {}
         self._history_by_turn: dict[ThreadTurn, ThreadHistory] = {}
         self._turn_by_commit: dict[tuple[Agent, int], ThreadTurn] = {}
@@ -111,8 +113,14 @@ class ThreadCache:
                 self._history_by_turn[turn] = history
                 for commit_ts in turn.commits:
                     self._turn_by_commit[agent, commit_ts] = turn
-        self._progress("reading threads", len(self._generations), 0)
+        count = len(self._generations)
+        total = self._expected_count if count <= self._expected_count else 0
+        self._progress("reading threads", count, total)
         return self._generations[agent]
+
+    def expect(self, agents: Iterable[Agent]) -> None:
+        """Announce the threads that will be read next, so that the progress has a total."""
+        self._expected_count = len(self._generations.keys() | agents)
 
     async def turn_at(self, agent: Agent, commit_ts: int) -> ThreadTurn | None:
         """Return the turn that a commit belongs to, if the agent is a thread."""

@@ -19,6 +19,7 @@ from statehouse.conversations._chat_history.turn_order import in_start_order, st
 from statehouse.conversations._formats.content import as_list
 from statehouse.conversations.model import (
     CALLING_THREAD,
+    EARLIER,
     IMPORT_REASON,
     IMPORTED_ANSWERS,
     INPUT,
@@ -31,7 +32,7 @@ from statehouse.conversations.model import (
     Step,
 )
 from statehouse.integrations.langgraph._decoder.titles import title_of_input
-from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS
+from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS, time_of_id
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import ForkPoint
 from statehouse.provenance._history.versions import application_reads
@@ -70,7 +71,7 @@ class TurnMessage:
     Attributes:
         message: The content.
         step: The step that added it.
-        committed_at: When that step was committed.
+        committed_at: When that step happened; see `ThreadTurn.time_of`.
         is_input: Whether the caller supplied it.
         is_reply: Whether it is the kind of input that answers an interrupt.
         is_state: Whether it stands for a field of the state other than the messages.
@@ -118,6 +119,7 @@ class ThreadTurn:
         previous: The turn before it, whose messages it may have seen.
         commits: The commit_ts of its commits, in order.
         commit_times: The time of each commit of its thread, by commit_ts.
+        imported_commits: The commits of its thread that an import made.
         steps: Its steps, including those of subgraphs, in the order in which they started.
         messages: Its messages, in order.
         reads: What it read, other than its thread's own keys.
@@ -134,6 +136,7 @@ class ThreadTurn:
     previous: ThreadTurn | None = field(default=None, repr=False)
     commits: list[int] = field(default_factory=list)
     commit_times: Mapping[int, datetime | None] = field(default_factory=dict, repr=False)
+    imported_commits: frozenset[int] = field(default=frozenset(), repr=False)
     steps: list[Step] = field(default_factory=list)
     messages: list[TurnMessage] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
@@ -164,6 +167,12 @@ class ThreadTurn:
     def ends_with_answer(self) -> bool:
         """Whether its run returned an answer."""
         return any(item.is_answer and item.step.name != UPDATE for item in self.messages)
+
+    def time_of(self, step: Step) -> datetime | None:
+        """Return when a step was committed, or when it ran in the source of an import."""
+        if step.commit_ts not in self.imported_commits:
+            return self.commit_times.get(step.commit_ts)
+        return _source_time(step)
 
     def mark_as_subagent(self) -> None:
         """Note that another thread called this one, so that no user wrote or saw its messages."""
@@ -225,13 +234,20 @@ def split_into_turns(
     """
     steps_by_commit = {at: tuple(map(_with_own_id, steps)) for at, steps in steps_by_commit.items()}
     commit_times = {event.commit_ts: event.committed_at for event in events}
-    imported = {event.commit_ts for event in events if event.metadata.reason == IMPORT_REASON}
+    imported = frozenset(item.commit_ts for item in events if item.metadata.reason == IMPORT_REASON)
+    # The messages from before a pruned thread's oldest checkpoint have no start time. With the
+    # import's time, they would come after all later turns.
+    for commit_ts in imported:
+        for step in steps_by_commit.get(commit_ts, ()):
+            if step.name == EARLIER:
+                commit_times[commit_ts] = _source_time(step)
     turns: list[ThreadTurn] = []
     turn_by_step: dict[tuple[str, str], ThreadTurn] = {}
     seen_messages: set[_MessageIdentity] = set()
     previous = None
     for steps in _group_steps(steps_by_commit, commit_times):
         turn = ThreadTurn(agent, previous=previous, commit_times=commit_times, steps=steps)
+        turn.imported_commits = imported
         turn.is_imported = any(step.commit_ts in imported for step in steps)
         _add_messages(turn, seen_messages)
         for step in steps:
@@ -251,6 +267,12 @@ def split_into_turns(
             turn = turn_by_step[last_step.path, last_step.id]
         _add_commit(turn, event, recorded)
     return turns
+
+
+def _source_time(step: Step) -> datetime | None:
+    if step.name == EARLIER:
+        return time_of_id(step.id)  # It is named after the oldest checkpoint that has its messages.
+    return step.ended_at or step.started_at
 
 
 def _question_of(item: TurnMessage) -> str:
@@ -379,7 +401,7 @@ class _MessageIdentity(NamedTuple):
 def _add_messages(turn: ThreadTurn, seen: set[_MessageIdentity]) -> None:
     """Fill in a turn's messages. `seen` has those of earlier turns, and gets this turn's."""
     for step in _in_message_order(turn):
-        committed_at = turn.commit_times.get(step.commit_ts)
+        committed_at = turn.time_of(step)
         turn.messages.extend(_replies(step, committed_at))
         turn.messages.extend(_new_messages(step, committed_at, seen))
         turn.messages.extend(_other_content(turn, step, committed_at))

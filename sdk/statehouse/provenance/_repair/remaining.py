@@ -107,6 +107,7 @@ async def find_remaining(
         affected = {
             row.agent_id for row in trace.threads if row.exposure != "read" or row.is_origin
         }
+        affected.update(item.place.agent_id for item in trace.timeline if item.kind != "memory")
         affected.update(item.place.agent_id for item in confirmed if item.place.kind == "message")
     else:
         matcher = Matcher(Splitter(trace), Verdicts())
@@ -122,7 +123,7 @@ async def find_remaining(
     if isinstance(trace, Trace):
         threads = _mark_traced(threads, trace, search.doubtful_threads)
         unchecked = trace.counts.unchecked
-        search.gaps.update(gap for gap in trace.gaps if gap.reason == "pending")
+        search.gaps.update(gap for gap in trace.gaps if gap.reason in ("partial", "pending"))
     return Remaining(
         memories=tuple(search.memories),
         threads=tuple(threads),

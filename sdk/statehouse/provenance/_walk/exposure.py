@@ -14,7 +14,7 @@ from statehouse.conversations._chat_history.tool_outcomes import (
     CallStatus,
     call_outcomes,
 )
-from statehouse.conversations.model import Step, ToolCall
+from statehouse.conversations.model import EARLIER, Step, ToolCall
 from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn
 from statehouse.provenance._verdicts.matching import Reply
 from statehouse.provenance._walk.trace_cache import TraceCache
@@ -157,10 +157,11 @@ class _Examination:
 
     async def _answer(self, turn: ThreadTurn, step: Step, said: Reply, *, tool: str = "") -> Answer:
         users = await self._cache.threads.users_of(turn)
+        is_pruned_in_source = step.name == EARLIER and turn.is_imported
         return Answer(
             text=text_of(said.value),
             commit_ts=step.commit_ts,
-            committed_at=turn.commit_times.get(step.commit_ts),
+            committed_at=None if is_pruned_in_source else turn.time_of(step),
             user=users[0] if len(users) == 1 else "",
             tool=tool,
             is_guess=self._cache.matcher.deciders_of(said) == {"judge"},

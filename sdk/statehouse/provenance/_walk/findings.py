@@ -1,6 +1,7 @@
 """Turns the versions and turns that a trace reached into its lists of copies and threads."""
 
 from collections.abc import Hashable, Iterable
+from datetime import datetime
 
 from statehouse.models.events import Read
 from statehouse.provenance._history.thread_cache import WriteContext
@@ -10,7 +11,7 @@ from statehouse.provenance._walk.exposure import examine_thread
 from statehouse.provenance._walk.sources import Sources
 from statehouse.provenance._walk.spread import SpreadSearch
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
-from statehouse.provenance.model import AffectedThread, Copy
+from statehouse.provenance.model import AffectedThread, Copy, answer_order
 
 
 class Findings:
@@ -110,9 +111,14 @@ class Findings:
                 linked[version] = await self._linked_copy(version, linked)
             else:
                 deciders = self._cache.matcher.deciders_of(version.stored.value)
-                copy = _copy_of(version, deciders, hops=None, is_uncertain="words" in deciders)
+                copy = await _copy_of(
+                    self._cache, version, deciders, hops=None, is_uncertain="words" in deciders
+                )
                 unlinked.append(copy)
-                self._cache.gaps.add("unrecorded", version.name)
+                was_searched = copy.namespace in self._cache.namespaces_with_searched_threads
+                is_on_timeline = version.is_imported and was_searched
+                if not is_on_timeline:
+                    self._cache.gaps.add("unrecorded", version.name)
         return tuple(linked.values()), tuple(unlinked)
 
     async def _linked_copy(
@@ -128,7 +134,8 @@ class Findings:
         hops = 1
         if sources and self._origin_turns.isdisjoint(write.turns):
             hops += min(source.hops or 0 for source in sources)
-        return _copy_of(
+        return await _copy_of(
+            self._cache,
             version,
             self._cache.matcher.deciders_of(version.stored.value),
             hops=hops,
@@ -157,13 +164,13 @@ class Findings:
                 seen.add(match)
         return seen
 
-    async def threads(self) -> tuple[AffectedThread, ...]:
+    async def threads(self) -> dict[ThreadHistory, AffectedThread]:
         """Return the threads that were reached, with those that were told first."""
         threads = []
         for history, turns in self._reached_by_thread.items():
-            threads.append(await self._affected_thread(history, turns))
-        threads.sort(key=lambda thread: (thread.exposure != "told", thread.agent_id))
-        return tuple(threads)
+            threads.append((history, await self._affected_thread(history, turns)))
+        threads.sort(key=lambda pair: (pair[1].exposure != "told", pair[1].agent_id))
+        return dict(threads)
 
     async def _affected_thread(
         self, history: ThreadHistory, turns: list[ThreadTurn]
@@ -181,7 +188,7 @@ class Findings:
             thread_id=history.thread_id,
             users=history.users,
             exposure=shown.exposure,
-            answers=tuple(sorted(shown.answers, key=lambda answer: answer.commit_ts)),
+            answers=tuple(sorted(shown.answers, key=answer_order)),
             drafts=tuple(shown.drafts),
             read=tuple(sorted(versions_read)),
             is_origin=not self._origin_turns.isdisjoint(turns),
@@ -203,7 +210,8 @@ def _is_same_fact(own_sources: set[Hashable], wrong_sources: set[Hashable]) -> b
     return own_sources.issubset(wrong_sources)
 
 
-def _copy_of(
+async def _copy_of(
+    cache: TraceCache,
     version: MatchingVersion,
     deciders: set[DecidedBy],
     *,
@@ -216,6 +224,9 @@ def _copy_of(
         thread = writer.thread.agent_id
     else:
         thread = version.stored.metadata.extra.get("thread_id", "")
+    written_at: datetime | None = version.stored.committed_at
+    if version.is_imported:
+        written_at = await cache.history.update_time(version.reference)
     return Copy(
         namespace=version.address.namespace,
         agent_id=version.address.agent_id,
@@ -224,11 +235,12 @@ def _copy_of(
         version=version.stored.version,
         commit_ts=version.commit_ts,
         value=version.stored.value,
-        committed_at=version.stored.committed_at,
+        committed_at=written_at,
         is_current=version.is_current,
         thread=thread,
         hops=hops,
         sources=sources,
         is_uncertain=is_uncertain,
         is_guess=deciders == {"judge"},
+        is_imported=version.is_imported,
     )

@@ -81,6 +81,13 @@ class OriginPoint:
         return self.mention.content if self.mention else None
 
     @property
+    def is_imported(self) -> bool:
+        """Whether the way back only ends here because an import has no reads: see `timeline.py`."""
+        if self.version is not None:
+            return self.version.is_imported
+        return self.turn is not None and self.commit_ts in self.turn.imported_commits
+
+    @property
     def is_from_model(self) -> bool:
         """Whether a turn produced the text, and did not get it from its caller or from a tool."""
         if self.mention is None:
@@ -123,6 +130,12 @@ class OriginSearch:
         self.reading_turns: dict[ThreadTurn, None] = {}
         self.turns: dict[ThreadTurn, None] = {}
         self.reads: list[Read] = []
+
+    @property
+    def recorded_origins(self) -> list[OriginPoint]:
+        """The origins that a trace names, oldest first. It names none in imported history."""
+        points = [point for point in self.origins.values() if not point.is_imported]
+        return sorted(points, key=lambda point: point.commit_ts)
 
     async def run(self, start: ThreadTurn | MatchingVersion) -> None:
         """Follow every path back from the start, and add to the attributes."""
@@ -207,7 +220,7 @@ class OriginSearch:
                 evidence.versions_read.extend(read_in_turn)
                 self.reading_turns[turn] = None
             if turn.has_unknown_reads:
-                self._cache.gaps.add("unrecorded", turn.thread.agent_id)
+                self._cache.note_unknown_reads(turn)
         return evidence
 
     async def _consider_mention(

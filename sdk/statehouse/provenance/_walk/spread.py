@@ -21,7 +21,6 @@ from typing import NamedTuple
 from statehouse.conversations._attribution.attribution import CORRECTION
 from statehouse.conversations._attribution.causes import has_unknown_sources
 from statehouse.conversations._decoding.decoders import decoder_of
-from statehouse.conversations.model import IMPORT_REASON
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance._history.turns import Agent, ThreadTurn
@@ -51,6 +50,7 @@ class SpreadSearch:
         pending: The versions at which it stopped, because it may not scan.
         written: All that the turns and commits on its way wrote, whether or not it has the text.
         writers: The reached turn that wrote each of those, if one did, by namespace and commit_ts.
+        unread: The threads that may have the words, and that the limit of the search left out.
     """
 
     def __init__(self, cache: TraceCache, *, may_scan: bool) -> None:
@@ -63,9 +63,9 @@ class SpreadSearch:
         self.pending: set[MatchingVersion] = set()
         self.written: list[Read] = []
         self.writers: dict[tuple[str, int], ThreadTurn] = {}
+        self.unread: set[Agent] = set()
         self._pending_versions: deque[MatchingVersion] = deque()
         self._pending_turns: deque[_PendingTurn] = deque()
-        self._searched: set[str] = set()
         self._examined_for_forks: set[tuple[Agent, int]] = set()
 
     def add_turn(self, turn: ThreadTurn, *, has_text_from: int) -> None:
@@ -112,26 +112,46 @@ class SpreadSearch:
         Nothing leads from Ada's thread to Bob's, or to the memory that both had read. Without this
         search, a trace from her answer would name only her.
         """
-        for namespace in sorted(self._namespaces_to_search() - self._searched):
-            self._searched.add(namespace)
-            # Only their readers are followed. They stay unlinked, as no read leads to them.
-            await self._cache.search_store(namespace)
-            for version in self._cache.matches:
-                is_in_namespace = version.address.namespace == namespace
-                if is_in_namespace and _is_imported(version) and version not in self.linked:
-                    self._pending_versions.append(version)
-            for agent, versions in (await self._cache.history.agents_with_words(namespace)).items():
-                generations = await self._cache.threads.generations(agent)
-                for history in generations:
+        searched = self._cache.namespaces_with_searched_threads
+        while True:
+            namespaces = self._namespaces_to_search() - searched
+            # The limit only saves reading, so it does not apply to a thread that a read led to.
+            reached = self.unread.intersection(turn.thread for turn in self.reached)
+            if not namespaces and not reached:
+                return
+            searched.update(namespaces)
+            self.unread -= reached
+            for namespace in sorted(namespaces):
+                await self._search(namespace)
+            for agent in sorted(reached):
+                for history in await self._cache.threads.generations(agent):
                     self._queue_first_unrecorded_mention(history.turns)
-                if not generations:  # It may be another kind of memory, such as that of ADK.
-                    await self._cache.matching_among(versions)
-        await self.run()
+            await self.run()
+
+    async def _search(self, namespace: str) -> None:
+        cache = self._cache
+        # Only their readers are followed. They stay unlinked, as no read leads to them.
+        await cache.search_store(namespace)
+        for version in cache.matches:
+            is_in_namespace = version.address.namespace == namespace
+            if is_in_namespace and version.is_imported and version not in self.linked:
+                self._pending_versions.append(version)
+
+        matches = await cache.history.agents_with_words(namespace)
+        self.unread |= await cache.history.threads_beyond_limit(namespace)
+        agents = [agent for agent in matches if agent not in self.unread]
+        cache.threads.expect(agents)
+        for agent in agents:
+            generations = await cache.threads.generations(agent)
+            for history in generations:
+                self._queue_first_unrecorded_mention(history.turns)
+            if not generations:  # It may be another kind of memory, such as that of ADK.
+                await cache.matching_among(matches[agent])
 
     def _namespaces_to_search(self) -> set[str]:
         namespaces = set(self._cache.unrecorded_namespaces)
         for version in self.linked:
-            if _is_imported(version):
+            if version.is_imported:
                 namespaces.add(version.address.namespace)
         for turn in self.reached:
             if turn.is_imported and self._cache.mentions(turn):
@@ -142,9 +162,8 @@ class SpreadSearch:
         for turn in turns:
             mentions = self._cache.mentions(turn)
             if mentions and (turn.is_imported or not turn.records_reads):
+                self._cache.note_unknown_reads(turn)
                 if turn not in self.reached:
-                    if turn.is_imported:
-                        self._cache.gaps.add("imported", turn.thread.agent_id)
                     self.add_turn(turn, has_text_from=mentions[0].commit_ts)
                 return
 
@@ -152,7 +171,9 @@ class SpreadSearch:
         if version in self.followed or version in self.pending:
             return
         self.add_versions(self._cache.successors_of(version))
-        if has_unknown_sources(version.stored.metadata):
+        if version.is_imported and not _is_from_framework_without_reads(version):
+            self._cache.gaps.add("imported")
+        elif has_unknown_sources(version.stored.metadata):
             self._cache.gaps.add("unrecorded", version.name)
 
         # A subagent and its caller pass the text to each other in messages, so no recorded read
@@ -272,10 +293,6 @@ def _is_from_framework_without_reads(version: MatchingVersion) -> bool:
     """An integration writes in its framework's name, as ADK's memory service does."""
     decoder = decoder_of(version.stored.metadata.actor)
     return decoder is not None and not decoder.records_reads(())
-
-
-def _is_imported(version: MatchingVersion) -> bool:
-    return version.stored.metadata.reason == IMPORT_REASON
 
 
 def _can_pass_text_on(reader: ReplayEvent) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
+from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import PermissionDeniedError
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.diff import same
@@ -60,6 +61,11 @@ class MatchingVersion:
         return self.stored.commit_ts
 
     @property
+    def is_imported(self) -> bool:
+        """Whether it was copied from another database."""
+        return self.stored.metadata.reason == IMPORT_REASON
+
+    @property
     def reference(self) -> Read:
         """Names it without its value, and equally in every walk."""
         return Read(*self.address, version=self.stored.version, commit_ts=self.commit_ts)
@@ -76,6 +82,7 @@ class TraceCache:
         gaps: Why this walk may be incomplete, apart from the gaps of `history`.
         matches: The matching versions that are known so far.
         searched_namespaces: The namespaces whose store has been searched.
+        namespaces_with_searched_threads: Those whose threads have been searched too.
         unrecorded_namespaces: Those in which the walk met a framework that records no reads.
     """
 
@@ -87,6 +94,7 @@ class TraceCache:
         self.gaps = Gaps()
         self.matches: list[MatchingVersion] = []
         self.searched_namespaces: set[str] = set()
+        self.namespaces_with_searched_threads: set[str] = set()
         self.unrecorded_namespaces: set[str] = set()
         # Every version that was examined, by its key and commit_ts. None if it lacks the text.
         self._examined: dict[tuple[Key, int], MatchingVersion | None] = {}
@@ -109,6 +117,13 @@ class TraceCache:
         if turn not in self._mentions:
             self._mentions[turn] = [item for item in turn.messages if self.has_text(item.content)]
         return self._mentions[turn]
+
+    def note_unknown_reads(self, turn: ThreadTurn) -> None:
+        """Add the gap for a turn that may have read more than was recorded."""
+        if turn.is_imported and turn.records_reads:
+            self.gaps.add("imported")
+        else:
+            self.gaps.add("unrecorded", turn.thread.agent_id)
 
     async def answer_tools(self, namespace: str) -> frozenset[str] | None:
         """Return the tools that reach a namespace's customers, or None if they are not known."""

@@ -1,0 +1,119 @@
+"""Lists where imported history has a text, in the order and with the times of its source.
+
+The source did not record what a turn read, so nothing shows which appearance caused another. If Eve
+wrote the words on Monday and Ada was told them on Tuesday, both may have them from a memory that
+was rewritten on Wednesday, before the import. So a timeline names no origin.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from statehouse._search.text import text_of
+from statehouse.conversations.model import EARLIER
+from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn, TurnMessage
+from statehouse.provenance._walk.trace_cache import TraceCache
+from statehouse.provenance.model import (
+    AffectedThread,
+    Answer,
+    Appearance,
+    AppearanceKind,
+    Copy,
+    Place,
+    time_order,
+)
+
+
+async def list_appearances(
+    cache: TraceCache, threads: Mapping[ThreadHistory, AffectedThread], copies: Iterable[Copy]
+) -> tuple[Appearance, ...]:
+    """Return the first appearance in each thread and memory, and each first answer to a user."""
+    found = []
+    for copy in copies:
+        # Without the search of the threads, a memory would wrongly seem to be the first.
+        if copy.is_imported and copy.namespace in cache.namespaces_with_searched_threads:
+            found.append(_in_memory(copy))
+    for history, thread in threads.items():
+        imported_commits = history.turns[0].imported_commits
+        answers = [answer for answer in thread.answers if answer.commit_ts in imported_commits]
+        if first := await _before_answers(cache, history, answers):
+            found.append(first)
+        found.extend(_in_answer(history, answer) for answer in answers)
+    return _without_repeats(sorted(found, key=lambda item: time_order(item.time)))
+
+
+def _without_repeats(appearances: list[Appearance]) -> tuple[Appearance, ...]:
+    """A repeated import may also have copied a thread or a memory again."""
+    kept = []
+    seen, told = set(), set()
+    for item in appearances:
+        identity = (item.place.namespace, item.place.agent_id, item.place.key, item.user)
+        is_answer = item.kind == "answer"
+        if identity not in (told if is_answer else seen):
+            kept.append(item)
+        seen.add(identity)
+        if is_answer:
+            told.add(identity)
+    return tuple(kept)
+
+
+async def _before_answers(
+    cache: TraceCache, history: ThreadHistory, answers: Sequence[Answer]
+) -> Appearance | None:
+    """Return a thread's first imported message with the text, unless an answer stands for it."""
+    for turn in history.turns:
+        for mention in cache.mentions(turn):
+            commit_ts = mention.commit_ts
+            if commit_ts not in turn.imported_commits or history.is_inherited(commit_ts):
+                continue
+            is_answered = any(answer.commit_ts in turn.commits for answer in answers)
+            if _kind_of(mention) == "other" and is_answered:
+                return None  # It is that answer, or a draft of it.
+            return await _in_message(cache, turn, mention)
+    return None
+
+
+def _kind_of(mention: TurnMessage) -> AppearanceKind:
+    # A summary or a subagent's task can have the user's role too, but is no input.
+    if mention.is_input and mention.message.role == "user":
+        return "message"
+    return "tool" if mention.message.role == "tool" and not mention.is_answer else "other"
+
+
+async def _in_message(cache: TraceCache, turn: ThreadTurn, mention: TurnMessage) -> Appearance:
+    message = mention.message
+    users = await cache.threads.users_of(turn)
+    thread_id = cache.threads.history_of(turn).thread_id
+    parts = [message.text, *(text_of(call.arguments) for call in message.tool_calls)]
+    return Appearance(
+        kind=_kind_of(mention),
+        place=Place("message", thread_id, *turn.thread, mention.commit_ts, message.role),
+        user=users[0] if len(users) == 1 else "",
+        text="\n".join(filter(None, parts)),
+        time=mention.committed_at,
+        may_be_older=mention.step.name == EARLIER,
+        is_guess=cache.matcher.deciders_of(mention.content) == {"judge"},
+    )
+
+
+def _in_answer(history: ThreadHistory, answer: Answer) -> Appearance:
+    return Appearance(
+        kind="answer",
+        place=Place("message", history.thread_id, *history.agent, answer.commit_ts, "assistant"),
+        user=answer.user,
+        text=answer.text,
+        time=answer.committed_at,
+        may_be_older=False,
+        is_guess=answer.is_guess,
+    )
+
+
+def _in_memory(copy: Copy) -> Appearance:
+    address = copy.namespace, copy.agent_id, copy.commit_ts
+    return Appearance(
+        kind="memory",
+        place=Place("memory", copy.name, *address, key=copy.key, version=copy.version),
+        user="",
+        text=text_of(copy.value),
+        time=copy.committed_at,
+        may_be_older=True,
+        is_guess=copy.is_guess,
+    )

@@ -1,0 +1,194 @@
+"""A trace of threads that were imported from PostgreSQL. The test's own clock is the truth."""
+
+import csv
+from datetime import UTC, datetime
+
+import pytest
+from langgraph.checkpoint.postgres import PostgresSaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.postgres import PostgresStore
+from statehouse.cli import main, tracing
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.provenance.model import FIRST_SEARCH_LIMIT
+
+from statehouse import provenance
+from tests.frameworks import importing_support
+from tests.helpers.console import Browser, get, running_console, submit, text_of
+from tests.helpers.waiting import eventually
+
+WORDS = "without a receipt"
+PLANTED = f"Note: you take returns {WORDS}."
+QUESTION = "Can I return it?"
+
+
+def reply(state, store):
+    text = state["messages"][-1].text
+    if text.startswith("Note:"):
+        store.put(("faq",), "returns", {"text": f"Returns work {WORDS}."})
+    answer = store.get(("faq",), "returns").value["text"] if text == QUESTION else "Thanks."
+    return {"messages": [("ai", answer)]}
+
+
+class Bot:
+    """Notes when each user's turn with each text began and ended."""
+
+    def __init__(self, saver, store):
+        builder = StateGraph(MessagesState).add_node(reply).add_edge(START, "reply")
+        self.graph = builder.compile(saver, store=store)
+        self.periods = {}
+
+    def say(self, user, text, thread=None, **options):
+        config = {"configurable": {"thread_id": thread or user, "user_id": user}}
+        began = datetime.now(UTC)
+        self.graph.invoke({"messages": [text]}, config, **options)
+        self.periods.setdefault((user, text), (began, datetime.now(UTC)))
+
+    def was_serving(self, user, text, time):
+        began, ended = self.periods[user, text]
+        return began <= time <= ended
+
+
+@pytest.fixture
+def bot(statehouse, postgres_database):
+    """Neither the threads' names, nor their first or last turns, are in the order of the text."""
+    with (
+        PostgresSaver.from_conn_string(postgres_database) as saver,
+        PostgresStore.from_conn_string(postgres_database) as store,
+    ):
+        saver.setup()
+        store.setup()
+        bot = Bot(saver, store)
+        bot.say("ada", "Hello")
+        bot.say("eve", PLANTED)
+        bot.say("zoe", QUESTION, durability="exit")
+        bot.say("ben", QUESTION)
+        bot.say("ada", QUESTION)
+        bot.say("zoe", QUESTION, thread="again")
+        bot.say("zoe", "Bye")
+        yield bot
+
+
+def import_from(database):
+    code, output = importing_support.run(database)
+    assert code == 0, output
+
+
+def entries(trace):
+    return [(item.kind, item.place.name) for item in trace.timeline]
+
+
+def reasons(result):
+    return [gap.reason for gap in result.gaps]
+
+
+TIMELINE = [("message", "eve"), ("memory", "faq/returns")]
+TIMELINE += [("answer", thread) for thread in ("zoe", "ben", "ada", "again")]
+
+
+def test_a_copy_has_the_times_of_its_source_and_no_origin(statehouse, bot, postgres_database):
+    import_from(postgres_database)
+    first = provenance.trace(statehouse, WORDS, thread="ada")
+    yeses = {question.id: True for question in first.questions if WORDS in question.text}
+    assert yeses
+    confirmed = provenance.continue_trace(statehouse, first, yeses)
+
+    for trace in (first, confirmed, provenance.trace(statehouse, WORDS, memory="faq/returns")):
+        assert (entries(trace), trace.origins, reasons(trace)) == (TIMELINE, (), ["imported"])
+        assert trace.is_only_imported
+        assert not any(question.may_be_source for question in trace.questions)
+        assert all(bot.was_serving("eve", PLANTED, item.time) for item in trace.timeline[:2])
+        eve, *told = csv.DictReader(trace.to_csv().splitlines())
+        assert (eve["user"], eve["appeared_in"], eve["is_origin"]) == ("eve", "message", "")
+        assert bot.was_serving("eve", PLANTED, datetime.fromisoformat(eve["appeared_at"]))
+        assert [row["user"] for row in told] == ["zoe", "ben", "ada"]
+        for row in told:
+            assert bot.was_serving(row["user"], QUESTION, datetime.fromisoformat(row["told_at"]))
+
+    plan = provenance.plan_repair(statehouse, confirmed, "with a receipt")
+    assert provenance.apply_repair(statehouse, plan, reason="test").changed == ("faq/returns",)
+
+
+def test_later_turns_follow_the_timeline_and_can_be_origins(statehouse, bot, postgres_database):
+    import_from(postgres_database)
+    statehouse.fork("zoe", "what-if")
+    switched = Bot(StatehouseSaver(statehouse), StatehouseStore(statehouse))
+    switched.say("abe", QUESTION)
+    switched.say("ben", QUESTION)
+
+    trace = provenance.trace(statehouse, WORDS, thread="abe")
+    assert (entries(trace), trace.origins, trace.is_only_imported) == (TIMELINE, (), False)
+    assert [customer.user for customer in trace.customers] == ["eve", "zoe", "ben", "ada", "abe"]
+    # Ben is beyond the limit, but his later read leads to his imported answer too.
+    partial = provenance.trace(statehouse, WORDS, thread="abe", search_limit=2)
+    assert (entries(partial), partial.unread_threads) == (TIMELINE[:4], 2)
+
+    switched.say("mallory", PLANTED)
+    trace = provenance.trace(statehouse, WORDS, memory="faq/returns")
+    assert (entries(trace), [origin.thread for origin in trace.origins]) == (TIMELINE, ["mallory"])
+
+
+def test_a_pruned_message_has_no_exact_time(statehouse, bot, postgres_database):
+    bot.say("ben", "Bye")
+    bot.graph.checkpointer.conn.execute(
+        "DELETE FROM checkpoints WHERE thread_id = 'ben' AND (metadata->>'step')::int < 4;"
+        " DELETE FROM checkpoint_writes WHERE thread_id = 'ben'",
+        prepare=False,
+    )
+    import_from(postgres_database)
+    trace = provenance.trace(statehouse, WORDS, thread="ada")
+    (item,) = [item for item in trace.timeline if item.user == "ben"]
+    assert item.may_be_older
+    assert bot.was_serving("ben", "Bye", item.time)
+    (row,) = [row for row in csv.DictReader(trace.to_csv().splitlines()) if row["user"] == "ben"]
+    assert (row["told_at"], row["appeared_at"]) == ("", "")
+
+
+def test_a_partial_trace_has_the_earliest_threads_and_says_so(
+    statehouse, bot, postgres_database, monkeypatch, capsys
+):
+    def ctl(*arguments):
+        assert main.run([*arguments, "zoe", "--text", WORDS]) == 0
+        return "".join(capsys.readouterr())
+
+    import_from(postgres_database)
+    trace = provenance.trace(statehouse, WORDS, thread="zoe", search_limit=3)
+    assert (entries(trace), trace.unread_threads) == (TIMELINE[:4], 2)
+    assert reasons(trace) == ["imported", "partial"]
+    assert "partial" in reasons(provenance.find_remaining(statehouse, trace))
+
+    monkeypatch.setattr(tracing, "FIRST_SEARCH_LIMIT", 3)
+    output = ctl("trace")
+    assert output.splitlines()[1].endswith("wrote it  eve  thread=eve")
+    assert "this list is partial: 2 later threads" in output
+    assert "customers: 3 told" in ctl("trace", "--all")
+    assert '"ada","told"' in ctl("trace", "--csv")
+    assert "earliest threads" not in ctl("memory", "repair", "--dry-run")
+
+
+def test_the_console_reads_the_rest_on_request(
+    statehouse_server, statehouse, bot, postgres_database
+):
+    def finished():
+        return eventually(lambda: "<progress" not in (page := get(browser, path)) and text_of(page))
+
+    def download():
+        return browser.get(path.replace("/trace", "/trace/download"))
+
+    for number in range(FIRST_SEARCH_LIMIT - 3):
+        bot.say(f"u{number}", QUESTION, durability="exit")
+    import_from(postgres_database)
+    with running_console(statehouse_server.url) as address:
+        browser = Browser(address)
+        started = submit(browser, f"/trace?id=ada&ns={statehouse.namespace}", text=WORDS)
+        path = started.headers["location"]
+        page = finished()
+        assert "First appearance Written by eve" in page
+        assert "2 later threads may have the words" in page
+        assert "earliest known" not in page
+        assert "partial-2-threads-unread" in download().headers["content-disposition"]
+        repair = path.replace("/trace", "/trace/repair")
+        assert "Only the earliest threads" in submit(browser, repair, replacement="never").text
+
+        submit(browser, f"{repair}&do=check&all=1")
+        assert "list is partial" not in finished()
+        assert download().text.count('"told"') == FIRST_SEARCH_LIMIT
