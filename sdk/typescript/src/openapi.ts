@@ -1533,6 +1533,9 @@ export interface components {
          *
          *     `verdicts` says, by the `id` of a sentence, whether it states the same claim. They apply to this
          *     request, over the verdicts that the console and the CLI have stored. Null ignores a stored one.
+         *
+         *     Of the imported threads with the words, it reads only the earliest `search_limit`, if that is
+         *     set. The result's `unread_threads` counts the others.
          */
         TraceRequest: {
             text: string;
@@ -1550,6 +1553,8 @@ export interface components {
             verdicts?: {
                 [key: string]: boolean | null;
             } | null;
+            /** @default null */
+            search_limit?: number | null;
         };
         /**
          * Trace
@@ -1557,7 +1562,7 @@ export interface components {
          *
          *     `answer_tools` reach a customer, and are null until they are named. `other_tools` were also
          *     called with the text. `questions` are the texts to decide, the likeliest first, and
-         *     `decided` the sentences with a verdict.
+         *     `decided` the sentences with a verdict. Imported history has a `timeline`, and no `origins`.
          */
         Trace: {
             answer_tools: string[] | null;
@@ -1575,10 +1580,12 @@ export interface components {
             scope: string;
             text: string;
             threads: components["schemas"]["AffectedThread"][];
+            timeline: components["schemas"]["Appearance"][];
             totals: {
                 [key: string]: number;
             };
             unlinked: components["schemas"]["Copy"][];
+            unread_threads: number;
         };
         /**
          * Copy
@@ -1594,6 +1601,7 @@ export interface components {
             hops: number | null;
             is_current: boolean;
             is_guess: boolean;
+            is_imported: boolean;
             is_uncertain: boolean;
             key: string;
             name: string;
@@ -1672,7 +1680,7 @@ export interface components {
             message: string;
             names: string[];
             /** @enum {unknown} */
-            reason: "encryption" | "erasure" | "imported" | "pending" | "permissions" | "retention" | "unrecorded";
+            reason: "encryption" | "erasure" | "imported" | "partial" | "pending" | "permissions" | "retention" | "unrecorded";
         };
         /**
          * Origin
@@ -1779,6 +1787,22 @@ export interface components {
             is_guess: boolean;
             text: string;
             tool: string;
+            user: string;
+        };
+        /**
+         * Appearance
+         * @description A place in imported history that has the text, with its `time` in the source.
+         *
+         *     With `may_be_older`, that time is only the latest possible.
+         */
+        Appearance: {
+            is_guess: boolean;
+            /** @enum {unknown} */
+            kind: "answer" | "memory" | "message" | "other" | "tool";
+            may_be_older: boolean;
+            place: components["schemas"]["Place"];
+            text: string;
+            time: string | null;
             user: string;
         };
         /**
