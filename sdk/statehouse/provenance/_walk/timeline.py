@@ -43,7 +43,8 @@ async def list_appearances(
 def _without_repeats(appearances: list[Appearance]) -> tuple[Appearance, ...]:
     """A repeated import may also have copied a thread or a memory again."""
     kept = []
-    seen, told = set(), set()
+    seen: set[tuple[str, ...]] = set()
+    told: set[tuple[str, ...]] = set()
     for item in appearances:
         identity = (item.place.namespace, item.place.agent_id, item.place.key, item.user)
         is_answer = item.kind == "answer"
