@@ -189,11 +189,11 @@ def test_a_merge_shows_no_credential(client, statehouse_server, browser, capsys)
     for agent in ("ticket", "copy"):
         with client.begin_transaction() as tx:
             tag_thread(tx, agent, "custom", metadata=METADATA | {"plan": agent})
-    query = urlencode({"source": "ticket", "target": "copy", "ns": client.namespace})
+    query = urlencode({"source": "copy", "target": "ticket", "ns": client.namespace})
     outputs = [html.unescape(browser.get(f"/merge?{query}").text)]
     connection = ["--url", statehouse_server.url, "--namespace", client.namespace]
     for options in ([], ["--dry-run"], ["--strategy", "source"]):
-        run([*connection, "merge", "ticket", "copy", *options, "-o", "json"])
+        run([*connection, "merge", "copy", "ticket", *options, "-o", "json"])
         outputs.append(capsys.readouterr().out)
     assert all("<redacted>" in text and SECRET[:7] not in text for text in outputs)
 

@@ -322,15 +322,15 @@ def test_data_of_other_users_is_hidden(secure):
         assert "'hidden'" in text
 
 
-def test_merge_carries_over_only_existing_merge_labels(secure):
+def test_a_merge_label_needs_permission_to_read_its_source(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         last = clerk.put("bill-6", "k", 1)
-        for fork in ("hidden", "bill-7"):
-            admin.fork("bill-6", fork)
+        admin.fork("bill-6", "bill-7")
+        admin.fork("bill-7", "hidden")
         admin.put("hidden", "k", 2)
         admin.merge("hidden", "bill-7")
         # A forged merge label would pin the hidden agent's history despite retention rules.
-        for extra in ({}, {"merge.source": "bill-6", "merge.source_ts": str(last)}):
+        for extra in ({}, {"merge.source": "bill-7", "merge.source_ts": str(last)}):
             tx = clerk.begin_transaction(extra=extra)
             tx._buffer_system_change("bill-6", LabelChange("merged/hidden", last))
             assert denied(tx.commit) == "clerk read default/hidden"

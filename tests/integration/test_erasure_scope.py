@@ -64,6 +64,17 @@ def test_an_earlier_generation_is_erased_and_a_mistyped_name_is_not(client):
     assert stored_values(client) == ["hello"]
 
 
+def test_a_value_is_followed_through_several_merges(client):
+    client.put("main", "other", 1)
+    client.fork("main", "branch")
+    client.fork("branch", "twig")
+    client.put("twig", "phone", "555-0199")
+    client.merge("twig", "branch")
+    client.merge("branch", "main")
+    preview = client.erase("twig", key="phone", dry_run=True)
+    assert remaining_copies(preview) == [(name, "merge", ("phone",)) for name in ("branch", "main")]
+
+
 def test_a_dry_run_predicts_the_result_and_writes_nothing(client):
     client.put("main", "other", 1)
     for fork in ("person", "idle"):

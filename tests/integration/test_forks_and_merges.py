@@ -119,24 +119,6 @@ class TestForksAndMerges:
         assert values_of(client, agent_id)["both"] == ["later"]
         assert values_of(client, agent_id)["same"] == ["mine"]
 
-    def test_reverse_merge_uses_the_previous_merge_as_its_base(self, client, agent_id, forked):
-        client.merge(forked, agent_id, strategy="source")
-        put(client, agent_id, "ours", ["newer"])
-        reverse_merge = client.merge(agent_id, forked)
-        assert {change.key for change in reverse_merge.written} == {"ours"}
-        assert values_of(client, forked) == values_of(client, agent_id)
-        assert not client.diff(agent_id, other=forked)
-
-    def test_siblings_merge_from_their_common_ancestor(self, client, agent_id, forked):
-        sibling = f"{agent_id}-sibling"
-        fork_point = client.lineage(forked).ancestry[0].commit_ts
-        client.fork(agent_id, sibling, fork_point)
-        put(client, sibling, "sibling", 1)
-        merge = client.merge(sibling, forked)
-        assert (merge.base_agent_id, merge.base_ts) == (agent_id, fork_point)
-        assert values_of(client, forked)["sibling"] == 1
-        assert values_of(client, forked)["ours"] == ["base"]
-
     def test_concurrent_write_makes_the_merge_retry(self, client, agent_id, forked):
         calls: list[object] = []
 
@@ -159,19 +141,5 @@ class TestForksAndMerges:
         put(client, f"{agent_id}-unrelated", "k", 1)
         with pytest.raises(UnrelatedAgentsError):
             client.merge(f"{agent_id}-unrelated", agent_id)
-        assert client.merge(agent_id, agent_id).commit_ts is None
-
-
-def test_a_deletion_stays_when_a_source_has_merged_a_recreated_agent(cluster, agent_id):
-    with cluster.client(namespace=agent_id) as client:
-        client.put("root", "goal", "water")
-        for name in ("writer", "source", "target"):
-            client.fork("root", name)
-        point = client.put("writer", "note", "deleted by the target")
-        client.merge("writer", "target")
-        client.delete("target", "note")
-        client.remove_agent("writer")
-        client.fork("writer", "writer", at=point)
-        client.merge("writer", "source")
-        assert client.merge("source", "target").written == ()
-        assert client.get("target", "note") is None
+        with pytest.raises(UnrelatedAgentsError):
+            client.merge(agent_id, forked)

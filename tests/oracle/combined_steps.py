@@ -484,9 +484,8 @@ class Steps:
     def merge(self):
         model = self.model
         existing = [agent for agent in AGENTS if model.exists(agent)]
-        roots = {agent: model.ancestry(model.generation(agent))[-1] for agent in existing}
         pairs = [(source, target) for source in existing for target in existing if source != target]
-        related = [pair for pair in pairs if roots[pair[0]] is roots[pair[1]]]
+        related = [pair for pair in pairs if model.is_fork_of(*pair)]
         if not pairs:
             return
         source, target = self.random.choice(related if related and self.chance(0.9) else pairs)
@@ -496,23 +495,15 @@ class Steps:
         def merge(**options):
             return self.admin.merge(source, target, prefix=prefix, **options)
 
-        merge_ancestors = model.merge_ancestors(source) | model.merge_ancestors(target)
-        # Retention may release a base that the two share only through a removed generation.
-        is_reused = any(
-            model.generation(model.name_of(generation)) is not generation
-            for generation in merge_ancestors
-        )
-        allowed = [errors.TrimmedError] if model.trimmable and is_reused else []
         # Only the plan says which keys the source changed.
-        allowed += self.owner_errors("merge", OWNERS.values(), target, source, None)
+        allowed = self.owner_errors("merge", OWNERS.values(), target, source, None)
         required = [] if (source, target) in related else [errors.UnrelatedAgentsError]
         plan = self.attempt(lambda: merge(dry_run=True), required, allowed)
         if plan is REJECTED:
             return
         planned = [change.key for change in (*plan.written, *plan.conflicts)]
         check("owned keys", self.owner_errors("merge", planned, target, source, None), [])
-        is_first = not any(generation in merge_ancestors for _, generation in model.merges)
-        self._check_merge_plan(plan, source, target, prefix, is_first=is_first)
+        self._check_merge_plan(plan, source, target, prefix)
         applied = [*plan.written, *(plan.conflicts if choice == "source" else ())]
         expected = {change.key: model.state(source).get(change.key) for change in applied}
         is_committed = merge(strategy=choice).commit_ts is not None
@@ -523,7 +514,7 @@ class Steps:
         repeated = merge(dry_run=True)
         check("a repeated merge", (repeated.written, repeated.conflicts), ((), ()))
 
-    def _check_merge_plan(self, plan, source, target, prefix, *, is_first):
+    def _check_merge_plan(self, plan, source, target, prefix):
         model = self.model
         theirs, ours = model.state(source, prefix), model.state(target, prefix)
         decisions = {change.key: "source" for change in plan.written}
@@ -537,16 +528,17 @@ class Steps:
         check("merged keys that do not differ", decisions.keys() - different - reattached, set())
         for key in sorted(different):
             values = theirs.get(key), ours.get(key)
-            bases = model.merge_bases(source, target, key)
-            allowed = {"target"} if values[0] in bases else set()
-            allowed |= {"source"} if values[1] in bases else set()
-            # After merges in both directions, or through third agents, there can be several bases.
-            allowed |= {"conflict"} if not allowed or not is_first else set()
-            if model.is_erased(source, key) or any(model.was_erased(key, base) for base in bases):
+            base_agent, base_ts = model.merge_base(source, key)
+            base = model.state(base_agent, key, base_ts).get(key)
+            if values[0] == base:
+                allowed = {"target"}
+            else:
+                allowed = {"source" if values[1] == base else "conflict"}
+            if model.is_erased(source, key) or model.is_erased(base_agent, key, base_ts):
                 # An erased value reads as absent in a base, and must not delete or replace another.
                 allowed |= {"conflict"} | ({"target"} if values[0] is None else set())
             decision = decisions.get(key, "target")
-            sides = f"source {values[0]}, target {values[1]}, bases {bases}"
+            sides = f"source {values[0]}, target {values[1]}, base {base}"
             require(decision in allowed, f"merge of {key!r}: {decision}, not {allowed}; {sides}")
             self.counts[f"merged key: {decision}"] += 1
 

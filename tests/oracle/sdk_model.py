@@ -6,7 +6,6 @@ from itertools import chain
 from statehouse_server.core import system_records
 from statehouse_server.core.model import Committed, Kind
 
-from tests.oracle import merge_model
 from tests.oracle.model import Model
 from tests.oracle.model_rejections import rejection
 from tests.oracle.writing import transaction
@@ -37,11 +36,9 @@ class SdkModel(Model):
         self.horizon = 0  # the last commit of the previous day
         self.trimmable = {}  # identity -> the commit_ts that replaced or removed the version
         self.freeable = {}  # agent -> the last removal before which its keys may be freed
-        # Change number -> the state of the changed key after that change.
-        self.changes = [merge_model.KeyState()]
-        self.key_states = {}  # generation -> [(commit_ts, merge_model.Agent)]
         self.idempotency_keys = {}  # (user, key) -> the write that used it
         self.merges = []  # (source generation, target generation)
+        self.merged = {}  # source generation -> [(prefix, the commit_ts that was merged)]
 
     def highest_version(self):
         return max(super().highest_version(), self.highest_undone)
@@ -73,21 +70,9 @@ class SdkModel(Model):
 
     def _track_change(self, version):
         namespace, agent, key = version.name
-        if key == system_records.ATTRIBUTES:
+        is_value = namespace == NAMESPACE and not system_records.is_system_record(agent, key)
+        if is_value or key == system_records.ATTRIBUTES:
             self.written[identity(version)] = value_of(version)
-        if namespace != NAMESPACE or (
-            system_records.is_system_record(agent, key) and key != system_records.FORK
-        ):
-            return
-        generation = self.generation(agent)
-        if key == system_records.FORK:
-            key_states = self._key_states_at(self.generation(*generation.fork), generation.fork[1])
-        else:
-            key_states = self._key_states_at(generation, self.commit_ts)
-            self.written[identity(version)] = value_of(version)
-            key_states.write(key, len(self.changes), value_of(version))
-            self.changes.append(key_states.key_state(key))
-        self.key_states.setdefault(generation, []).append((self.commit_ts, key_states))
 
     # -- Reading
 
@@ -141,14 +126,6 @@ class SdkModel(Model):
             for generation in generations
             if not own.isdisjoint(self.ancestry(generation)[1:])
         ]
-
-    def was_erased(self, key, value):
-        """Whether this value of a key was erased anywhere."""
-        generations = chain.from_iterable(self.generations_by_agent.values())
-        versions = chain.from_iterable(generation.versions for generation in generations)
-        return any(
-            v.erased and (v.name[2], self.written[identity(v)]) == (key, value) for v in versions
-        )
 
     def name_of(self, generation):
         return next(
@@ -265,52 +242,17 @@ class SdkModel(Model):
 
     # -- Merges
 
-    def _key_states_at(self, generation, at):
-        if at < generation.first_commit_ts and generation.fork:
-            return self._key_states_at(
-                self.generation(*generation.fork), min(at, generation.fork[1])
-            )
-        states = [
-            key_states
-            for commit_ts, key_states in self.key_states.get(generation, [])
-            if commit_ts <= at
-        ]
-        return states[-1].copy() if states else merge_model.Agent()
+    def is_fork_of(self, source, target):
+        fork = self.generation(source).fork
+        return bool(fork) and self.generation(*fork) is self.generation(target)
 
-    def merge_bases(self, source, target, key):
-        """The values of the latest changes to a key that both agents have seen."""
-        sides = [
-            self._key_states_at(self.generation(name), self.commit_ts) for name in (source, target)
-        ]
-        theirs, ours = (side.key_state(key) for side in sides)
-        return merge_model.latest_common_values(theirs, ours, self.changes)
-
-    def merge_ancestors(self, agent):
-        """The generations whose changes may have reached the agent, by forks and merges."""
-        reached, pending = set(), [self.generation(agent)]
-        while pending:
-            if (generation := pending.pop()) not in reached:
-                reached.add(generation)
-                pending += self.ancestry(generation)
-                pending += [source for source, target in self.merges if target is generation]
-        return reached
+    def merge_base(self, source, key):
+        """The agent and the point whose value of a key the source's parent last saw."""
+        generation = self.generation(source)
+        points = [at for prefix, at in self.merged.get(generation, []) if key.startswith(prefix)]
+        return (source, points[-1]) if points else generation.fork
 
     def note_merge(self, source, target, prefix):
         """Records that the last commit merged the source's changes into the target."""
-        source_generation, target_generation = self.generation(source), self.generation(target)
-        self.merges.append((source_generation, target_generation))
-        theirs = self._key_states_at(source_generation, self.commit_ts)
-        before = self._key_states_at(target_generation, self.commit_ts - 1)
-        after = self._key_states_at(target_generation, self.commit_ts)
-        for key, incoming in theirs.key_states.items():
-            old, new = before.key_state(key), after.key_state(key)
-            if not key.startswith(prefix) or incoming.change in old.seen:
-                continue
-            if old.change in incoming.seen and new.value == incoming.value:
-                after.key_states[key] = incoming
-            else:
-                after.key_states[key] = merge_model.merge(
-                    incoming, new, "target", len(self.changes)
-                )
-                self.changes.append(after.key_state(key))
-        self.key_states[target_generation].append((self.commit_ts, after))
+        self.merges.append((self.generation(source), self.generation(target)))
+        self.merged.setdefault(self.generation(source), []).append((prefix, self.commit_ts - 1))

@@ -106,7 +106,9 @@ class Run:
         self.writer.fork(parent, agent, self.random.choice([None, self.point()]))
 
     def merge(self, agent):
-        self.writer.merge(self.agent(), agent, strategy=self.random.choice(["source", "target"]))
+        ancestry = self.writer.lineage(agent).ancestry
+        parent = ancestry[0].parent_id if ancestry else self.agent()
+        self.writer.merge(agent, parent, strategy=self.random.choice(["source", "target"]))
 
     def roll_back(self, agent):
         self.writer.rollback(agent, self.point())

@@ -1,6 +1,8 @@
-"""Random forks and merges, also through third agents, against a model without merge bases."""
+"""Random forks and merges against a model that has copies and objects, not labels and names."""
 
 import time
+from dataclasses import dataclass, field
+from itertools import product
 from random import Random
 
 import pytest
@@ -12,21 +14,25 @@ from statehouse import AsyncStatehouse
 from tests.helpers.failure_context import failure_context
 from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving
-from tests.oracle.merge_model import (
-    DELETED,
-    Agent,
-    KeyState,
-    is_conflict,
-    latest_common_values,
-    merge,
-    newer,
-)
 
 pytestmark = pytest.mark.cpu_bound
 
 KEYS = ("a1", "a2", "b1", "b2")
-HISTORIES, STEPS, AGENTS = 12, 30, 6
+NAMES = ("0", "1", "2", "3")
+HISTORIES, STEPS = 12, 30
 TRIM = Submission(0, 0, b"", trims=True)
+
+
+@dataclass(eq=False)
+class Agent:
+    """One use of a name. A missing key has the value None."""
+
+    values: dict
+    parent: "Agent | None" = None
+    offered: dict = field(default_factory=dict)
+    """For each key, the commit_ts and the value of this fork that the parent last saw."""
+    past: dict = field(default_factory=dict)
+    """Earlier values, by commit_ts."""
 
 
 class History:
@@ -35,101 +41,94 @@ class History:
     def __init__(self, client, seed):
         self.client = client
         self.random = Random(seed)
-        self.agents = {"0": Agent()}
-        self.past = {}
-        """Earlier states of the agents, by name and commit_ts."""
-        self.changes = 0
-        self.key_states = {0: KeyState()}
-        """The result of each write and merge of a key, by its number."""
+        self.agents = {"0": Agent(dict.fromkeys(KEYS))}
+        self.last_write_ts = 0
         self.merges = self.conflicts = 0
 
     async def step(self):
-        write, fork, merge = self.write, self.fork, self.merge
-        await self.random.choice([write] * 6 + [fork] * 3 + [merge] * 4 + [self.remove])()
+        steps = [self.write] * 8 + [self.fork] * 3 + [self.merge] * 6
+        await self.random.choice([*steps, self.merge_in_another_direction, self.remove])()
 
     async def write(self):
-        name, keys = self.random.choice([*self.agents]), self.random.sample(KEYS, 2)
+        name, agent = self.random.choice([*self.agents.items()])
         async with self.client.begin_transaction() as tx:
-            for key in keys:
-                self.changes += 1
-                if self.random.random() < 0.35:
-                    tx.delete(name, key)
-                    self.agents[name].write(key, self.changes, DELETED)
-                else:
-                    tx.write(name, key, self.changes)
-                    self.agents[name].write(key, self.changes, self.changes)
-                self.key_states[self.changes] = self.agents[name].key_state(key)
-        self.past[name, tx.commit_ts] = self.agents[name].copy()
+            for key in self.random.sample(KEYS, 2):
+                # Few values, so that both sides often make the same change, or undo one.
+                value = agent.values[key] = self.random.choice([None, None, 1, 2, 3, 4])
+                tx.delete(name, key) if value is None else tx.write(name, key, value)
+        agent.past[tx.commit_ts] = dict(agent.values)
+        self.last_write_ts = tx.commit_ts
+
+    def random_point(self, agent):
+        """Returns a commit_ts, or None for now, and the agent's values at that point."""
+        if agent.past and self.random.random() < 0.25:
+            return self.random.choice([*agent.past.items()])
+        return None, agent.values
 
     async def fork(self):
-        if len(self.agents) < AGENTS:
-            parent = self.random.choice([*self.agents])
-            name = self.random.choice([str(n) for n in range(AGENTS) if str(n) not in self.agents])
-            points = [ts for agent, ts in self.past if agent == parent]
-            if points and self.random.random() < 0.3:
-                at = self.random.choice(points)
-                await self.client.fork(parent, name, at)
-                self.agents[name] = self.past[parent, at].copy()
-            else:
-                await self.client.fork(parent, name)
-                self.agents[name] = self.agents[parent].copy()
+        if unused := [name for name in NAMES if name not in self.agents]:
+            parent_name, parent = self.random.choice([*self.agents.items()])
+            at, values = self.random_point(parent)
+            await self.client.fork(parent_name, unused[0], at)
+            offered = {key: (0, value) for key, value in values.items()}
+            self.agents[unused[0]] = Agent(dict(values), parent, offered)
 
     async def remove(self):
-        """Removes a random agent; a later fork may reuse its name."""
+        """Removes a random agent; a later fork reuses its name."""
         if len(self.agents) > 2:
             name = self.random.choice([*self.agents])
             await self.client.remove_agent(name)
             del self.agents[name]
-            self.past = {point: agent for point, agent in self.past.items() if point[0] != name}
+
+    def forks_and_parents(self):
+        return [
+            (source, target)
+            for source, target in product(self.agents, repeat=2)
+            if self.agents[source].parent is self.agents[target]
+        ]
+
+    async def merge_in_another_direction(self):
+        others = sorted({*product(NAMES, repeat=2)} - {*self.forks_and_parents()})
+        with pytest.raises(UnrelatedAgentsError):
+            await self.client.merge(*self.random.choice(others), strategy="source")
 
     async def merge(self):
-        if len(self.agents) < 2:
+        if not (pairs := self.forks_and_parents()):
             return
-        names = self.random.sample([*self.agents], 2)
-        source, target = (self.agents[name] for name in names)
-        options = {
-            "prefix": self.random.choice(["", "", "a", "b"]),
-            "atomic": self.random.random() < 0.5,
+        names = self.random.choice(pairs)
+        fork, parent = (self.agents[name] for name in names)
+        at, values = self.random_point(fork)
+        point = at or self.last_write_ts + 0.5  # Now is after every point in `past`.
+        prefix, fork_wins = self.random.choice(["", "", "a", "b"]), self.random.random() < 0.5
+        bases = {
+            key: value
+            for key, (offered_at, value) in fork.offered.items()
+            if key.startswith(prefix) and offered_at <= point
         }
-        points = [ts for name, ts in self.past if name == names[0]]
-        if points and self.random.random() < 0.2:
-            options["source_at"] = self.random.choice(points)
-            source = self.past[names[0], options["source_at"]]
-        keys = [key for key in KEYS if key.startswith(options["prefix"])]
-        preview = await self.client.merge(*names, dry_run=True, **options)
-        conflict_keys = {conflict.key for conflict in preview.conflicts}
-        for key in keys:
-            key_state, other = source.key_state(key), target.key_state(key)
-            if is_conflict(key_state, other) and key not in conflict_keys:
-                assert self.was_created_then_deleted(key_state, other), (
-                    f"{key} of {names}: no conflict was raised"
-                )
-        decision = self.random.choice(["source", "target"])
-        await self.client.merge(*names, strategy=decision, **options)
-        for key in keys:
-            self.changes += 1
-            key_state, other = source.key_state(key), target.key_state(key)
-            resolution = decision if key in conflict_keys else None
-            if resolution is None and self.was_created_then_deleted(key_state, other):
-                # The side that has a value made the only change, even if the deletion is newer.
-                changed = key_state if other.value is DELETED else other
-                if changed.value is not DELETED and newer(key_state, other) is not changed:
-                    resolution = "source" if changed is key_state else "target"
-            target.key_states[key] = merge(key_state, other, resolution, self.changes)
-            self.key_states[self.changes] = target.key_state(key)
-        self.merges += 1
-        self.conflicts += bool(conflict_keys)
+        changed = [key for key in bases if values[key] != bases[key]]
+        conflicts = [key for key in changed if parent.values[key] not in (bases[key], values[key])]
+        resolved = set()
 
-    def was_created_then_deleted(self, key_state, other):
-        """Whether a side lacks a key that the bases lack too, which is no change."""
-        common = latest_common_values(key_state, other, self.key_states)
-        return set(common) == {DELETED} and DELETED in (key_state.value, other.value)
+        def resolve(key, base, ours, theirs):
+            resolved.add(key)
+            return theirs if fork_wins else ours
+
+        atomic = self.random.random() < 0.5
+        await self.client.merge(*names, resolve=resolve, prefix=prefix, source_at=at, atomic=atomic)
+        assert sorted(resolved) == conflicts
+        for key in changed:
+            if fork_wins or key not in conflicts:
+                parent.values[key] = values[key]
+        if changed:
+            fork.offered |= {key: (point, values[key]) for key in bases}
+        self.merges += 1
+        self.conflicts += bool(conflicts)
 
     async def check(self):
         for name, agent in self.agents.items():
             state = await self.client.snapshot(name)
             actual = {key: record.value for key, record in state.records.items()}
-            assert actual == agent.values(), name
+            assert dict.fromkeys(KEYS) | actual == agent.values, name
 
 
 class Clock:
@@ -170,7 +169,8 @@ async def compare(directory, seed, *, steps=STEPS, trim_every=0):
             await history.step()
             if trim_every and step % trim_every == 0:
                 await clock.trim(served_node, client)
-                history.past.clear()
+                for agent in history.agents.values():
+                    agent.past.clear()
             await history.check()
         return history.merges, history.conflicts
 
@@ -196,45 +196,6 @@ def test_no_merge_undoes_what_its_target_did(tmp_path, monkeypatch):
 def test_retention_changes_no_merge(tmp_path, seed):
     async def scenario():
         await compare(tmp_path, seed, steps=100, trim_every=15)
-
-    run(scenario)
-
-
-@pytest.mark.parametrize("decision", ["source", "target"])
-@pytest.mark.parametrize(("earlier", "later"), [(DELETED, 2), (1, DELETED)])
-def test_the_winner_of_a_conflict_is_the_base_of_later_forks(tmp_path, earlier, later, decision):
-    winner = earlier if decision == "source" else later
-    changes = [KeyState()]
-    agents = {"main": Agent()}
-
-    async def write(client, name, value):
-        await (client.delete(name, "k") if value is DELETED else client.put(name, "k", value))
-        agents[name].write("k", len(changes), value)
-        changes.append(agents[name].key_state("k"))
-
-    async def fork(client, name):
-        await client.fork("main", name)
-        agents[name] = agents["main"].copy()
-
-    async def scenario():
-        async with serving(tmp_path) as served_node, AsyncStatehouse(served_node.address) as client:
-            await write(client, "main", 0)
-            await fork(client, "first")
-            await write(client, "first", earlier)
-            await write(client, "main", later)
-            await client.merge("first", "main", strategy=decision)
-            changes.append(merge(changes[-2], changes[-1], decision, len(changes)))
-            agents["main"].key_states["k"] = changes[-1]
-
-            await fork(client, "second")
-            await write(client, "second", 3)
-            await write(client, "second", DELETED)
-            await write(client, "main", 4)
-            preview = await client.merge("second", "main", dry_run=True)
-            bases = [conflict.base for conflict in preview.conflicts]
-            assert bases == ([] if winner is DELETED else [winner])
-            assert not preview.written
-            assert latest_common_values(changes[-2], changes[-1], changes) == [winner]
 
     run(scenario)
 
@@ -280,8 +241,7 @@ def test_branch_with_a_reused_name_reverts_nothing(tmp_path):
     run(scenario)
 
 
-@pytest.mark.parametrize("is_trimmed", [False, True])
-def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_path, is_trimmed):
+def test_a_merge_of_a_trimmed_state_writes_nothing(tmp_path):
     async def scenario():
         clock = Clock()
         async with (
@@ -289,53 +249,13 @@ def test_key_merged_through_a_third_agent_stays_deleted_after_name_reuse(tmp_pat
             AsyncStatehouse(served_node.address) as client,
         ):
             await client.put("main", "k", 0)
-            for name in ("branch", "third", "source", "target"):
-                await client.fork("main", name)
-            await client.put("branch", "merged", 1)
-            await client.merge("branch", "target")
-            await client.merge("branch", "third")
-            await client.labels.set("third", "draft")
-            await client.remove_agent("branch")
-            await client.fork("third", "branch")
-            await client.put("branch", "later", 2)
-            await client.merge("branch", "third")
-            await client.merge("third", "source")
-            await client.delete("target", "merged")
-            if is_trimmed:
-                await client.labels.set("third", "draft")
-                await client.retention.set(versions=1)
-                await clock.trim(served_node, client)
-            merge = await client.merge("source", "target")
-            assert [change.key for change in merge.written] == ["later"]
-
-    run(scenario)
-
-
-def test_a_merge_whose_base_was_trimmed_writes_nothing(tmp_path):
-    async def scenario():
-        clock = Clock()
-        async with (
-            serving(tmp_path, clock) as served_node,
-            AsyncStatehouse(served_node.address) as client,
-        ):
-            await client.put("main", "k", 0)
-            for name in ("branch", "source", "target"):
-                await client.fork("main", name)
-            # Source and target merge two generations of "branch"; labels pin only the second.
-            for key in ("first", "second"):
-                await client.put("branch", key, 1)
-                await client.merge("branch", "source")
-                if key == "first":
-                    await client.merge("branch", "target")
-                await client.remove_agent("branch")
-                await client.fork("main", "branch")
-            await client.put("branch", "third", 1)
-            await client.merge("branch", "target")
-            await client.delete("target", "first")
+            await client.fork("main", "branch")
+            point = await client.put("branch", "k", 1)
+            await client.put("branch", "k", 2)
             await client.retention.set(versions=1)
             await clock.trim(served_node, client)
-            with pytest.raises(TrimmedError, match=r"nothing was merged.*merge base"):
-                await client.merge("source", "target")
-            assert await client.get("target", "first") is None
+            with pytest.raises(TrimmedError, match=r"nothing was merged.*source_at"):
+                await client.merge("branch", "main", source_at=point)
+            assert await client.get("main", "k") == 0
 
     run(scenario)

@@ -1,17 +1,17 @@
-"""Finds merge bases: the newest states that two agents have in common.
+"""Finds the base of a merge: the last state of a fork that its parent already has.
 
-A state of an agent *contains* its own past, its ancestors up to the fork points, and whatever was
-merged into it. Merges are recorded as labels on the target: `merged/AGENT` points to the commit_ts
-up to which AGENT is contained. A partial merge is recorded as `merged-keys/[AGENT, START, END]`.
+At first that is the fork point. Each merge then sets the label `merged/FORK` on the parent to the
+commit_ts that it merged, which is the base of the next one. A merge of only some keys sets
+`merged-keys/[FORK, START, END]`, and so moves the base for only those keys.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from statehouse.models.history import Label, Lineage
+from statehouse.models.history import ForkPoint, Label, Lineage
 
 MERGED: Final = "merged/"
 MERGED_KEYS: Final = "merged-keys/"
@@ -52,7 +52,7 @@ class State(NamedTuple):
 
 
 class Ancestor(NamedTuple):
-    """An ancestor state, possibly limited to a key range by a partial merge."""
+    """A state of a fork that was merged into its parent, and the keys that the merge covered."""
 
     state: State
     keys: KeyRange
@@ -63,53 +63,6 @@ class Ancestor(NamedTuple):
             self.state.agent_id == other.state.agent_id
             and self.state.commit_ts >= other.state.commit_ts
             and self.keys.overlap(other.keys) == other.keys
-        )
-
-
-class Ancestry:
-    """The ancestors of a state, which include the state itself."""
-
-    def __init__(self, state: State, lineage: Lineage, labels: Iterable[Label]) -> None:
-        """`labels` are the agent's labels as of that state."""
-        self.merged: dict[str, Ancestor] = {}
-        """The merged ancestors, by label name."""
-        self.label_versions: dict[str, int] = {}
-        for label in labels:
-            if ancestor := ancestor_of_label(label):
-                self.merged[label.name] = ancestor
-                self.label_versions[label.name] = label.version
-        self.forked_at = lineage.ancestry[0].forked_at if lineage.ancestry else 0
-        """The commit that created the agent, if it is a fork."""
-        self.removed_at = lineage.removed_at
-        """The preceding removal. Earlier states belong to a previous agent with this name."""
-        point = state.commit_ts
-        self.ancestors = [
-            Ancestor(State(agent_id, point if end is None else min(end, point)), ALL_KEYS)
-            for agent_id, end in lineage.segments()
-        ]
-        self.ancestors += self.merged.values()
-        self._by_agent: dict[str, list[Ancestor]] = {}
-        for ancestor in self.ancestors:
-            self._by_agent.setdefault(ancestor.state.agent_id, []).append(ancestor)
-
-    def points(self, key: str) -> dict[str, int]:
-        """Return the commit_ts up to which each agent is contained, for one key."""
-        points: dict[str, int] = {}
-        for (agent_id, commit_ts), keys in self.ancestors:
-            if keys.covers(key):
-                points[agent_id] = max(commit_ts, points.get(agent_id, 0))
-        return points
-
-    def point_before(self, agent_id: str, commit_ts: int, key: str) -> int:
-        """Return the last point before `commit_ts` up to which an agent is contained, or 0."""
-        ancestors = self._by_agent.get(agent_id, [])
-        points = [ancestor.state.commit_ts for ancestor in ancestors if ancestor.keys.covers(key)]
-        return max([point for point in points if point < commit_ts], default=0)
-
-    def contains(self, ancestor: Ancestor) -> bool:
-        """Return whether the ancestor is already contained."""
-        return any(
-            own.includes(ancestor) for own in self._by_agent.get(ancestor.state.agent_id, ())
         )
 
 
@@ -137,28 +90,31 @@ def label_name(ancestor: Ancestor) -> str:
     )
 
 
-def uniform_ranges(keys: KeyRange, *ancestries: Ancestry) -> Iterator[KeyRange]:
-    """Split a key range into pieces within which all keys have the same ancestry."""
-    boundaries = {keys.start}
-    for ancestry in ancestries:
-        for ancestor in ancestry.merged.values():
-            boundaries |= {
-                boundary
-                for boundary in ancestor.keys
-                if boundary is not None and keys.covers(boundary)
-            }
-    starts = sorted(boundaries)
-    return map(KeyRange, starts, [*starts[1:], keys.end])
+def fork_point(source: Lineage, target: Lineage) -> ForkPoint | None:
+    """Return where the source was forked from the target, or None if that is not its parent."""
+    if not source.ancestry:
+        return None
+    fork = source.ancestry[0]
+    # After a removal, the parent's name belongs to another agent or to none.
+    is_parent = fork.parent_id == target.agent_id and target.removed_at <= fork.commit_ts
+    return fork if is_parent else None
 
 
-def common_states(source: Mapping[str, int], target: Mapping[str, int]) -> list[State]:
-    """Return the states that both sides contain, newest first. Some may contain others."""
-    shared_states = [
-        State(name, min(source[name], target[name])) for name in source if name in target
-    ]
-    return sorted(shared_states, key=newest_first)
-
-
-def newest_first(state: State) -> tuple[int, str]:
-    """The sort key for merge bases."""
-    return -state.commit_ts, state.agent_id
+def ranges_by_base(
+    keys: KeyRange, fork: ForkPoint, source: State, earlier_merges: Iterable[Ancestor]
+) -> dict[State, list[KeyRange]]:
+    """Split a key range where earlier merges began or ended, and group the pieces by their base."""
+    # A label from before the fork is about a removed agent that had the same name.
+    merges = [merge for merge in earlier_merges if merge.state.commit_ts >= fork.forked_at]
+    boundaries = {key for merge in merges for key in merge.keys if key is not None}
+    starts = sorted({keys.start, *filter(keys.covers, boundaries)})
+    groups: dict[State, list[KeyRange]] = {}
+    for piece in map(KeyRange, starts, [*starts[1:], keys.end]):
+        points = [merge.state.commit_ts for merge in merges if merge.keys.covers(piece.start)]
+        if points:
+            # A state from before the last merge is its own base: it has nothing new.
+            base = State(source.agent_id, min(max(points), source.commit_ts))
+        else:
+            base = State(fork.parent_id, fork.commit_ts)
+        groups.setdefault(base, []).append(piece)
+    return groups

@@ -1,10 +1,10 @@
 """Plans the commits of a merge, and the labels that record what was merged."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from statehouse._merge.ancestry import Ancestor, Ancestry, KeyRange, label_name
+from statehouse._merge.ancestry import Ancestor, KeyRange, label_name
 from statehouse._values import codec
 from statehouse._values.embedding import Attached
 from statehouse.errors import TooLargeError
@@ -32,9 +32,9 @@ class MergeStep(NamedTuple):
 
 def merge_steps(
     written: tuple[MergedKey, ...],
-    source: Ancestry,
-    target: Ancestry,
-    keys: KeyRange,
+    source: Ancestor,
+    target_id: str,
+    earlier_merges: Mapping[str, Ancestor],
     *,
     namespace: str,
     atomic: bool,
@@ -46,69 +46,31 @@ def merge_steps(
     Each commit labels only the keys merged so far, so an interrupted merge can be resumed. It
     leaves room for `reserved` other operations. Raises TooLargeError.
     """
-    ancestors = _new_ancestors(source, target, keys)
-    replaced = [name for name, old in target.merged.items() if _is_replaced(name, old, ancestors)]
-    capacity = TRANSACTION_OPERATIONS_MAX - len(ancestors) - len(replaced) - reserved
+    replaced = [name for name, old in earlier_merges.items() if source.includes(old)]
+    capacity = TRANSACTION_OPERATIONS_MAX - len({label_name(source), *replaced}) - reserved
     if atomic:
         _check_capacity(len(written), capacity)
         chunks = [written]
     else:
-        _check_capacity(1, capacity - len(ancestors))
+        capacity -= 1  # Each commit also deletes the label of the one before.
+        _check_capacity(1, capacity)
         # An operation and its precondition each name the namespace, the agent and the key.
-        names_bytes = 2 * len((namespace + target.ancestors[0].state.agent_id).encode())
-        overhead_bytes = names_bytes + _KEY_OVERHEAD_BYTES
-        chunks = _chunks(written, capacity - len(ancestors), overhead_bytes, attachments or {})
+        overhead_bytes = 2 * len((namespace + target_id).encode()) + _KEY_OVERHEAD_BYTES
+        chunks = _chunks(written, capacity, overhead_bytes, attachments or {})
     steps = []
-    previous_ancestors: dict[str, Ancestor] = {}
+    previous: list[str] = []
     for chunk, next_chunk in zip_longest(chunks, chunks[1:]):
         if next_chunk:
             end = _separator(chunk[-1].key, next_chunk[0].key)
-            current_ancestors = _clip_ancestors(ancestors.values(), KeyRange(keys.start, end))
-            obsolete = [name for name in previous_ancestors if name not in current_ancestors]
+            name = label_name(Ancestor(source.state, KeyRange(source.keys.start, end)))
+            obsolete = previous
         else:
-            current_ancestors = ancestors
-            obsolete = [
-                name for name in (*replaced, *previous_ancestors) if name not in current_ancestors
-            ]
-        labels = [
-            LabelChange(name, ancestor.state.commit_ts)
-            for name, ancestor in current_ancestors.items()
-        ]
-        labels += [LabelChange(name, 0) for name in obsolete]
-        steps.append(MergeStep(chunk, tuple(labels)))
-        previous_ancestors = current_ancestors
+            name = label_name(source)
+            obsolete = sorted({*previous, *replaced} - {name})
+        deletions = [LabelChange(old, 0) for old in obsolete]
+        steps.append(MergeStep(chunk, (LabelChange(name, source.state.commit_ts), *deletions)))
+        previous = [name]
     return steps
-
-
-def _new_ancestors(source: Ancestry, target: Ancestry, keys: KeyRange) -> dict[str, Ancestor]:
-    """Return the ancestors that only the source contains, by the name of the label to set."""
-    target_id = target.ancestors[0].state.agent_id
-    ancestors = _clip_ancestors(source.ancestors, keys).items()
-    return {
-        name: ancestor
-        for name, ancestor in ancestors
-        if ancestor.state.agent_id != target_id and not target.contains(ancestor)
-    }
-
-
-def _clip_ancestors(ancestors: Iterable[Ancestor], keys: KeyRange) -> dict[str, Ancestor]:
-    """Clip the ancestors to a range. If two have the same label, keep the later one."""
-    clipped: dict[str, Ancestor] = {}
-    for state, ancestor_keys in ancestors:
-        overlap = ancestor_keys.overlap(keys)
-        if overlap is not None:
-            ancestor = Ancestor(state, overlap)
-            name = label_name(ancestor)
-            clipped[name] = max(
-                ancestor,
-                clipped.get(name, ancestor),
-                key=lambda candidate: candidate.state.commit_ts,
-            )
-    return clipped
-
-
-def _is_replaced(name: str, old: Ancestor, ancestors: Mapping[str, Ancestor]) -> bool:
-    return name not in ancestors and any(ancestor.includes(old) for ancestor in ancestors.values())
 
 
 def _chunks(
@@ -141,11 +103,6 @@ def _check_capacity(count: int, capacity: int) -> None:
     if count <= capacity:
         return
     advice = "merge with atomic=False, or one prefix= at a time"
-    if capacity < 1:
-        advice = (
-            "too many agents were merged into the source since the last merge: merge an earlier"
-            " source_at= first"
-        )
     raise TooLargeError(
         f"the merge writes {count} keys, but in addition to its labels a transaction holds at"
         f" most {capacity} (transaction_operations_max); {advice}",

@@ -50,7 +50,7 @@ class Merge(Model):
     Attributes:
         source: The agent that was merged from.
         target: The agent that was merged into.
-        base_agent_id: The agent of the merge base, the latest common ancestor state.
+        base_agent_id: The agent of the merge base: the target in a first merge, then the source.
         base_ts: The commit_ts of the merge base.
         source_ts: The point of the source that was merged.
         target_ts: The point of the target that it was merged into.

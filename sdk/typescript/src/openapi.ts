@@ -295,7 +295,7 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Merge the changes of `source` into `target`, in one commit.
+         * Merge the fork `source` into its parent `target`, in one commit.
          * @description A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`.
          */
         post: operations["agents_merge"];

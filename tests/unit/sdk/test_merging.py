@@ -1,6 +1,7 @@
 """Merges against a real node: what is committed, rejected and retried."""
 
 from datetime import timedelta
+from itertools import product
 
 import pytest
 from statehouse._calls import merging, reads
@@ -50,27 +51,12 @@ def test_a_key_that_the_target_deleted_stays_deleted(merge_on):
         await client.merge("s", "t")
         await write(client, "t", wrong=None)
         await write(client, "s2", result=42)
-        merge = await client.merge("s2", "t")
+        await client.merge("s2", "s")
+        merge = await client.merge("s", "t")
         assert [write.key for write in merge.written] == ["result"]
-        assert (merge.base_agent_id, merge.base_ts) == ("s", 3)
+        assert (merge.base_agent_id, merge.base_ts) == ("s", 4)
+        assert [label.name for label in await client.labels.list("t")] == ["merged/s"]
         assert "wrong" not in await state_of(client, "t")
-
-    merge_on(scenario)
-
-
-def test_reused_name_does_not_hide_earlier_merges(merge_on):
-    async def scenario(client):
-        await write(client, "s", a=1)
-        await client.fork("s", "s2")
-        await client.merge("s", "t")
-        await write(client, "t", a=0)
-        await client.remove_agent("s")
-        await client.fork("t", "s")
-        await write(client, "s", b=1)
-        await client.merge("s", "t")
-        await write(client, "s2", c=1)
-        merge = await client.merge("s2", "t")
-        assert [write.key for write in merge.written] == ["c"], "a was reverted after the merge"
 
     merge_on(scenario)
 
@@ -104,23 +90,6 @@ def test_only_written_keys_have_preconditions(merge_on):
         assert [
             operation.key for operation in event.operations if operation.system_change is None
         ] == ["a"]
-
-    merge_on(scenario)
-
-
-def test_empty_merge_is_recorded_if_the_source_has_changed(merge_on):
-    async def scenario(client):
-        assert (await client.merge("s", "t")).commit_ts is None
-        await client.fork("t", "other")
-        await write(client, "s", k=1)
-        await client.merge("s", "other")
-        await write(client, "s", k=None)
-        merge = await client.merge("s", "t")
-        assert (merge.written, merge.commit_ts is None) == ((), False)
-        assert (await client.merge("s", "t")).commit_ts is None
-        # The other agent has not seen the deletion of k, but the target has.
-        await client.merge("other", "t")
-        assert "k" not in await state_of(client, "t")
 
     merge_on(scenario)
 
@@ -243,12 +212,39 @@ def test_concurrent_merges_keep_the_later_label(merge_on, monkeypatch):
     merge_on(scenario)
 
 
-def test_unrelated_agents_are_rejected(merge_on):
+def test_a_fork_merges_only_into_its_parent(merge_on):
     async def scenario(client):
-        await write(client, "x", a=1)
-        with pytest.raises(UnrelatedAgentsError, match="'x' and 't'"):
-            await client.merge("x", "t")
-        assert (await client.merge("t", "t")).commit_ts is None
+        await client.fork("t", "sibling")
+        await client.fork("s", "grandchild")
+        names = ("t", "s", "sibling", "grandchild", "unrelated")
+        for name in names:
+            last_ts = await write(client, name, a=name)
+        allowed = {("s", "t"), ("sibling", "t"), ("grandchild", "s")}
+        for source, target in {*product(names, repeat=2)} - allowed:
+            with pytest.raises(UnrelatedAgentsError, match=r"nothing was merged.*diff.*new fork"):
+                await client.merge(source, target, strategy="source")
+        assert (await client.head()).commit_ts == last_ts
+
+    merge_on(scenario)
+
+
+def test_a_new_agent_with_the_name_of_the_parent_is_not_the_parent(merge_on):
+    async def scenario(client):
+        await write(client, "s", a=1)
+        await client.remove_agent("t")
+        await write(client, "t", a=0)
+        with pytest.raises(UnrelatedAgentsError):
+            await client.merge("s", "t")
+
+    merge_on(scenario)
+
+
+def test_a_point_before_the_fork_cannot_roll_the_parent_back(merge_on):
+    async def scenario(client):
+        await write(client, "t", a=1)
+        await client.fork("t", "later")
+        with pytest.raises(UnrelatedAgentsError, match="choose a later point"):
+            await client.merge("later", "t", source_at=1)
 
     merge_on(scenario)
 

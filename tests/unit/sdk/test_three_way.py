@@ -17,7 +17,7 @@ items = st.lists(st.sampled_from([1, 2, 3, "a", {"b": 1}, True, 1.0]), max_size=
 
 def merged(side, choose=None, resolve=None):
     """Return the key's value after the merge, and whether it is a conflict."""
-    values = KeyValues(side.key, (side.base,), side.source, side.target)
+    values = KeyValues(side.key, side.base, side.source, side.target)
     outcome = merge([values], Choices(choose, resolve))
     written = {write.key: write.value for write in outcome.written}
     return written.get(side.key, side.target), bool(outcome.conflicts)
@@ -43,14 +43,8 @@ def test_conflicts_are_symmetric(side):
 
 @given(leaves, leaves)
 def test_merging_equal_values_does_nothing(base, value):
-    outcome = merge([KeyValues("k", (base,), value, value)], Choices(None, None))
+    outcome = merge([KeyValues("k", base, value, value)], Choices(None, None))
     assert outcome == merge([], Choices(None, None))
-
-
-@pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1), (1, 3), (3, 2)])
-def test_side_must_equal_both_bases_to_be_unchanged(source, target):
-    outcome = merge([KeyValues("k", (1, 2), source, target)], Choices(None, None))
-    assert (outcome.written, len(outcome.conflicts)) == ((), 1)
 
 
 @given(sides, st.sampled_from(["source", "target"]))

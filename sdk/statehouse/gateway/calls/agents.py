@@ -125,7 +125,7 @@ class Merge(TypedDict):
 
 
 async def merge(caller: Caller, request: MergeRequest) -> Merge:
-    """Merge the changes of `source` into `target`, in one commit.
+    """Merge the fork `source` into its parent `target`, in one commit.
 
     A repeat with the same `Idempotency-Key` gets `AlreadyCommitted`, with the first `commit_ts`.
     """
