@@ -24,11 +24,12 @@ from statehouse._session.session import Session
 from statehouse.conversations import find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.integrations._base.database import open_sqlite
-from statehouse.integrations._base.migration import Migration
+from statehouse.integrations._base.migration import Migration, RefusedError
 from statehouse.integrations.importers.progress import with_progress
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.langgraph._saver import current
 from statehouse.integrations.langgraph._transfer.importer import erasures
+from statehouse.integrations.langgraph._transfer.importer.procedure import import_all
 from statehouse.integrations.langgraph._transfer.importer.store import ItemImporter
 from statehouse.integrations.langgraph._transfer.importer.threads import ThreadImporter
 from statehouse_server.node import retention
@@ -198,9 +199,11 @@ def test_retention_still_trims_what_no_latest_state_needs(with_retention):
     with_retention(scenario)
 
 
-async def import_threads(client, file, importer=ThreadImporter):
+async def import_threads(client, file, importer=ThreadImporter, **options):
     with open_sqlite(file) as database:
-        counts = await importer(client, Migration(database, with_progress, print, print)).run()
+        migration = Migration(database, with_progress, print, print, **options)
+        await import_all(client, migration, [importer])
+    (counts,) = migration.results
     assert not counts.skipped
     return counts
 
@@ -223,10 +226,13 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeyp
                 await client.erase(agent_id, everything=True, remove=True, timeout=0)
             await client.erase("store/memories", prefix="ada/", timeout=0)
             await client.delete("store/memories", "ben/:card")
+            await ask(bot(Plain, StatehouseSaver(client)), config_of("rehearsal"), "question")
             await trim()
             await ask(bot(Plain, official), config_of("grows"), "another")
             expected = await official.aget_tuple(config_of("grows"))
-        threads = await import_threads(client, file)
+        with pytest.raises(RefusedError, match="An application has written checkpoints"):
+            await import_threads(client, file)
+        threads = await import_threads(client, file, force=True)
         replays = Mock(wraps=erasures._all_events)
         monkeypatch.setattr(erasures, "_all_events", replays)
         items = await import_threads(client, file, ItemImporter)

@@ -114,7 +114,7 @@ def import_vectors(url):
         file = Path(directory, "store.db")
         with Target(file, is_sqlite=True).store(INDEX) as store:
             store.put(("policies",), "pets", {"text": "a dog may come along"})
-        run("statehouse.integrations.importers", url, file)
+        run("statehouse.integrations.importers", url, file, "--force")
 
 
 def import_thread(url, thread):

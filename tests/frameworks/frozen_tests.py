@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from subprocess import CalledProcessError
 
 import agents
 import pydantic_ai
@@ -296,8 +297,10 @@ def test_a_forgotten_customer_stays_forgotten(support_client, url):
 
 
 @pytest.mark.parametrize("url", frozen.releases_since("0.6.0"), indirect=True)
-def test_an_import_of_another_database_keeps_an_imported_thread(url):
-    support.import_thread(url, "hal")
+def test_an_import_of_another_database_keeps_an_imported_thread(url, capfd):
+    with pytest.raises(CalledProcessError):
+        support.import_thread(url, "hal")
+    assert "a copy of another database" in capfd.readouterr().err
     with Statehouse(url, support.IMPORTED) as client:
         history = conversations.chat_history(client, "ticket-gus")
     assert [message.text for message in history.messages] == ["Hello", "Hi"]

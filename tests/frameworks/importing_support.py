@@ -11,9 +11,9 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse import Statehouse, conversations
 
 
-def run(source):
+def run(source, *options):
     """Return the exit code and the output, except the warning that user_field_tests.py covers."""
-    result = CliRunner().invoke(main, [str(source)])
+    result = CliRunner().invoke(main, [str(source), *options])
     lines = result.output.splitlines(keepends=True)
     return result.exit_code, "".join(line for line in lines if "threads have no user" not in line)
 
@@ -85,4 +85,4 @@ def check_fixture_resumes(source, app, has_store):
     assert [message.content for message in state["messages"]] == ["hi", "a", "b"]
     assert (state["order"], state["stage"]) == (app.Order(7), app.Stage.PAID)
     assert (item and item.value) == ({"text": "peanuts"} if has_store else None)
-    assert run(source)[0] == 0
+    assert run(source, "--force")[0] == 0

@@ -135,6 +135,7 @@ def test_store_items_keep_their_times_and_never_replace_newer_ones(statehouse, t
         assert store.get(ada, "likes").created_at == datetime(2025, 1, 2, 3, 4, 5, tzinfo=UTC)
         assert statehouse.touch("store/memories", "ada/:mood", "ada/:likes") == ["ada/:mood"]
         official.put(ada, "likes", {"is": 2})
+        official.put(ada, "mood", {"is": 2})
         store.put(ada, "mood", {"is": 3})
         code, output = run(file)
         assert (code, "store item 'mood' in 'memories.ada'" in output) == (1, True)
@@ -202,8 +203,8 @@ def test_thread_that_advanced_in_the_source_is_imported_again(statehouse, tmp_pa
         assert our_graph.get_state(thread("a")).interrupts
         for app, answer in ((our_graph, "yes"), (official_graph, "no")):
             app.invoke(Command(resume=answer), thread("a"))
-    code, output = run(file)
-    assert (code, "thread a: it was continued in Statehouse" in output) == (1, True)
+    code, output = run(file, "--force")
+    assert (code, "thread a: it has changed both in Statehouse" in output) == (1, True)
     assert our_graph.get_state(thread("a")).values["messages"][-1].content == "yes"
 
 

@@ -24,7 +24,7 @@ from langgraph.types import Command, interrupt
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations._base.database import Database, open_writable
 from statehouse.integrations.importers.cli import main
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, correct_threads
 from statehouse.integrations.langgraph._format.layout import Serialized
 from statehouse.integrations.langgraph._saver import writer
 from statehouse.integrations.langgraph._transfer.importer import procedure, store, tables, threads
@@ -37,8 +37,12 @@ from statehouse import (
     Statehouse,
     UnavailableError,
     conversations,
+    provenance,
 )
 from tests.frameworks.databases import as_new_role, create_database
+from tests.frameworks.langgraph_support import with_deltas
+from tests.helpers.embedded import is_open
+from tests.helpers.waiting import eventually
 
 
 def config(user):
@@ -87,6 +91,14 @@ class Bot:
         with_thread = {saved.metadata["user_id"] for saved in checkpoints.values()}
         return with_thread, {user for user, _ in items}
 
+    def texts(self, user):
+        state = self.graph.get_state(config(user))
+        return [message.text for message in state.values.get("messages", [])]
+
+    def approve(self, user):
+        for reply in ("yes", "really"):
+            self.graph.invoke(Command(resume=reply), config(user))
+
     def import_(self, *options, code=0):
         result = CliRunner().invoke(main, [self.location, *options], catch_exceptions=False)
         assert result.exit_code == code, result.output
@@ -103,22 +115,22 @@ def small_pages(monkeypatch):
 
 @pytest.fixture(params=["sqlite", "postgres"])
 def new_source(request, tmp_path_factory):
-    def create():
+    def create(url=None):
         if request.param == "sqlite":
             location, classes = (
                 str(tmp_path_factory.mktemp("bot") / "db"),
                 (SqliteSaver, SqliteStore),
             )
         else:
-            location = create_database(request.getfixturevalue("postgres"))
+            location = url or create_database(request.getfixturevalue("postgres"))
             saver = ShallowPostgresSaver if request.param == "shallow" else PostgresSaver
             classes = saver, PostgresStore
         parts = [stack.enter_context(each.from_conn_string(location)) for each in classes]
         for part in parts:
             part.setup()
-        return Bot(
-            *parts, location if request.param == "sqlite" else as_new_role(location, "SELECT")
-        )
+        if request.param != "sqlite" and url is None:
+            location = as_new_role(location, "SELECT")
+        return Bot(*parts, location)
 
     with ExitStack() as stack:
         yield create
@@ -221,7 +233,7 @@ def test_a_repeat_reads_only_what_changed(source, ours, statehouse, monkeypatch)
     before_each_call(monkeypatch, StoreTable, "row", lambda _, prefix, key: read.add(prefix))
 
     assert source.import_() == (
-        "7 checkpoints imported, 8 already present, 1 threads deleted\n"
+        "7 checkpoints imported, 8 already present, 1 threads replaced\n"
         "1 store items imported, 3 already present\n"
     )
     assert read == {"grown", "asked", "rewritten", "memories.grown"}
@@ -251,8 +263,11 @@ def test_what_is_gone_is_deleted_unless_it_was_written_in_statehouse(source, our
     source.clear("cleared", "reused", "continued", "noted")
     source.say("reused", "a new start")
 
-    output = source.import_()
-    assert "3 checkpoints imported, 3 already present, 2 threads deleted\n" in output
+    output = source.import_("--force")
+    assert (
+        "3 checkpoints imported, 3 already present, 1 threads deleted, 1 threads replaced\n"
+        in output
+    )
     assert "0 store items imported, 1 already present, 3 deleted\n" in output
     assert "3 imported threads are not in the source, but were kept" in output
     kept = {"idle", "continued", "native"}
@@ -262,37 +277,318 @@ def test_what_is_gone_is_deleted_unless_it_was_written_in_statehouse(source, our
 
     before = ours.contents()
     source.say("continued", "a new start")
-    assert "thread continued: it was continued in Statehouse" in source.import_(code=1)
+    assert "thread continued: it has changed both in Statehouse" in source.import_(code=1)
     assert ours.contents() == before
 
 
-def test_another_database_deletes_nothing(new_source, source, ours):
-    source.meet("ada", "ben")
+def assert_refused(source, ours, reason, *options):
+    """An import exits with 1, gives the reason, and commits nothing."""
+    with Statehouse() as client:
+        before = ours.contents(), list(client.replay(last=1))
+        assert reason in source.import_(*options, code=1)
+        assert (ours.contents(), list(client.replay(last=1))) == before
+
+
+SWITCHED = "An application has written checkpoints"
+ANOTHER_DATABASE = "are a copy of another database"
+
+
+@on_postgres
+def test_the_scheduled_repeat_after_the_switch_is_refused(source, ours):
+    source.meet("paid", "waiting")
+    for user in ("paid", "waiting"):
+        source.say(user, "refund")
     source.import_()
-    other = new_source()
-    assert "2 imported store items are not in the source, but were kept" in other.import_()
-    other.say("ada", "the same id")
-    other.import_(code=1)
+    ours.approve("paid")
+    ours.clear("paid")
+    source.clear("waiting")  # The old database's cleanup jobs still run.
+    for _ in range(2):
+        assert_refused(source, ours, SWITCHED)
+    assert ours.graph.get_state(config("waiting")).interrupts
+
+    assert source.import_("--force").count("left out as deleted") == 2
+    assert ours.contents() == ({}, {})
+
+
+@on_sqlite
+def test_a_switch_during_an_import_is_noticed_by_the_next(source, ours, monkeypatch):
+    source.meet("ada")
+
+    def switch(*_):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(ours.say, "ben", "hello").result()
+
+    before_each_call(monkeypatch, tables.SaverTables, "outline", switch)
+    source.import_()
+    assert_refused(source, ours, SWITCHED)
+
+
+def test_staging_is_refused_and_leaves_no_trace_if_it_was_forced(new_source, source, ours):
+    source.meet("ada", "ben")
+    source.say("ada", "refund")
+    source.import_()
+    staging = new_source()
+    staging.meet("ada", "tester")
+    staging.remember("ada", "a test")
+    assert_refused(staging, ours, ANOTHER_DATABASE)
+    assert_refused(staging, ours, "pass --max-deletions 1", "--force", "--max-deletions=0")
+    source.import_()
+
+    staging.import_("--force")
+    assert ours.contents() == staging.contents()
+    assert_refused(source, ours, ANOTHER_DATABASE)
+    source.import_("--force")
+    assert ours.contents() == source.contents()
+    source.approve("ada")
+    source.import_()
+    assert ours.contents() == source.contents()
+
+
+def restore_dump(source, postgres):
+    url = create_database(postgres)
+    dump = subprocess.check_output(["pg_dump", source.location])
+    subprocess.run(["psql", "-q", "-v", "ON_ERROR_STOP=1", url], input=dump, check=True)
+    return url
+
+
+@on_postgres
+def test_production_replaces_the_copy_of_its_dump(new_source, source, ours, postgres):
+    source.meet("idle", "deleted", "pruned")
+    new_source(restore_dump(source, postgres)).import_()
+    source.clear("deleted")
+    source.say("pruned", "more")
+    source.saver.prune(["pruned"])
+    assert_refused(source, ours, ANOTHER_DATABASE)
+    assert "1 threads deleted, 1 threads replaced" in source.import_("--force")
     assert ours.contents() == source.contents()
 
 
 @on_postgres
-def test_an_earlier_state_of_the_database_deletes_nothing(source, ours, monkeypatch):
+def test_a_restored_database_becomes_the_source_but_undoes_no_erasure(
+    new_source, source, ours, statehouse, postgres
+):
+    source.meet("ada", "erased")
+    source.import_()
+    restored = new_source(restore_dump(source, postgres))
+    statehouse.erase("erased", everything=True, remove=True, timeout=0)
+    statehouse.erase("store/memories", prefix="erased/", timeout=0)
+    source.clear("erased")
+    source.say("erased", "a new start")
+    source.import_()
+
+    assert_refused(restored, ours, ANOTHER_DATABASE)
+    assert restored.import_("--force").count("left out as erased") == 2
+    restored.say("ada", "more")
+    restored.import_()
+    assert ours.texts("ada") == restored.texts("ada")
+    assert "card of erased" not in repr(ours.contents())
+
+
+@on_postgres
+def test_an_earlier_state_of_the_database_is_refused(source, ours, monkeypatch):
     """An exported snapshot shows what a lagging replica or a restored backup would."""
-    source.meet("ada")
-    with psycopg.connect(source.location) as past:
+    source.meet("ada", "cleared")
+    earlier = source.contents()
+    with psycopg.connect(source.location) as past, monkeypatch.context() as patch:
         (snapshot,) = past.execute("SELECT pg_export_snapshot()").fetchone()
         source.meet("ben")
         source.say("ada", "more")
+        source.remember("ada", "newer")
+        source.clear("cleared")
         source.import_()
 
         def go_back(database):
             database.connection.rollback()
             database.connection.execute(f"SET TRANSACTION SNAPSHOT '{snapshot}'")
 
-        before_each_call(monkeypatch, Database, "snapshot", go_back)
-        assert "were kept: thread ben" in source.import_()
+        before_each_call(patch, Database, "snapshot", go_back)
+        assert_refused(source, ours, "are newer than this database")
+        source.import_("--force")
+        source.import_()
+        assert ours.contents() == earlier
+    source.import_()
     assert ours.contents() == source.contents()
+
+
+@on_postgres
+def test_a_second_schema_is_another_source(new_source, ours, postgres):
+    url = create_database(postgres)
+    support = new_source(url)
+    support.saver.conn.execute("CREATE SCHEMA sales")
+    sales = new_source(f"{url}&options=-csearch_path%3Dsales")
+    support.meet("ada")
+    sales.meet("ada")
+    sales.remember("ada", "a lead")
+    assert "sales.checkpoints" in support.import_()
+    assert_refused(sales, ours, ANOTHER_DATABASE)
+    sales.import_("--force")
+    assert ours.contents() == sales.contents()
+
+
+@on_postgres
+def test_a_rehearsal_needs_force_once_and_the_switch_is_still_noticed(source, ours, statehouse):
+    source.meet("ada", "ben")
+    source.import_()
+    ours.meet("tester")
+    ours.say("ben", "a test")
+    assert_refused(source, ours, SWITCHED)
+    source.import_("--force")
+    assert "a test" in ours.texts("ben")
+
+    statehouse.remove_agent("ben")
+    source.say("ada", "more")
+    source.import_()
+    assert ours.texts("tester")
+    ours.clear("tester")
+    assert ours.contents() == source.contents()
+    ours.say("ada", "after the switch")
+    assert_refused(source, ours, SWITCHED)
+
+
+@on_postgres
+def test_a_gradual_switch_keeps_what_the_moved_customers_did(source, ours):
+    source.meet("moved", "cleared", "restarted", "stays")
+    source.say("moved", "refund")
+    source.import_()
+    ours.approve("moved")
+    ours.remember("moved", "was refunded")
+    ours.clear("cleared", "restarted")
+    ours.say("restarted", "hello")
+    source.say("stays", "more")
+    assert_refused(source, ours, SWITCHED)
+
+    source.import_("--force")
+    assert ours.texts("stays") == source.texts("stays")
+    assert ours.texts("moved")[-1] == "Noted: yes really"
+    assert ours.texts("restarted") == ["hello", "Noted: hello"]
+    assert ours.store.get(("memories", "moved"), "note").value == {"text": "was refunded"}
+    assert ours.users() == ({"moved", "restarted", "stays"}, {"moved", "stays"})
+
+    source.say("cleared", "back on the old bot")
+    source.remember("cleared", "is back")
+    source.import_()
+    assert ours.texts("cleared") == source.texts("cleared")
+    assert ours.store.get(("memories", "cleared"), "note").value == {"text": "is back"}
+
+
+@on_sqlite
+def test_the_threads_and_the_items_may_have_different_databases(new_source, ours):
+    with_threads, with_items = new_source(), new_source()
+    for text in ("hello", "more"):
+        with_threads.say("ada", text)
+        with_items.remember("ada", text)
+        with_threads.import_()
+        with_items.import_()
+    assert ours.contents() == (with_threads.contents()[0], with_items.contents()[1])
+    assert_refused(new_source(), ours, ANOTHER_DATABASE)
+
+    with_threads.meet("ben")
+    assert_refused(with_threads, ours, f"store items {ANOTHER_DATABASE}")
+
+
+@on_sqlite
+def test_working_on_a_copy_needs_no_force_and_is_not_undone(source, ours, statehouse, tmp_path):
+    source.graph.invoke({"messages": ["hello"]}, {"configurable": {"thread_id": "ben"}})
+    source.say("ada", "Returns take 365 days.")
+    source.remember("ada", "Returns take 365 days.")
+    source.import_()
+    (tmp_path / "users.csv").write_text("thread_id,user_id\nben,ben")
+    assert statehousectl(["threads", "--assign-users", str(tmp_path / "users.csv"), "--yes"]) == 0
+    statehouse.put("ben", "priority", "high")
+    trace = provenance.trace(statehouse, "365 days", thread="ada")
+    trace = provenance.continue_trace(statehouse, trace, {it.id: True for it in trace.questions})
+    provenance.store_verdicts(statehouse, trace, actor="ops")
+    plan = provenance.plan_repair(statehouse, trace, statement="Returns take 30 days.")
+    plan = plan.choose({change.name: "replace" for change in plan.changes})
+    provenance.apply_repair(statehouse, plan, reason="wrong policy")
+    correct_threads(ours.graph, ["ada"], {"365 days": "30 days"})
+
+    source.say("ben", "more")
+    source.import_()
+    assert ours.texts("ben") == source.texts("ben")
+    assert ours.texts("ada")[-1] == "Noted: Returns take 30 days."
+    assert ours.store.get(("memories", "ada"), "note").value == {"text": "Returns take 30 days."}
+
+
+@on_postgres
+def test_row_level_security_is_refused_until_the_role_has_the_named_grant(source, ours):
+    source.meet("ada")
+    source.import_()
+    source.meet("ben")
+    owner = source.saver.conn
+    for table in ("store", "checkpoint_blobs", "checkpoint_writes", "checkpoints"):
+        owner.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")
+        assert_refused(source, ours, f"{table} from the role", "--force")
+    owner.execute(source.import_(code=1).split("`")[1])
+    source.import_()
+    assert ours.contents() == source.contents()
+
+
+@on_postgres
+def test_an_item_past_its_ttl_is_copied_until_the_source_sweeps_it(source, ours):
+    source.remember("ada", "tea", ttl=60)
+    source.saver.conn.execute("UPDATE store SET expires_at = now() - interval '1 day'")
+    source.import_()
+    assert ours.users() == source.users() == (set(), {"ada"})
+    source.store.sweep_ttl()
+    source.import_()
+    assert ours.contents() == ({}, {})
+
+
+@on_sqlite
+def test_a_copy_that_has_expired_is_not_taken_for_deleted(source, ours):
+    source.remember("ada", "tea", ttl=1 / 60)
+    source.import_()
+    eventually(lambda: ours.contents() == ({}, {}))
+    assert "1 store items imported" in source.import_()
+
+
+@on_postgres
+def test_a_delta_channel_without_its_beginning_is_listed_by_every_repeat(source, ours):
+    for user in ("pruned", "whole"):
+        with_deltas(source.saver).invoke({"log": [1]}, config(user))
+    source.import_()
+    newest = source.saver.get_tuple(config("pruned")).checkpoint["id"]
+    for table in ("checkpoints", "checkpoint_writes"):
+        query = f"DELETE FROM {table} WHERE thread_id = 'pruned' AND checkpoint_id < %s"
+        source.saver.conn.execute(query, [newest])
+    for _ in range(2):
+        (line,) = [it for it in source.import_(code=1).splitlines() if "DeltaChannel 'log'" in it]
+        assert line.startswith("thread pruned:")
+    source.clear("pruned")
+    source.import_()
+    assert with_deltas(ours.saver).invoke({"log": [2]}, config("pruned"))["log"] == [2, "answer"]
+
+
+def test_one_more_turn_reads_only_that_turn(source, ours, monkeypatch):
+    for text in "abc":
+        source.say("ada", text)
+    source.import_()
+    old_ids = source.contents()[0].keys()
+    source.say("ada", "more")
+    read = []
+    before_each_call(monkeypatch, tables.SaverTables, "read", lambda _, ids: read.extend(ids))
+    assert "3 checkpoints imported, 9 already present" in source.import_()
+    assert [name for _, name in read] == sorted(source.contents()[0].keys() - old_ids)
+    assert ours.contents() == source.contents()
+
+
+@on_postgres
+def test_a_change_to_any_old_row_is_noticed(source, ours):
+    source.say("ada", "hello")
+    source.import_()
+    is_oldest_list = (
+        "version = (SELECT min(version) FROM checkpoint_blobs WHERE channel = 'messages')"
+    )
+    for statement in (
+        rf"UPDATE checkpoint_blobs SET blob = '\x90' WHERE {is_oldest_list}",
+        f"DELETE FROM checkpoint_blobs WHERE {is_oldest_list}",
+        "DELETE FROM checkpoint_writes WHERE idx = 1",
+    ):
+        assert source.saver.conn.execute(statement).rowcount
+        source.say("ada", "more")
+        source.import_()
+        assert ours.contents() == source.contents()
 
 
 @on_sqlite
@@ -343,7 +639,10 @@ def test_an_erasure_counts_after_a_deletion_and_after_a_reuse_of_the_id(source, 
     statehouse.erase("store/memories", prefix="ada/", timeout=0)
     ours.meet("ada")
     ours.clear("ada")
-    assert source.import_().count("left out as erased") == 2
+    for user in ("ada", "deleted"):
+        source.say(user, "more")
+        source.remember(user, "more")
+    assert source.import_("--force").count("left out as erased") == 2
     assert ours.users() == ({"deleted"}, {"deleted"})
 
 
@@ -434,15 +733,19 @@ def test_the_source_has_no_open_transaction_while_statehouse_is_written(source, 
 
 
 @on_postgres
-def test_a_renewed_ttl_is_renewed_here_without_a_new_version(source, statehouse, monkeypatch):
+def test_a_renewed_ttl_is_renewed_once_without_a_new_version(source, statehouse, monkeypatch):
     source.remember("ada", "tea", ttl=60)
     source.import_()
     source.store.get(("memories", "ada"), "note", refresh_ttl=True)
     touched = []
     before_each_call(monkeypatch, AsyncStatehouse, "touch", lambda *names: touched.append(names[2]))
     source.import_()
+    source.import_()
     assert touched == ["ada/:note"]
     assert statehouse.get_state("store/memories", "ada/:note").version == 1
+    source.saver.conn.execute("UPDATE store SET value = '{}'")
+    source.import_()
+    assert statehouse.get_state("store/memories", "ada/:note").value == {}
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -459,7 +762,7 @@ def test_a_thread_of_the_shallow_saver_is_kept_current(source, ours):
 
 @pytest.mark.full
 @on_postgres
-def test_what_0_5_0_imported_accepts_a_repeat(source, ours, statehouse, url, tmp_path):
+def test_what_0_5_0_imported_needs_force_once(source, ours, statehouse, url, tmp_path):
     source.meet("idle", "grown", "cleared before", "cleared after", "erased")
     environment = checkout.environment(checkout.export("2e071215", tmp_path / "release"))
     environment |= {"STATEHOUSE_URL": url, "STATEHOUSE_NAMESPACE": statehouse.namespace}
@@ -469,12 +772,37 @@ def test_what_0_5_0_imported_accepts_a_repeat(source, ours, statehouse, url, tmp
     source.say("grown", "more")
     source.clear("cleared before")
 
-    output = source.import_()
-    assert "3 checkpoints imported, 9 already present, 1 threads left out as erased" in output
-    assert "0 store items imported, 4 already present\n" in output
-    assert "were kept: thread cleared before." in output
-    assert "were kept: store item memories/cleared before/note." in output
-    ours.clear("cleared before")
+    assert_refused(source, ours, "by a release before 0.6.0")
+    output = source.import_("--force")
+    assert "9 already present, 1 threads deleted, 1 threads left out as erased" in output
+    assert "0 store items imported, 4 already present, 1 deleted\n" in output
     source.clear("cleared after", "erased")
     source.import_()
     assert ours.contents() == source.contents()
+
+
+@pytest.mark.full
+@on_postgres
+def test_an_embedded_copy_of_0_6_0_goes_on_with_its_own_source(new_source, source, tmp_path):
+    directory = tmp_path / "copy"
+    options = "--url", str(directory)
+    source.meet("idle", "grown", "cleared")
+    source.remember("grown", "tea", ttl=60)
+    environment = checkout.environment(checkout.export("c2d207a8", tmp_path / "release"))
+    command = [sys.executable, "-P", "-m", "statehouse.integrations.importers", source.location]
+    subprocess.run([*command, *options], env=environment, check=True)
+    eventually(lambda: not is_open(directory))
+
+    with Statehouse(str(directory)) as client:
+        ours = Bot(StatehouseSaver(client), StatehouseStore(client))
+        idle_events = list(client.replay("idle"))
+        assert ANOTHER_DATABASE in new_source().import_(*options, code=1)
+        source.clear("cleared")
+        for text in ("more", "and more"):
+            source.say("grown", text)
+            assert source.import_(*options).startswith("3 checkpoints imported")
+            assert ours.contents() == source.contents()
+        assert list(client.replay("idle")) == idle_events
+        assert client.get_state("store/memories", "idle/:note").version == 1
+        ours.say("idle", "after the switch")
+        assert SWITCHED in source.import_(*options, code=1)

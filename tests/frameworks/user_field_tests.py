@@ -406,7 +406,7 @@ def test_the_importer_counts_threads_without_a_user_and_a_repeat_assigns_them(cl
     assert "warning: 3 of 4 threads have no user" in result.stderr
     assert "--user-field" in result.stderr
     talk(graph_of(StatehouseSaver(client)), "continued", {})
-    result = CliRunner().invoke(import_command, [source, "--user-field", "customer"])
+    result = CliRunner().invoke(import_command, [source, "--user-field", "customer", "--force"])
     assert result.exit_code == 0
     assert "warning: 1 of 4 threads have no user" in result.stderr
     assert users(client) == {"known": ["7"], "continued": ["8"], "visitor": [], "config": ["ada"]}

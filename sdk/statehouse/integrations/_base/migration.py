@@ -21,6 +21,12 @@ _PHONE_NUMBER: Final = re.compile(
 )
 """E.164 allows 15 digits. Without a plus sign, a short number is more likely a row's id."""
 
+Progress = Callable[..., AbstractContextManager[Iterable[Any]]]
+
+
+class RefusedError(Exception):
+    """An import has not begun, because it could do harm. The message says what to do."""
+
 
 @dataclass(slots=True)
 class Counts:
@@ -30,10 +36,14 @@ class Counts:
     present: int = 0
     expired: int = 0
     deleted: int = 0
+    replaced: int = 0
+    """How many threads were copied anew, because the source has pruned or rewritten them."""
+    left_deleted: int = 0
+    """How many were left out, because they were deleted in Statehouse."""
     erased: int = 0
     """How many were left out, because they were erased in Statehouse."""
     removed_noun: str = ""
-    """What `deleted` and `erased` count, if not items: threads, rather than their checkpoints."""
+    """What the last four count, if not items: threads, rather than their checkpoints."""
     skipped: list[str] = field(default_factory=list)
 
     @contextmanager
@@ -54,6 +64,7 @@ class Migration:
         user_field: For an import, the field of a LangGraph state that has the id of its user.
         max_deletions: For an import, how many threads, and how many items, may be gone from the
             source. None stands for half of them.
+        force: For an import, whether to go on if the namespace is not a copy of this source.
         note: Shows a message that is no failure.
         progress: Shows the progress through items, given optionally their number and a `label`.
         unread: The tables that no integration has taken yet.
@@ -64,18 +75,20 @@ class Migration:
     def __init__(
         self,
         database: Database,
-        progress: Callable[..., AbstractContextManager[Iterable[Any]]],
+        progress: Progress,
         show: Callable[[str, Counts], None],
         note: Callable[[str], None],
         url: str | None = None,
         *,
         user_field: str | None = None,
         max_deletions: int | None = None,
+        force: bool = False,
     ) -> None:
         self.database = database
         self.url = url
         self.user_field = user_field
         self.max_deletions = max_deletions
+        self.force = force
         self.note = note
         self.progress = progress
         self._show = show
@@ -86,6 +99,29 @@ class Migration:
     def unread_with(self, columns: set[str]) -> list[str]:
         """Return the unread tables that have all of these columns."""
         return [table for table in sorted(self.unread) if self.database.tables[table] >= columns]
+
+    def take(self, tables: Iterable[str]) -> None:
+        """Note that an integration is about to import these tables, as far as they exist.
+
+        Raises:
+            RefusedError: The role may not see all their rows, so the others would count as deleted.
+        """
+        names = sorted(self.unread.intersection(tables))
+        self.unread.difference_update(names)
+        if self.database.is_sqlite:
+            return
+        query = (
+            "SELECT string_agg(name, ', '), quote_ident(current_user)"
+            " FROM unnest(?::text[]) AS name WHERE row_security_active(name)"
+        )
+        with self.database.snapshot():
+            filtered, role = next(self.database.query(query, names))
+        if filtered:
+            raise RefusedError(
+                f"row-level security may hide rows of {filtered} from the role {role}, so nothing"
+                " was copied from there, or deleted. Have an administrator run"
+                f" `ALTER ROLE {role} BYPASSRLS`, and repeat the import"
+            )
 
     def report(self, noun: str, counts: Counts) -> None:
         """Record and show the result for one kind of item."""
@@ -113,6 +149,9 @@ class Migration:
 
     def skip_misplaced(self, table: str) -> None:
         """Skip a table that has a framework's columns, but is not where the framework looks."""
+        schema, _, name = table.rpartition(".")
+        if schema and name in self.database.tables:
+            return  # It is another application's, and is only listed among the unread tables.
         self.skip(
             table,
             "it has an unexpected name, or is in a PostgreSQL schema outside the search_path"

@@ -18,7 +18,7 @@ from statehouse import StatehouseError, integrations
 from statehouse._shared.extras import MissingDependencyError, requires_extra
 from statehouse.integrations._base.clients import Clients
 from statehouse.integrations._base.database import open_postgres, open_sqlite, open_writable
-from statehouse.integrations._base.migration import Counts, Migration
+from statehouse.integrations._base.migration import Counts, Migration, RefusedError
 from statehouse.integrations.importers.progress import with_progress
 
 POSTGRES_URL_PREFIXES = ("postgresql://", "postgres://")
@@ -50,7 +50,16 @@ _url_option = click.option(
     help="Stop if more than N imported threads, or store items, are gone from SOURCE. By default,"
     " N is half of them, and at least 5.",
 )
-def main(source: str, url: str | None, user_field: str | None, max_deletions: int | None) -> None:
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Make SOURCE the source of the namespace, even if that is a copy of another database or of"
+    " a later state, or an application has written checkpoints to it. What was only imported is"
+    " overwritten or deleted to match SOURCE. Do not put this in a schedule.",
+)
+def main(
+    source: str, url: str | None, user_field: str | None, max_deletions: int | None, force: bool
+) -> None:
     """Copy an agent framework's data into Statehouse.
 
     SOURCE is a SQLite file or a postgresql:// URL that contains LangGraph threads, a LangGraph
@@ -60,7 +69,8 @@ def main(source: str, url: str | None, user_field: str | None, max_deletions: in
 
     The application may keep running. Run the command again to resume, or to copy what has changed.
     A repeat also deletes the LangGraph threads and items that are gone from SOURCE, unless they
-    were written in Statehouse, and leaves out those that were erased in Statehouse.
+    were written in Statehouse, and leaves out those that were erased in Statehouse. It refuses
+    another database, an older state of SOURCE, and a namespace that an application has switched to.
     """
     with _reported_errors("import"), _open(source) as database:
         migration = Migration(
@@ -71,6 +81,7 @@ def main(source: str, url: str | None, user_field: str | None, max_deletions: in
             url,
             user_field=user_field,
             max_deletions=max_deletions,
+            force=force,
         )
         for module in _migration_modules():
             import_module(module).run(migration)
@@ -139,7 +150,7 @@ def _reported_errors(verb: str) -> Iterator[None]:
     expected: tuple[type[Exception], ...] = (sqlite3.Error, StatehouseError, *_postgres_errors())
     try:
         yield
-    except MissingDependencyError as error:
+    except (MissingDependencyError, RefusedError) as error:
         raise click.ClickException(str(error)) from None
     except expected as error:
         raise click.ClickException(
@@ -197,12 +208,16 @@ def _note(message: str) -> None:
 
 
 def _show(verb: str, noun: str, counts: Counts) -> None:
-    expired = f", {counts.expired} expired" if counts.expired else ""
+    parts = [f"{counts.new} {noun} {verb}", f"{counts.present} already present"]
     removed = f" {counts.removed_noun}".rstrip()
-    deleted = f", {counts.deleted}{removed} deleted" if counts.deleted else ""
-    erased = f", {counts.erased}{removed} left out as erased" if counts.erased else ""
-    click.echo(
-        f"{counts.new} {noun} {verb}, {counts.present} already present{expired}{deleted}{erased}"
-    )
+    outcomes = {
+        "expired": counts.expired,
+        "deleted": counts.deleted,
+        "replaced": counts.replaced,
+        "left out as deleted": counts.left_deleted,
+        "left out as erased": counts.erased,
+    }
+    parts += [f"{count}{removed} {outcome}" for outcome, count in outcomes.items() if count]
+    click.echo(", ".join(parts))
     for message in counts.skipped:
         _note(message)

@@ -24,8 +24,8 @@ def run(migration: Migration) -> None:
     migration.skip_unsupported(_UNSUPPORTED_TABLES)
     for table in migration.unread_with(_SESSION_COLUMNS):
         if table.isidentifier():
+            migration.take({table})
             migration.report("items", asyncio.run(_copy_sessions(migration, table)))
-            migration.unread.remove(table)
         else:
             migration.skip_misplaced(table)
 

@@ -30,6 +30,8 @@ BACKGROUND_TASKS: Final = "after_tasks"
 those that ran its subgraph, separated by spaces."""
 THREAD_DELETED: Final = "thread deleted"
 """The reason of the commits that delete a thread."""
+THREAD_CORRECTED: Final = "thread corrected"
+"""The reason of the checkpoints that `correct_threads` writes."""
 
 THREAD_KEYS: Final = "langgraph/"
 CHECKPOINTS: Final = "langgraph/checkpoint/"
@@ -40,8 +42,10 @@ STOPPED: Final = "langgraph/stopped"
 """Written with each error or interrupt that stops a run, for other commits to depend on."""
 TRANSCRIPTS: Final = "langgraph/transcript/"
 LATEST_LABELS: Final = "langgraph/latest/"
-ORIGIN: Final = "langgraph/import"
-"""In an imported thread: the database that it came from, and what that had at the time."""
+IMPORT_STAMP: Final = "langgraph/import"
+"""In an imported thread: a fingerprint of the rows that its source had at the time."""
+IMPORT_DIGESTS: Final = "langgraph/import-digests"
+"""In an imported thread: the same for each of its checkpoints."""
 
 OWNERSHIP: Final = Ownership(
     "LangGraph thread",

@@ -47,6 +47,7 @@ from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     RUN_TAGS,
     STOPPED,
+    THREAD_CORRECTED,
     UUID_USERS,
     GraphKeys,
     Packed,
@@ -366,6 +367,8 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             records = {result.key: result.record for result in reversed(results)}
             task_reasons = [result.reason for result in results]
         reason = reasons.with_tasks(task_reasons, reasons.of_checkpoint(new.content, new.metadata))
+        if self._amendment is not None:
+            reason = THREAD_CORRECTED
         run_id = str(new.metadata.get("run_id") or "")
         tx = self._begin(client, graph.thread, reason=reason, run_id=run_id, extra=inputs.extra)
         return tx, records

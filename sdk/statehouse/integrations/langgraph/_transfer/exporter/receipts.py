@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from statehouse import AsyncStatehouse
 from statehouse.integrations._base.database import Database
-from statehouse.integrations.langgraph._transfer.importer.origins import digest_of
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
 from statehouse.integrations.langgraph._transfer.importer.tables import SaverTables
 
 _TABLE: Final = "statehouse_exports"

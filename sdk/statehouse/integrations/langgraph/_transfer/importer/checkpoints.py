@@ -2,6 +2,7 @@
 
 Each checkpoint and each task is a commit of its own, as if the thread had run in Statehouse. The
 source is read, and the copy is read back, a page at a time. Most threads are one page.
+A repeat reads only the checkpoints whose rows have changed.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,7 +10,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
-from typing import Any, Final, Literal
+from typing import Any, Final
+
+from msgspec import structs
 
 from statehouse import AsyncStatehouse, AsyncTransaction, Get, Scan
 from statehouse.conversations._decoding.tagging import Labels
@@ -20,9 +23,10 @@ from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph._decoder.serialization import loads
 from statehouse.integrations.langgraph._format.layout import (
     ERROR,
+    IMPORT_DIGESTS,
+    IMPORT_STAMP,
     IMPORTED_NODE,
     INTERRUPT,
-    ORIGIN,
     RESTORED_SEEDS,
     WHOLE_CHECKPOINT,
     GraphKeys,
@@ -33,10 +37,10 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
 from statehouse.integrations.langgraph._saver import writer
-from statehouse.integrations.langgraph._saver.reader import read_channels
+from statehouse.integrations.langgraph._saver.reader import ancestors, read_channels
 from statehouse.integrations.langgraph._saver.records import RawCodec
 from statehouse.integrations.langgraph._saver.tagging import Tag, Tagger
-from statehouse.integrations.langgraph._transfer.importer.origins import Origin
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.tables import (
     Original,
     Outline,
@@ -45,14 +49,6 @@ from statehouse.integrations.langgraph._transfer.importer.tables import (
 from statehouse.integrations.langgraph._transfer.importer.tasks import nodes_by_task
 
 _CODEC: Final = RawCodec()
-
-Mode = Literal["append", "mirror", "compare"]
-"""What to do with a thread:
-
-- append: Add what is missing, and report what differs.
-- mirror: Add what is missing, and raise DivergedError if anything differs.
-- compare: Write nothing, because the thread was continued in Statehouse.
-"""
 
 
 class DivergedError(Exception):
@@ -94,6 +90,7 @@ class ThreadCopier:
     Attributes:
         counts: Receives the result, unless the attempt raises.
         is_new: Whether Statehouse has nothing of the thread.
+        copied: The `Outline.digests` of the checkpoints that earlier imports have verified.
         unchanged_since: The last commit of this attempt, or the one at which the thread was read.
             Each commit fails after any other, so it neither undoes an erasure nor disturbs a run.
     """
@@ -101,10 +98,10 @@ class ThreadCopier:
     client: AsyncStatehouse
     source: SaverTables
     outline: Outline
-    origin: Origin
+    stamp: Stamp
     counts: Counts
-    mode: Mode
     is_new: bool
+    copied: set[str]
     unchanged_since: int
     user_field: UserField | None
 
@@ -112,7 +109,8 @@ class ThreadCopier:
         self._states: dict[GraphKeys, writer.GraphState] = {}
         self._tagger = Tagger(self.user_field)
         self._result = Counts()
-        self._uncopied = 0
+        self._verified = set(self.outline.digests.values())
+        self._resumable = set(self.outline.resumable())
         self._has_written = False
 
     async def run(self) -> None:
@@ -120,26 +118,28 @@ class ThreadCopier:
 
         Raises:
             ConflictError: Another client has written or erased the thread.
-            DivergedError: See `Mode`.
+            DivergedError: What Statehouse had of the thread differs from the source.
         """
-        for ids in self.outline.pages():
+        changed = self.outline.changed_since(self.copied)
+        self._result.present = len(self.outline.digests) - len(changed)
+        for ids in self.outline.pages(changed):
             with self.source.database.snapshot():
                 originals = self.source.read(ids)
             await self._copy_page(originals)
-        if self._uncopied:
-            self._result.skipped.append(
-                f"thread {self.outline.thread_id}: it was continued in Statehouse, or an earlier"
-                f" import copied steps that this source lacks, so {self._uncopied} checkpoints were"
-                " not copied"
-            )
-        if self.mode != "compare" and not self._result.skipped:
-            origin = replace(self.origin, fingerprint=self.outline.summary.fingerprint)
-            tx = self._begin()
-            tx.write(self.outline.agent_id, ORIGIN, origin.to_dict())
-            await tx.commit()
+        if not self._result.skipped:
+            await self._store_stamp(self.outline.summary.fingerprint)
+        elif self._verified != self.copied:
+            await self._store_stamp("")  # Every repeat tries the skipped checkpoints again.
         self.counts.new += self._result.new
         self.counts.present += self._result.present
         self.counts.skipped += self._result.skipped
+
+    async def _store_stamp(self, fingerprint: str) -> None:
+        stamp = structs.replace(self.stamp, fingerprint=fingerprint)
+        tx = self._begin()
+        tx.write(self.outline.agent_id, IMPORT_STAMP, stamp.to_dict())
+        tx.write(self.outline.agent_id, IMPORT_DIGESTS, " ".join(sorted(self._verified)))
+        await tx.commit()
 
     async def _copy_page(self, originals: list[Original]) -> None:
         copies = [_Copy() for _ in originals] if self.is_new else await self._read(originals)
@@ -149,8 +149,7 @@ class ThreadCopier:
                 self._check_copyable(original, copy)
                 if self._is_complete(original, copy):
                     self._result.present += original.checkpoint is not None
-                elif self.mode == "compare":
-                    self._uncopied += 1
+                    await self._check_resumable(original, copy)
                 else:
                     await self._write(original, copy)
                     written.append(original)
@@ -159,14 +158,17 @@ class ThreadCopier:
                 if copy.lacks_checkpoint_of(original) or copy.differs_from(original):
                     raise ValueError("its copy differs from the source, or was deleted meanwhile")
                 if copy.writes != original.writes:
-                    raise self._divergence("Statehouse has different pending writes for it")
+                    error = ValueError if self.is_new else DivergedError
+                    raise error("Statehouse has different pending writes for it")
                 self._result.new += original.checkpoint is not None
+                await self._check_resumable(original, copy)
 
     @contextmanager
     def _skip_invalid(self, original: Original) -> Iterator[None]:
         try:
             yield
         except (ValueError, LostValueError) as error:
+            self._verified.discard(self.outline.digests[original.graph, original.id])
             self._result.skipped.append(
                 f"thread {self.outline.thread_id}: checkpoint {original.id}: {error}"
             )
@@ -175,22 +177,27 @@ class ThreadCopier:
         if original.error is not None:
             raise original.error
         if copy.differs_from(original):
-            message = "Statehouse has it with different bytes"
-            if self.mode == "append":
-                message += "; to replace it, delete the thread there and import again"
-            raise self._divergence(message)
+            raise DivergedError
 
-    def _divergence(self, message: str) -> Exception:
-        return DivergedError(message) if self.mode == "mirror" else ValueError(message)
+    async def _check_resumable(self, original: Original, copy: _Copy) -> None:
+        """Raise if the next run would fail, because a `DeltaChannel` cannot be rebuilt."""
+        checkpoint = original.checkpoint
+        if checkpoint is None or (original.graph, original.id) not in self._resumable:
+            return
+        channels = checkpoint.deltas.difference(checkpoint.content["channel_values"])
+        walk = await ancestors(self.client, None, original.graph, copy.record, channels)
+        if walk.is_broken:
+            raise ValueError(
+                "the source has lost the checkpoints that its DeltaChannel"
+                f" {min(channels - walk.seeds.keys())!r} is rebuilt from, so the thread cannot be"
+                " continued in Statehouse. To let it start empty, delete it in the source"
+            )
 
     def _is_complete(self, original: Original, copy: _Copy) -> bool:
         if original.checkpoint is None and not original.writes:
             return True  # It was deleted in the source just now, which the next import will find.
         if copy.lacks_checkpoint_of(original):
             return False
-        if self.mode == "compare":
-            # Resuming a thread replaces its interrupts and errors, so only positions are compared.
-            return positions(original.writes) <= positions(copy.writes)
         return original.writes == copy.writes
 
     async def _read(self, originals: list[Original]) -> list[_Copy]:
@@ -251,7 +258,7 @@ class ThreadCopier:
             checkpoint=checkpoint,
             begin=lambda: (self._begin(run_id=run_id), {}),
             state=state,
-            tag=partial(self._tag_with_origin, tag),
+            tag=partial(self._tag_with_stamp, tag),
         )
         tx, state = await writer.put(write)
         self._states = {graph: state}  # The graphs are copied one after the other.
@@ -271,7 +278,7 @@ class ThreadCopier:
         tag = self._tagger.for_task(
             graph, set(written), time_of_id(original.id), state_user=self._state_user(written)
         )
-        tag = partial(self._tag_with_origin, tag)
+        tag = partial(self._tag_with_stamp, tag)
         self._note_commit(await writer.put_writes(self._begin, graph.thread, packed, tag=tag))
 
     def _begin(self, **metadata: Any) -> AsyncTransaction:
@@ -279,11 +286,11 @@ class ThreadCopier:
         tx.require(self.outline.agent_id, unchanged_since=self.unchanged_since)
         return tx
 
-    def _tag_with_origin(self, tag: Tag, tx: AsyncTransaction) -> None:
-        """Name the source in the first commit, so that an unfinished copy can be deleted too."""
+    def _tag_with_stamp(self, tag: Tag, tx: AsyncTransaction) -> None:
+        """Stamp the thread in the first commit, so that an unfinished copy can be deleted too."""
         tag(tx)
-        if not self._has_written and (self.is_new or self.mode == "mirror"):
-            tx.write(self.outline.agent_id, ORIGIN, self.origin.to_dict())
+        if not self._has_written:
+            tx.write(self.outline.agent_id, IMPORT_STAMP, self.stamp.to_dict())
 
     def _note_commit(self, tx: Any) -> None:
         self.unchanged_since = tx.commit_ts
@@ -307,11 +314,6 @@ class ThreadCopier:
 def writes_in(rows: Iterable[Any]) -> list[StoredWrite]:
     """Return the pending writes in the rows of one checkpoint, in LangGraph's order."""
     return sorted(stored_writes(unpack_records(rows)))
-
-
-def positions(writes: list[StoredWrite]) -> set[tuple[str, int]]:
-    """Return what identifies each of a checkpoint's pending writes."""
-    return {(write.task, write.idx) for write in writes}
 
 
 def _attempt_of(write: StoredWrite) -> tuple[str, str, bool]:

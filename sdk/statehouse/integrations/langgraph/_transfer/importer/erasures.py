@@ -1,4 +1,4 @@
-"""Finds what was erased in Statehouse, which an import must not bring back.
+"""Finds what was erased or deleted in Statehouse, which an import must not bring back.
 
 An erasure leaves no value and no digest. What it does leave is its own event, which retention never
 trims, and for a while the names of the keys.
@@ -7,29 +7,48 @@ trims, and for a while the names of the keys.
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final
 
 from statehouse import AsyncStatehouse, StateResult
 from statehouse.errors import AgentNotFoundError
-from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS, GraphKeys
+from statehouse.integrations.langgraph._format.layout import (
+    CHECKPOINTS,
+    THREAD_DELETED,
+    THREAD_KEYS,
+    GraphKeys,
+)
 from statehouse.models.events import ErasureChange, ReplayEvent
 
 _CACHED_AGENTS_MAX: Final = 1000
 
 
-async def last_erased_checkpoint(client: AsyncStatehouse, agent_id: str) -> str | None:
-    """Return the highest id of a checkpoint that a thread had before an erasure.
+@dataclass(slots=True)
+class Removals:
+    """What was taken out of a thread in Statehouse.
 
-    That is None if it was never erased, and "" if retention has removed those ids.
+    Attributes:
+        erased_id: The highest id of a checkpoint that it had before an erasure. That is None if it
+            was never erased, and "" if retention has removed those ids.
+        deleted_ids: The checkpoints that it had when an application last called `delete_thread`.
     """
-    highest_id, erased_id = "", None
+
+    erased_id: str | None = None
+    deleted_ids: set[str] = field(default_factory=set)
+
+
+async def removals_of(client: AsyncStatehouse, agent_id: str) -> Removals:
+    """Read the history of every thread that has had an id."""
+    removals, ids = Removals(), set[str]()
     async for event in _all_events(client, agent_id):
         if erases_thread(event):
-            erased_id = highest_id
+            removals.erased_id = max(ids, default="")
+        if event.metadata.reason == THREAD_DELETED:
+            removals.deleted_ids = set(ids)
         for operation in event.operations:
             if operation.key.startswith(CHECKPOINTS):
-                highest_id = max(highest_id, GraphKeys.of_checkpoint(agent_id, operation.key)[1])
-    return erased_id
+                ids.add(GraphKeys.of_checkpoint(agent_id, operation.key)[1])
+    return removals
 
 
 def erases_thread(event: ReplayEvent) -> bool:

@@ -16,9 +16,10 @@ class Entry(NamedTuple):
         key: An item's key in Statehouse.
         name: A thread's id, or an item's key, in the source.
         prefix: An item's namespace, as the source stores it.
-        fingerprint: See `Origin`.
+        fingerprint: See `Stamp`.
         size: How many checkpoints or items it counts as in the report.
         rank: Lower ranks are copied first.
+        renewed_at: The Unix time at which an item's TTL last restarted in the source.
     """
 
     agent_id: str
@@ -28,6 +29,7 @@ class Entry(NamedTuple):
     fingerprint: str = ""
     size: int = 1
     rank: float = 0
+    renewed_at: float | None = None
 
 
 _COLUMNS: Final = ", ".join(Entry._fields)

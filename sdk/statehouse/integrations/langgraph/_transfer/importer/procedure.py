@@ -1,9 +1,10 @@
 """The steps that the imports of threads and of store items have in common.
 
-1. List the source, with a fingerprint of each entry in place of its values.
-2. Compare that list with the `Origin` of each copy in Statehouse.
-3. Delete the copies that came from this source, and are gone there.
-4. Copy the entries that are new or have changed, several at a time.
+1. Check that the namespace is still a copy of this source. See sources.py.
+2. List the source, with a fingerprint of each entry in place of its values.
+3. Compare that list with the `Stamp` of each copy in Statehouse.
+4. Delete the copies of what is gone from the source.
+5. Copy the entries that are new or have changed, several at a time.
 
 The source is read in many short transactions, while its application may write. A fingerprint is
 never newer than the rows that were copied, so a repeat finds whatever changed meanwhile. See
@@ -14,17 +15,19 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
+
+from msgspec.structs import replace
 
 from statehouse import AsyncStatehouse, ConflictError, StaleOwnerError, StatehouseError
 from statehouse.conversations.clients import raising_abort_cause
 from statehouse.integrations._base.conflicts import retry_conflicts
-from statehouse.integrations._base.migration import Counts, Migration
+from statehouse.integrations._base.migration import Counts, Migration, RefusedError
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
-from statehouse.integrations.langgraph._transfer.importer.origins import Origin
+from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord, Source
 
 PAGE_SIZE: Final = 500
 WORKERS: Final = 32
@@ -34,6 +37,13 @@ _DELETIONS_ALWAYS_ALLOWED: Final = 5
 """In a trial with three threads, clearing two is no sign of a wrong database."""
 _NAMES_SHOWN_MAX: Final = 10
 
+_WHAT_FORCE_DOES: Final = (
+    "--force goes on anyway, and makes this database the source. Every thread and item that was"
+    " only imported then becomes what it is there, and is deleted if it is missing there, even if"
+    " your application needs it. What was written or erased in Statehouse stays as it is. To keep"
+    " both, import into another namespace, with STATEHOUSE_NAMESPACE."
+)
+
 Step = Callable[[Entry], Awaitable[None]]
 
 
@@ -42,17 +52,39 @@ class Importer(ABC):
 
     noun: ClassVar[str]
     """What the entries are called, in the plural."""
+    counted_noun: ClassVar[str]
+    """What the report counts."""
     table: ClassVar[str]
     """The table that identifies the source."""
 
-    def __init__(self, client: AsyncStatehouse, migration: Migration) -> None:
+    def __init__(self, client: AsyncStatehouse, migration: Migration, record: ImportRecord) -> None:
         self._client = client
         self._migration = migration
         self._database = migration.database
-        self._origin = Origin.of_table(migration.database, self.table)
+        self._record = record
+        self._source = Source.of_table(migration.database, self.table)
         self._counts = Counts()
         self._kept_count = 0
         self._kept_names: list[str] = []
+
+    async def check_source(self) -> str | None:
+        """Return the reason to refuse this source, if there is one. Call this before `run`."""
+        earlier = self._record.sources.get(self.table)
+        if earlier is None:
+            earlier = await Source.of_stamps(stamp async for _, stamp in self._list_copies())
+        if earlier is None:
+            return None
+        objection = earlier.objection_to(self._source, self.noun)
+        if objection is None:
+            self._source = replace(earlier, position=self._source.position)
+        else:
+            self._source = replace(self._source, epoch=(await self._client.head()).commit_ts)
+        return objection
+
+    def is_source_empty(self) -> bool:
+        """Return whether the source's table has no rows."""
+        with self._database.snapshot():
+            return not list(self._database.query(f"SELECT 1 FROM {self.table} LIMIT 1"))
 
     async def run(self) -> Counts:
         """Bring Statehouse up to date with the source.
@@ -65,18 +97,16 @@ class Importer(ABC):
             with progress(self._list_source(), label=f"Listing {self.noun}") as entries:
                 inventory.put(entries, "changed")
             await self._compare(inventory)
-            gone, changed = inventory.count("gone"), inventory.count("changed")
-            with progress(inventory.entries("gone"), gone, f"Deleting {self.noun}") as entries:
-                await self._for_each(entries, self._delete)
-            with progress(inventory.entries("changed"), changed, f"Copying {self.noun}") as entries:
-                await self._copy_all(entries)
+            has_changes = inventory.count("gone") or inventory.count("changed")
+            lacks_record = self.table not in self._record.sources and inventory.count("unchanged")
+            if has_changes or lacks_record or self._migration.force:
+                await self._apply(inventory)
             await self._add_notes(inventory)
         if self._kept_count:
             more = ", ..." if self._kept_count > _NAMES_SHOWN_MAX else ""
             self._migration.note(
                 f"{self._kept_count:,} imported {self.noun} are not in the source, but were kept:"
-                f" {', '.join(self._kept_names)}{more}. They were written in Statehouse since, or"
-                " came from another database, a later state of this one, or a release before 0.6.0"
+                f" {', '.join(self._kept_names)}{more}. They were written in Statehouse since"
             )
         return self._counts
 
@@ -85,8 +115,8 @@ class Importer(ABC):
         """Yield what the source has."""
 
     @abstractmethod
-    def _list_copies(self, inventory: Inventory) -> AsyncIterator[tuple[Entry, Origin | None]]:
-        """Yield the address of each imported entry in Statehouse, and its origin if it has one."""
+    def _list_copies(self) -> AsyncIterator[tuple[Entry, Any]]:
+        """Yield the address of each imported entry in Statehouse, and its stamp as it is stored."""
 
     @abstractmethod
     async def _copy(self, entry: Entry) -> None:
@@ -104,8 +134,10 @@ class Importer(ABC):
     async def _add_notes(self, inventory: Inventory) -> None:
         """Tell the user what is no failure, but needs attention."""
 
-    def _is_current(self, entry: Entry, origin: Origin | None) -> bool:
-        return replace(self._origin, fingerprint=entry.fingerprint).has_same_rows_as(origin)
+    def _is_current(self, entry: Entry, stamp: Stamp | None) -> bool:
+        if stamp is None:
+            return False
+        return (stamp.epoch, stamp.fingerprint) == (self._source.epoch, entry.fingerprint)
 
     def _keep(self, entry: Entry) -> None:
         """Note that a copy stays although the source lacks it."""
@@ -114,22 +146,19 @@ class Importer(ABC):
             self._kept_names.append(self._describe(entry))
 
     async def _compare(self, inventory: Inventory) -> None:
-        copies_of_source = 0
+        copies = 0
         with self._migration.progress(count(), label=f"Comparing {self.noun}") as progress:
             steps = iter(progress)
-            async for copy, origin in self._list_copies(inventory):
+            async for copy, stamp in self._list_copies():
                 next(steps)
-                is_from_source = self._origin.supersedes(origin)
-                copies_of_source += is_from_source
+                copies += 1
                 entry = inventory.get(copy.agent_id, copy.key)
-                if entry is None and is_from_source:
+                if entry is None:
                     inventory.put([copy], "gone")
-                elif entry is None:
-                    self._keep(copy)
-                elif self._is_current(entry, origin):
+                elif self._is_current(entry, Stamp.of_stored(stamp)):
                     inventory.put([entry], "unchanged")
                     self._counts.present += entry.size
-        self._check_deletions(inventory.count("gone"), copies_of_source)
+        self._check_deletions(inventory.count("gone"), copies)
 
     def _check_deletions(self, gone: int, total: int) -> None:
         """Stop if the source looks emptied.
@@ -142,10 +171,24 @@ class Importer(ABC):
             limit = max(total // 2, _DELETIONS_ALWAYS_ALLOWED)
         if gone > limit:
             raise StatehouseError(
-                f"{gone:,} of the {total:,} {self.noun} that came from this database are gone"
-                f" there, so no {self.noun} were deleted or copied. Check that it was not emptied"
+                f"{gone:,} of the {total:,} imported {self.noun} are missing from this"
+                f" source, so no {self.noun} were deleted or copied. Check that it was not emptied"
                 f" or replaced. Only to delete them in Statehouse too, pass --max-deletions {gone}"
             )
+
+    async def _apply(self, inventory: Inventory) -> None:
+        await self._record.store(self.table, self._source)
+        progress = self._migration.progress
+        gone, changed = inventory.count("gone"), inventory.count("changed")
+        with progress(inventory.entries("gone"), gone, f"Deleting {self.noun}") as entries:
+            await self._for_each(entries, self._delete)
+        with progress(inventory.entries("changed"), changed, f"Copying {self.noun}") as entries:
+            await self._copy_all(entries)
+        # Check this import's own commits now, because the next one may be the bot's downtime.
+        await self._record.find_application_thread(progress)
+        # The copy may include whatever the source has committed meanwhile.
+        position = Source.of_table(self._database, self.table).position
+        await self._record.store(self.table, replace(self._source, position=position))
 
     async def _copy_all(self, entries: Iterable[Entry]) -> None:
         await self._for_each(entries, self._copy)
@@ -179,3 +222,40 @@ class Importer(ABC):
         while page := await self._client.list_agents(prefix=prefix, after=after, limit=PAGE_SIZE):
             yield page
             after = page[-1]
+
+
+async def import_all(
+    client: AsyncStatehouse, migration: Migration, kinds: Iterable[type[Importer]]
+) -> None:
+    """Check the sources of all kinds of entries, and only then import and report each kind.
+
+    Raises:
+        RefusedError: The namespace is not, or is no longer, a copy of this database.
+    """
+    record = await ImportRecord.read(client)
+    importers = [kind(client, migration, record) for kind in kinds]
+    objections = {importer: await importer.check_source() for importer in importers}
+    reasons = []
+    for importer, objection in objections.items():
+        if objection is None:
+            continue
+        # An application with two databases may have created all of LangGraph's tables in both.
+        others = [other for other in importers if objections[other] is None]
+        if importer.is_source_empty() and not all(other.is_source_empty() for other in others):
+            migration.note(f"this database has no {importer.noun}; those of another one were kept")
+            importers.remove(importer)
+        else:
+            reasons.append(objection)
+
+    if migration.force:
+        record.checked_through = (await client.head()).commit_ts
+    elif thread := await record.find_application_thread(migration.progress):
+        reasons.append(
+            f"An application has written checkpoints to it, as in the thread {thread!r}. If your"
+            " application has switched to Statehouse, stop importing, and remove the schedule."
+        )
+    if reasons and not migration.force:
+        heading = f"no threads or store items were written to the namespace {client.namespace!r}:"
+        raise RefusedError("\n  ".join([heading, *reasons]) + f"\n{_WHAT_FORCE_DOES}")
+    for importer in importers:
+        migration.report(importer.counted_noun, await importer.run())

@@ -8,10 +8,13 @@ from decimal import Decimal
 from itertools import groupby
 from typing import Any, Final
 
+from msgspec import structs
+
 from statehouse import AsyncStatehouse, AsyncTransaction, Scan
 from statehouse._values.embedding import UNKNOWN_MODEL
 from statehouse._values.names import RESERVED
 from statehouse.conversations.model import IMPORT_REASON
+from statehouse.errors import TrimmedError
 from statehouse.integrations._base.database import utc
 from statehouse.integrations._base.migration import Migration
 from statehouse.integrations.langgraph._format import sql_vectors
@@ -26,20 +29,21 @@ from statehouse.integrations.langgraph._format.store_layout import (
 )
 from statehouse.integrations.langgraph._store.items import StoredItem, server_ttl, stored_form
 from statehouse.integrations.langgraph._transfer.importer.erasures import ErasedItems
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
-from statehouse.integrations.langgraph._transfer.importer.origins import Origin
 from statehouse.integrations.langgraph._transfer.importer.procedure import (
     PAGE_SIZE,
     WORKERS,
     Importer,
 )
+from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.store_table import ItemRow, StoreTable
 from statehouse.limits import ATTACHMENT_BYTES_MAX
 from statehouse.models import Attached, Embedding
 
 _IMPORTED: Final = "imported"
 """The detail that marks a copy. A `put` or an edit in Statehouse drops it."""
-_ORIGIN: Final = "origin"
+_STAMP: Final = "origin"
 _LAST_ERASURE: Final = f"{RESERVED}erasures"
 """In a precondition, this key stands for the last erasure of its agent."""
 _FIRST_PAGE_SIZE: Final = 8
@@ -53,28 +57,37 @@ class ItemImporter(Importer):
     """
 
     noun = "store items"
+    counted_noun = noun
     table = "store"
 
-    def __init__(self, client: AsyncStatehouse, migration: Migration) -> None:
-        super().__init__(client, migration)
-        self._source = StoreTable(migration.database)
+    def __init__(self, client: AsyncStatehouse, migration: Migration, record: ImportRecord) -> None:
+        super().__init__(client, migration, record)
+        self._table = StoreTable(migration.database)
+        self._listed_at = 0.0
         self._erased = ErasedItems(client)
         self._items_with_outdated_vectors = 0
 
     def _list_source(self) -> Iterator[Entry]:
-        for prefix, name, updated_at, fingerprint in self._source.fingerprints(PAGE_SIZE):
-            rank = 0.0
+        self._listed_at = self._table.now().timestamp()
+        for item in self._table.fingerprints(PAGE_SIZE):
+            rank, renewed_at = 0.0, None
             with suppress(ValueError):  # Copying it reports that.
-                rank = utc(updated_at).timestamp() if updated_at else 0
-            address = item_address(self._source.namespace(prefix), name)
-            yield Entry(*address, name, prefix, fingerprint, rank=rank)
+                rank = utc(item.updated_at).timestamp() if item.updated_at else 0
+                if item.expires_at and item.ttl_minutes:
+                    renewed_at = utc(item.expires_at).timestamp() - 60 * item.ttl_minutes
+            address = item_address(self._table.namespace(item.prefix), item.key)
+            yield Entry(
+                *address, item.key, item.prefix, item.fingerprint, rank=rank, renewed_at=renewed_at
+            )
 
-    async def _list_copies(
-        self, inventory: Inventory
-    ) -> AsyncIterator[tuple[Entry, Origin | None]]:
+    async def _list_copies(self) -> AsyncIterator[tuple[Entry, Any]]:
         async for item in self._stored_items():
             if is_item(item.row.key) and item.details.get(_IMPORTED):
-                yield Entry(item.agent_id, item.row.key), _origin_of(item)
+                yield Entry(item.agent_id, item.row.key), item.details.get(_STAMP)
+
+    def _is_current(self, entry: Entry, stamp: Stamp | None) -> bool:
+        is_renewed = entry.renewed_at is not None and entry.renewed_at >= self._source.renewed_until
+        return super()._is_current(entry, stamp) and not is_renewed
 
     async def _stored_items(self) -> AsyncIterator[StoredItem]:
         async for agents in self._agent_pages(AGENTS):
@@ -104,13 +117,14 @@ class ItemImporter(Importer):
 
     async def _copy_all(self, entries: Iterable[Entry]) -> None:
         # The store orders items with a future `updated_at` by their commits.
-        now = self._source.now().timestamp()
+        now = self._table.now().timestamp()
         for is_future, group in groupby(entries, key=lambda entry: entry.rank > now):
             await self._for_each(group, self._copy, workers=1 if is_future else WORKERS)
+        self._source = structs.replace(self._source, renewed_until=self._listed_at)
 
     async def _delete(self, entry: Entry) -> None:
         old = await self._read(entry)
-        if old.row.exists and self._origin.supersedes(_origin_of(old)):
+        if old.row.exists and old.details.get(_IMPORTED):
             async with self._begin_replacing(old) as tx:
                 tx.delete(entry.agent_id, entry.key)
             self._counts.deleted += 1
@@ -118,21 +132,48 @@ class ItemImporter(Importer):
     async def _copy(self, entry: Entry) -> None:
         old = await self._read(entry)
         with self._database.snapshot():
-            row = self._source.row(entry.prefix, entry.name)
+            row = self._table.row(entry.prefix, entry.name)
             vectors = self._current_vectors(entry)
         if row is None:
             await self._delete(entry)  # It was deleted after the listing.
-        elif row.remaining_minutes is not None and row.remaining_minutes <= 0:
+        elif row.lifetime_minutes is not None and row.lifetime_minutes <= 0:
             await self._delete(entry)
             self._counts.expired += 1
         elif not old.row.exists and await self._erased.includes(entry.agent_id, old.row):
             self._counts.erased += 1
+        elif not old.row.exists and await self._has_changed_only_here(old, row):
+            self._counts.left_deleted += 1
         elif not old.row.exists or old.details.get(_IMPORTED):
             await self._update(entry, row, vectors, old)
-        elif is_same(old.value, _value_of(row)):
+        elif is_same(old.value, _value_of(row)) or await self._has_changed_only_here(old, row):
             self._counts.present += 1
         else:
-            raise ValueError("Statehouse has a different value for it")
+            self._counts.skipped.append(
+                f"{self._describe(entry)}: it was written in Statehouse, so the source's different"
+                " value was not copied"
+            )
+
+    async def _has_changed_only_here(self, old: StoredItem, row: ItemRow) -> bool:
+        """Return whether someone edited or deleted a copy of the value that the source has."""
+        if not old.row.version:
+            return False
+        address = old.agent_id, old.row.key
+        async for version in self._client.history(*address, reverse=True, preview_bytes=0):
+            if version.erased or version.trimmed:
+                return False
+            if version.metadata.reason == IMPORT_REASON:
+                copy = await self._client.get_state(*address, version=version.version)
+                value = StoredItem(old.agent_id, copy).value
+                return copy.exists and is_same(value, _value_of(row))
+            if not version.exists and await self._is_expiry(old.agent_id, version.commit_ts):
+                return False
+        return False
+
+    async def _is_expiry(self, agent_id: str, commit_ts: int) -> bool:
+        with suppress(TrimmedError):
+            async for event in self._client.replay(agent_id, commit_ts, commit_ts, preview_bytes=0):
+                return event.operations[0].action == "expire"
+        return True  # If in doubt, the source's item is copied.
 
     def _current_vectors(self, entry: Entry) -> list[Vector]:
         if not sql_vectors.has_table(self._database):
@@ -148,17 +189,13 @@ class ItemImporter(Importer):
         self, entry: Entry, row: ItemRow, vectors: list[Vector], old: StoredItem
     ) -> None:
         """Write an item, unless its copy is the same. Its TTL restarts, as after a read."""
-        value, details = _value_of(row), _details_of(row)
-        has_same_value = old.row.exists and is_same(old.value, value)
+        has_same_value = old.row.exists and is_same(old.value, _value_of(row))
         embedding = to_embedding(vectors) if vectors else None
         fields = [vector.field for vector in vectors]
         if has_same_value and old.row.embedding and old.row.embedding.model != UNKNOWN_MODEL:
             embedding, fields = old.row.embedding, old.vector_fields  # They are a backfill's.
         is_present = has_same_value and old.row.embedding == embedding
-        has_same_details = details.items() <= old.details.items()
-        has_fixed_expiry = row.expires_at is not None and row.ttl_minutes is None
-        is_from_source = self._origin.supersedes(_origin_of(old))
-        if is_present and has_same_details and is_from_source and not has_fixed_expiry:
+        if is_present and super()._is_current(entry, Stamp.of_stored(old.details.get(_STAMP))):
             # A read has renewed its TTL in the source, which is not worth a version.
             await self._client.touch(entry.agent_id, entry.key)
         else:
@@ -169,9 +206,9 @@ class ItemImporter(Importer):
     def _stored_form(
         self, entry: Entry, row: ItemRow, embedding: Embedding | None, fields: list[str]
     ) -> Attached:
-        item = self._source.namespace(entry.prefix), entry.name, _value_of(row)
-        origin = replace(self._origin, fingerprint=entry.fingerprint)
-        details = _details_of(row) | {_IMPORTED: True, _ORIGIN: origin.to_dict()}
+        item = self._table.namespace(entry.prefix), entry.name, _value_of(row)
+        stamp = Stamp(entry.fingerprint, self._source.epoch)
+        details = _details_of(row) | {_IMPORTED: True, _STAMP: stamp.to_dict()}
         if embedding is not None:
             stored = stored_form(*item, details | {VECTOR_FIELDS: fields}, embedding)
             if len(stored.attachment) <= ATTACHMENT_BYTES_MAX:
@@ -183,10 +220,8 @@ class ItemImporter(Importer):
         return stored_form(*item, details)
 
     async def _put(self, entry: Entry, row: ItemRow, stored: Attached, old: StoredItem) -> None:
-        # A touch restarts the TTL that was written, so the remainder would shorten every later one.
-        minutes = None if row.expires_at is None else row.ttl_minutes or row.remaining_minutes
         async with self._begin_replacing(old) as tx:
-            tx.put(entry.agent_id, entry.key, stored, ttl=server_ttl(minutes))
+            tx.put(entry.agent_id, entry.key, stored, ttl=server_ttl(row.lifetime_minutes))
         copy = await self._read(entry, at=tx.commit_ts)
         if not (is_same(copy.value, _value_of(row)) and copy.row.attachment == stored.attachment):
             # Otherwise a repeat would trust its fingerprint.
@@ -206,10 +241,6 @@ class ItemImporter(Importer):
             # Erasing a deleted key leaves its version the same.
             tx.require(old.agent_id, _LAST_ERASURE, unchanged_since=read_at)
         return tx
-
-
-def _origin_of(item: StoredItem) -> Origin | None:
-    return Origin.of_stored(item.details.get(_ORIGIN)) if item.details.get(_IMPORTED) else None
 
 
 def _value_of(row: ItemRow) -> dict[str, Any]:

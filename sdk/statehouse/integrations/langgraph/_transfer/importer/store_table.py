@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from statehouse.integrations._base.database import Database, utc
 from statehouse.integrations.langgraph._format import sql_vectors
 from statehouse.integrations.langgraph._format.store_layout import Namespace
-from statehouse.integrations.langgraph._transfer.importer.origins import digest_of
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
 
 
 class ItemRow(NamedTuple):
@@ -23,11 +23,28 @@ class ItemRow(NamedTuple):
     now: Any
 
     @property
-    def remaining_minutes(self) -> float | None:
-        """The time until it expires, or None if it never does."""
+    def lifetime_minutes(self) -> float | None:
+        """How long its copy lives, or None if it never expires.
+
+        Python's stores serve and renew an item past its TTL, until a sweeper deletes it. And a
+        touch restarts the TTL that was written, so the remainder would shorten every later one.
+        """
         if self.expires_at is None:
             return None
+        if self.ttl_minutes:
+            return self.ttl_minutes
         return (utc(self.expires_at) - utc(self.now)).total_seconds() / 60
+
+
+class ListedItem(NamedTuple):
+    """An item without its value. Its fingerprint stays the same when a read renews its TTL."""
+
+    prefix: str
+    key: str
+    updated_at: Any
+    expires_at: Any
+    ttl_minutes: float | None
+    fingerprint: str
 
 
 class StoreTable:
@@ -36,17 +53,22 @@ class StoreTable:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._prefix = database.column("store", "prefix", "namespace_path")
-        expiry = [database.column("store", name, "NULL") for name in ("expires_at", "ttl_minutes")]
-        self._times = ", ".join(["created_at", "updated_at", *expiry])
+        self._expires_at = database.column("store", "expires_at", "NULL")
+        self._ttl = database.column("store", "ttl_minutes", "NULL")
+        self._times = f"updated_at, {self._expires_at}, {self._ttl}"
 
     def namespace(self, prefix: str) -> Namespace:
         """Split a prefix into its labels. LangGraph.js joins them with colons."""
         return tuple(prefix.split("." if self._prefix == "prefix" else ":"))
 
     def now(self) -> datetime:
-        """Read the source's clock."""
+        """Read the source's clock. For a replica, that is the time of its latest commit."""
+        clock = "CURRENT_TIMESTAMP"
+        if not self._database.is_sqlite:
+            replayed_at = "CASE WHEN pg_is_in_recovery() THEN pg_last_xact_replay_timestamp() END"
+            clock = f"coalesce({replayed_at}, {clock})"
         with self._database.snapshot():
-            return utc(next(self._database.query("SELECT CURRENT_TIMESTAMP"))[0])
+            return utc(next(self._database.query(f"SELECT {clock}"))[0])
 
     def rows(self, page_size: int) -> Iterator[ItemRow]:
         """Read all items a page at a time, because the driver keeps a whole result in memory."""
@@ -59,12 +81,19 @@ class StoreTable:
         """Read one item."""
         return next(self._select(f"WHERE {self._prefix} = ? AND key = ?", prefix, key), None)
 
-    def fingerprints(self, page_size: int) -> Iterator[tuple[str, str, Any, str]]:
-        """Yield each item's prefix, key, `updated_at` and fingerprint. A page is one snapshot."""
-        # PostgreSQL's xmin is the transaction that wrote a row. SQLite has nothing like it, and its
-        # times are whole seconds, so there the value is read.
+    def fingerprints(self, page_size: int) -> Iterator[ListedItem]:
+        """List all items. Each page is one snapshot."""
+        # PostgreSQL's xmin is the transaction that wrote a row, but a renewal changes it too.
+        # SQLite has nothing like it, and its times are whole seconds, so there the value is read.
         is_sqlite = self._database.is_sqlite
-        version = f"value, {self._times}" if is_sqlite else "xmin::text"
+        if is_sqlite:
+            fixed_expiry = f"CASE WHEN {self._ttl} IS NULL THEN {self._expires_at} END"
+            version = f"value, created_at, updated_at, {fixed_expiry}, {self._ttl}"
+        else:
+            times = "extract(epoch FROM created_at), extract(epoch FROM updated_at)"
+            content = f"convert_to(concat_ws(' ', value, {times}, {self._ttl}), 'UTF8')"
+            digest = f"encode(sha256({content}), 'base64')"
+            version = f"CASE WHEN {self._ttl} IS NULL THEN xmin::text ELSE {digest} END"
         if sql_vectors.has_table(self._database):
             vector_version = "v.rowid" if is_sqlite else "v.xmin::text::bigint"
             version += (
@@ -75,11 +104,11 @@ class StoreTable:
         while True:
             with self._database.snapshot():
                 rows = self._database.query(
-                    f"SELECT {self._prefix}, key, updated_at, {version} FROM store"
+                    f"SELECT {self._prefix}, key, {self._times}, {version} FROM store"
                     f" {self._page_clause(after, page_size)}",
                     *after,
                 )
-                page = [(row[0], row[1], row[2], digest_of(row[3:])) for row in rows]
+                page = [ListedItem._make([*row[:5], digest_of(row[5:])]) for row in rows]
             if not page:
                 return
             yield from page
@@ -92,6 +121,6 @@ class StoreTable:
         return f"{condition} ORDER BY {names} LIMIT {page_size}"
 
     def _select(self, condition: str, *parameters: str) -> Iterator[ItemRow]:
-        columns = f"{self._prefix}, key, value, {self._times}, CURRENT_TIMESTAMP"
+        columns = f"{self._prefix}, key, value, created_at, {self._times}, CURRENT_TIMESTAMP"
         rows = self._database.query(f"SELECT {columns} FROM store {condition}", *parameters)
         return map(ItemRow._make, rows)

@@ -32,13 +32,16 @@ from statehouse.integrations.langgraph._format.layout import (
 )
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._saver.writer import Checkpoint
-from statehouse.integrations.langgraph._transfer.importer.origins import digest_of
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
 
 _SPLITTABLE_CODECS: Final[dict[str, Any]] = {"json": msgspec.json, "msgpack": msgspec.msgpack}
 _SENDS_CHANNEL_FORMAT: Final = 4
 """The first checkpoint format that stores pending sends as a channel."""
 
 _GRAPH_CONDITION: Final = "thread_id = ? AND checkpoint_ns = ?"
+
+_DIGEST_CHARS: Final = 16
+"""Short, because one is stored for every checkpoint."""
 
 _PAGE_CHECKPOINTS_MAX: Final = 100
 _PAGE_BYTES: Final = 2_000_000
@@ -60,18 +63,50 @@ class Summary(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Outline:
-    """A thread's summary, and each checkpoint that has a row or writes, by graph and age."""
+    """A thread's summary and its checkpoints, without their values.
+
+    Attributes:
+        digests: For each checkpoint that has a row or writes, by graph and age, a digest that
+            changes with its row, its pending writes and its blobs.
+    """
 
     thread_id: str
     agent_id: str
     summary: Summary
-    ids: CheckpointIds
+    digests: dict[tuple[GraphKeys, str], str]
 
-    def pages(self) -> Iterator[CheckpointIds]:
-        """Split the checkpoints, because the values of a long thread may not fit in memory."""
+    @property
+    def ids(self) -> CheckpointIds:
+        """The graph and the id of each checkpoint."""
+        return list(self.digests)
+
+    def changed_since(self, copied: set[str]) -> CheckpointIds:
+        """Return the checkpoints to read, given the digests of those that were copied."""
+        changed: CheckpointIds = []
+        graph_of_change = None
+        for (graph, checkpoint_id), digest in self.digests.items():
+            # Before format 4, a checkpoint's pending sends are among the writes of the one before.
+            if digest not in copied or graph == graph_of_change:
+                changed.append((graph, checkpoint_id))
+            graph_of_change = None if digest in copied else graph
+        return changed
+
+    def resumable(self) -> CheckpointIds:
+        """Return the checkpoints that the thread's next run may load."""
+        newest = dict(self.ids)
+        outer_id = newest.get(GraphKeys(self.thread_id, ""), "")
+        # A namespace with a task's id is one call of a subgraph. It ends with the outer step.
+        return [
+            (graph, checkpoint_id)
+            for graph, checkpoint_id in newest.items()
+            if ":" not in graph.ns or checkpoint_id > outer_id
+        ]
+
+    def pages(self, ids: CheckpointIds) -> Iterator[CheckpointIds]:
+        """Split checkpoints, because the values of a long thread may not fit in memory."""
         size = min(_PAGE_BYTES // (self.summary.largest_value_bytes + 1) + 1, _PAGE_CHECKPOINTS_MAX)
-        for start in range(0, len(self.ids), size):
-            yield self.ids[start : start + size]
+        for start in range(0, len(ids), size):
+            yield ids[start : start + size]
 
 
 @dataclass(slots=True)
@@ -107,6 +142,7 @@ class SaverTables:
         self._writes_table = "checkpoint_writes" if self._has_blobs else "writes"
         self._is_shallow = "checkpoint_id" not in database.tables["checkpoints"]
         self._id_column = "checkpoint ->> 'id'" if self._is_shallow else "checkpoint_id"
+        self._concatenate = "group_concat" if database.is_sqlite else "string_agg"
 
     def threads(self) -> list[str]:
         """The ids of all threads."""
@@ -148,10 +184,19 @@ class SaverTables:
         """Return the summary of one thread. Its fingerprint is empty if it has no rows."""
         return self._summaries("thread_id = ?", thread_id).get(thread_id, Summary("", 0, 0))
 
-    def outline(self, thread_id: str) -> Outline:
-        """Return the outline of one thread."""
-        ids = [(GraphKeys(thread_id, ns), name) for ns, name in self.checkpoint_ids(thread_id)]
-        return Outline(thread_id, thread_agent(thread_id), self.summary(thread_id), ids)
+    def outline(self, thread_id: str, epoch: int) -> Outline:
+        """Return the outline of one thread. Its digests are valid for one `Source.epoch`."""
+        queries = self._row_version_queries()
+        rows = self.database.query(
+            f"SELECT checkpoint_ns, id, {self._concatenate}(version, ',')"
+            f" FROM ({' UNION ALL '.join(queries)}) AS versions GROUP BY checkpoint_ns, id",
+            *[thread_id] * len(queries),
+        )
+        digests = {}
+        for ns, checkpoint_id, versions in sorted(rows):
+            parts = [epoch, ns, checkpoint_id, *sorted(versions.split(","))]
+            digests[GraphKeys(thread_id, ns), checkpoint_id] = digest_of(parts)[:_DIGEST_CHARS]
+        return Outline(thread_id, thread_agent(thread_id), self.summary(thread_id), digests)
 
     def read(self, ids: CheckpointIds) -> list[Original]:
         """Read checkpoints with their values and pending writes."""
@@ -161,9 +206,9 @@ class SaverTables:
         return originals
 
     def _summaries(self, condition: str, *parameters: str) -> dict[str, Summary]:
-        concatenate = "group_concat" if self.database.is_sqlite else "string_agg"
         queries = [
-            f"SELECT thread_id, '{table}', count(*), max({size}), {concatenate}({version}, ',')"
+            f"SELECT thread_id, '{table}', count(*), max({size}),"
+            f" {self._concatenate}({version}, ',')"
             f" FROM {table} WHERE {condition} GROUP BY thread_id"
             for table, (version, size) in self._row_versions_and_sizes().items()
         ]
@@ -181,6 +226,25 @@ class SaverTables:
                     max(part.largest_value_bytes for part in tables.values()),
                 )
         return summaries
+
+    def _row_version_queries(self) -> list[str]:
+        """Return SQL for the version of each row of a thread, with the checkpoint that uses it."""
+        versions = {table: pair[0] for table, pair in self._row_versions_and_sizes().items()}
+        id_columns = {"checkpoints": self._id_column, self._writes_table: "checkpoint_id"}
+        queries = [
+            f"SELECT checkpoint_ns, {id_column} AS id, {versions[table]} AS version"
+            f" FROM {table} WHERE thread_id = ?"
+            for table, id_column in id_columns.items()
+        ]
+        if self._has_blobs:
+            has_version = "" if self._is_shallow else "AND b.version = used.value"
+            queries.append(
+                f"SELECT c.checkpoint_ns, {self._id_column}, b.xmin::text FROM checkpoints c,"
+                " jsonb_each_text(checkpoint -> 'channel_versions') used, checkpoint_blobs b"
+                " WHERE c.thread_id = ? AND b.thread_id = c.thread_id"
+                f" AND b.checkpoint_ns = c.checkpoint_ns AND b.channel = used.key {has_version}"
+            )
+        return queries
 
     def _row_versions_and_sizes(self) -> dict[str, tuple[str, str]]:
         """Return for each table the SQL of a text that changes with a row, and of its size."""

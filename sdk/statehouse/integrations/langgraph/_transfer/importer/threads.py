@@ -1,13 +1,21 @@
 """Decides whether a thread is copied, replaced, deleted or left alone."""
 
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from typing import Any
 
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.integrations._base.migration import Migration
-from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, ORIGIN, WRITES, GraphKeys
+from statehouse.integrations.langgraph._format.layout import (
+    CHECKPOINTS,
+    IMPORT_DIGESTS,
+    IMPORT_STAMP,
+    THREAD_KEYS,
+    WRITES,
+    GraphKeys,
+)
 from statehouse.integrations.langgraph._format.store_layout import AGENTS
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._format.user_field import UserField
@@ -15,18 +23,18 @@ from statehouse.integrations.langgraph._saver.tagging import NAME
 from statehouse.integrations.langgraph._transfer.assignment import assign, examine
 from statehouse.integrations.langgraph._transfer.importer.checkpoints import (
     DivergedError,
-    Mode,
     ThreadCopier,
-    positions,
     writes_in,
 )
 from statehouse.integrations.langgraph._transfer.importer.erasures import (
+    Removals,
     erases_thread,
-    last_erased_checkpoint,
+    removals_of,
 )
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
-from statehouse.integrations.langgraph._transfer.importer.origins import Origin
 from statehouse.integrations.langgraph._transfer.importer.procedure import PAGE_SIZE, Importer
+from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.tables import (
     CheckpointIds,
     Outline,
@@ -41,36 +49,44 @@ class _StoredThread:
 
     Attributes:
         read_at: The commit at which it was read. Every write requires that it is unchanged since.
-        origin: Where it was imported from, if that is known.
+        stamp: What the last import stored with it.
+        copied: The `Outline.digests` of the checkpoints that imports have verified.
         ids: The graph and the id of each checkpoint, oldest first within a graph.
         write_prefixes: The `GraphKeys.writes` of the checkpoints that have pending writes.
-        is_written: Whether anything but an import has changed a thread that has an origin.
+        is_written: Whether anything but an import has changed its agent, if only by a label.
+        is_continued: Whether such a change, after the last import, was to the saver's keys.
         is_partly_erased: Whether such a change was an erasure.
     """
 
     read_at: int
-    origin: Origin | None = None
+    stamp: Stamp | None = None
+    copied: set[str] = field(default_factory=set)
     ids: list[tuple[GraphKeys, str]] = field(default_factory=list)
     write_prefixes: set[str] = field(default_factory=set)
     is_written: bool = False
+    is_continued: bool = False
     is_partly_erased: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.ids or self.write_prefixes)
 
 
 class ThreadImporter(Importer):
     """Imports the threads of LangGraph's official savers."""
 
     noun = "threads"
+    counted_noun = "checkpoints"
     table = "checkpoints"
 
-    def __init__(self, client: AsyncStatehouse, migration: Migration) -> None:
-        super().__init__(client, migration)
-        self._source = SaverTables(migration.database)
+    def __init__(self, client: AsyncStatehouse, migration: Migration, record: ImportRecord) -> None:
+        super().__init__(client, migration, record)
+        self._tables = SaverTables(migration.database)
         self._user_field = None if migration.user_field is None else UserField(migration.user_field)
-        self._origin = replace(self._origin, user_field=migration.user_field)
         self._counts.removed_noun = self.noun
 
     def _list_source(self) -> Iterator[Entry]:
-        for thread_id, summary in self._source.summaries(PAGE_SIZE):
+        for thread_id, summary in self._tables.summaries(PAGE_SIZE):
             yield Entry(
                 thread_agent(thread_id),
                 name=thread_id,
@@ -83,132 +99,145 @@ class ThreadImporter(Importer):
         self._migration.warn_of_personal_ids("thread ids", names)
         await super()._compare(inventory)
 
-    async def _list_copies(
-        self, inventory: Inventory
-    ) -> AsyncIterator[tuple[Entry, Origin | None]]:
+    async def _list_copies(self) -> AsyncIterator[tuple[Entry, Any]]:
         async for page in self._agent_pages():
             agents = [agent_id for agent_id in page if not agent_id.startswith(AGENTS)]
             # Verifying would make the node read every thread. Each is read again before a write.
-            rows = await self._client.read(*(Get(name, ORIGIN) for name in agents), verified=False)
+            stamps = [Get(agent_id, IMPORT_STAMP) for agent_id in agents]
+            rows = await self._client.read(*stamps, verified=False)
             for agent_id, row in zip(agents, rows, strict=True):
-                if row.exists:
-                    yield Entry(agent_id), Origin.of_stored(row.value)
-                elif not inventory.get(agent_id) and await self._ends_with_import(agent_id):
-                    yield Entry(agent_id), None
+                if row.exists or await self._ends_with_import(agent_id):
+                    yield Entry(agent_id), row.value
 
     async def _ends_with_import(self, agent_id: str) -> bool:
-        """Recognize a thread that an earlier release imported, without recording its origin."""
+        """Recognize a thread that a release before 0.6.0 imported, which has no stamp."""
         events = self._client.replay(agent_id, prefix=CHECKPOINTS, last=1, preview_bytes=0)
         return [event.metadata.reason async for event in events] == [IMPORT_REASON]
 
-    def _is_current(self, entry: Entry, origin: Origin | None) -> bool:
-        return super()._is_current(entry, origin) and not self._has_new_user_field(origin)
+    def _is_current(self, entry: Entry, stamp: Stamp | None) -> bool:
+        return super()._is_current(entry, stamp) and not self._has_new_user_field(stamp)
 
-    def _has_new_user_field(self, origin: Origin | None) -> bool:
-        if self._origin.user_field is None:
+    def _has_new_user_field(self, stamp: Stamp | None) -> bool:
+        if self._migration.user_field is None:
             return False
-        return origin is None or origin.user_field != self._origin.user_field
+        return stamp is None or stamp.user_field != self._migration.user_field
 
     def _describe(self, entry: Entry) -> str:
         return f"thread {entry.name or entry.agent_id}"
 
     async def _delete(self, entry: Entry) -> None:
         stored = await self._read(entry.agent_id)
-        if self._is_mere_copy(stored):
-            await self._remove(entry.agent_id, unchanged_since=stored.read_at)
-        elif stored.ids:
+        if stored.is_written:
             self._keep(entry)
+        elif stored.stamp or not stored.is_empty:
+            await self._remove(entry.agent_id, unchanged_since=stored.read_at)
+            self._counts.deleted += 1
 
     async def _copy(self, entry: Entry) -> None:
         stored = await self._read(entry.agent_id)
-        if self._user_field and stored.ids and self._has_new_user_field(stored.origin):
+        if self._user_field and stored.ids and self._has_new_user_field(stored.stamp):
             assignment = await examine(self._client, entry.agent_id, self._user_field)
             await assign(self._client, assignment, self._user_field, actor="langgraph")
             stored = await self._read(entry.agent_id)
         # The source is read second, so it is no older than what a concurrent import has copied.
         with self._database.snapshot():
-            outline = self._source.outline(entry.name)
+            outline = self._tables.outline(entry.name, self._source.epoch)
         if not outline.ids:
             await self._delete(entry)  # It was deleted after the listing.
-        elif await self._was_erased(outline, stored):
+            return
+        removals = await self._removals(entry.agent_id, stored)
+        if self._was_erased(outline, removals.erased_id):
             self._leave_out(outline, stored)
-        elif self._is_mere_copy(stored):
+        elif stored.is_empty and _newest_id(outline.ids) in removals.deleted_ids:
+            self._counts.left_deleted += 1
+        elif stored.is_empty or not stored.is_continued:
             await self._update_or_replace(outline, stored)
+        elif await self._has_new_steps(outline, stored, removals):
+            self._report_conflict(outline)
         else:
-            is_continued = await self._was_continued(outline, stored)
-            await self._copier(outline, stored, "compare" if is_continued else "append").run()
+            self._counts.present += outline.summary.checkpoints
 
     async def _update_or_replace(self, outline: Outline, stored: _StoredThread) -> None:
         """Append to a copy, unless the source has cleared, pruned or rewritten the thread."""
         unchanged_since = stored.read_at
         write_prefixes = {graph.writes(checkpoint_id) for graph, checkpoint_id in outline.ids}
         if set(outline.ids).issuperset(stored.ids) and write_prefixes >= stored.write_prefixes:
-            copier = self._copier(outline, stored, "mirror")
+            copier = self._copier(outline, stored)
             try:
                 return await copier.run()
             except DivergedError:
                 unchanged_since = copier.unchanged_since
+        if stored.is_written:
+            return self._report_conflict(outline)
         removed_at = await self._remove(outline.agent_id, unchanged_since=unchanged_since)
-        return await self._copier(outline, _StoredThread(removed_at), "append").run()
+        self._counts.replaced += 1
+        return await self._copier(outline, _StoredThread(removed_at)).run()
 
-    def _copier(self, outline: Outline, stored: _StoredThread, mode: Mode) -> ThreadCopier:
+    def _report_conflict(self, outline: Outline) -> None:
+        self._counts.skipped.append(
+            f"thread {outline.thread_id}: it has changed both in Statehouse and in the source, so"
+            " the source's changes were not copied"
+        )
+
+    def _copier(self, outline: Outline, stored: _StoredThread) -> ThreadCopier:
         return ThreadCopier(
             client=self._client,
-            source=self._source,
+            source=self._tables,
             outline=outline,
-            origin=self._origin,
+            stamp=Stamp("", self._source.epoch, self._migration.user_field),
             counts=self._counts,
-            mode=mode,
-            is_new=not (stored.ids or stored.write_prefixes),
+            is_new=stored.is_empty,
+            copied=stored.copied & {outline.digests[pair] for pair in stored.ids},
             unchanged_since=stored.read_at,
             user_field=self._user_field,
         )
 
     async def _read(self, agent_id: str) -> _StoredThread:
-        row, first_keys = await self._client.read(
-            Get(agent_id, ORIGIN), Scan(agent_id, "", limit=1)
+        row, digests, first_keys = await self._client.read(
+            Get(agent_id, IMPORT_STAMP), Get(agent_id, IMPORT_DIGESTS), Scan(agent_id, "", limit=1)
         )
-        stored = _StoredThread(row.served_at, Origin.of_stored(row.value))
-        for key in await self._client.list_keys(agent_id) if first_keys else ():
+        if not first_keys:
+            return _StoredThread(row.served_at)
+        stamp = Stamp.of_stored(row.value)
+        stored = _StoredThread(row.served_at, stamp, set(str(digests.value or "").split()))
+        for key in await self._client.list_keys(agent_id):
             if key.startswith(CHECKPOINTS):
                 stored.ids.append(GraphKeys.of_checkpoint(agent_id, key))
             elif key.startswith(WRITES):
                 stored.write_prefixes.add(f"{key.rsplit('/', 2)[0]}/")
-        if stored.origin is not None:
-            # Retention keeps the event of every current version, so it cannot hide a change.
-            async for event in self._client.replay(agent_id, preview_bytes=0):
-                stored.is_written |= _is_local_change(event)
-                stored.is_partly_erased |= event.commit_ts > row.commit_ts and erases_thread(event)
+        # Retention keeps the event of every current version, so it cannot hide a change.
+        async for event in self._client.replay(agent_id, preview_bytes=0):
+            stored.is_written |= _is_local_change(event)
+            stored.is_partly_erased |= event.commit_ts > row.commit_ts and erases_thread(event)
+            if any(operation.key.startswith(THREAD_KEYS) for operation in event.operations):
+                stored.is_continued = event.metadata.reason != IMPORT_REASON
         return stored
-
-    def _is_mere_copy(self, stored: _StoredThread) -> bool:
-        """Return whether a thread came from this source, and nothing else has written it."""
-        return self._origin.supersedes(stored.origin) and not stored.is_written
 
     async def _remove(self, agent_id: str, *, unchanged_since: int) -> int:
         tx = self._client.begin_transaction(actor="langgraph", reason=IMPORT_REASON)
         tx.require(agent_id, unchanged_since=unchanged_since)
         tx.remove_agent(agent_id)
-        commit_ts = await tx.commit()
-        self._counts.deleted += 1
-        return commit_ts
+        return await tx.commit()
 
-    async def _was_erased(self, outline: Outline, stored: _StoredThread) -> bool:
+    async def _removals(self, agent_id: str, stored: _StoredThread) -> Removals:
+        is_from_source = stored.stamp is not None and stored.stamp.epoch == self._source.epoch
+        if is_from_source and not stored.is_partly_erased:
+            return Removals()  # The import that stored the stamp has checked the earlier ones.
+        return await removals_of(self._client, agent_id)
+
+    def _was_erased(self, outline: Outline, erased_id: str | None) -> bool:
         """Return whether the source's thread may hold anything that was erased in Statehouse.
 
         Every later checkpoint repeats the erased messages. So only a thread that has begun anew
         under the same id, after all the erased checkpoints, is certain not to.
         """
-        if self._origin.supersedes(stored.origin) and not stored.is_partly_erased:
-            return False  # The import that stored the origin has checked the earlier erasures.
-        erased_id = await last_erased_checkpoint(self._client, outline.agent_id)
         if erased_id is None:
             return False
         first = min(outline.ids, key=lambda pair: pair[1])
         if not erased_id or first[1] <= erased_id:
             return True
         with self._database.snapshot():
-            (oldest,) = self._source.read([first])
+            (oldest,) = self._tables.read([first])
         return not oldest.begins_thread
 
     def _leave_out(self, outline: Outline, stored: _StoredThread) -> None:
@@ -219,18 +248,23 @@ class ThreadImporter(Importer):
                 " checkpoints were not copied"
             )
 
-    async def _was_continued(self, outline: Outline, stored: _StoredThread) -> bool:
-        """Return whether Statehouse has checkpoints or newer writes that the source lacks."""
-        if not set(outline.ids).issuperset(stored.ids):
-            return True
-        newest_ids = dict(stored.ids)
-        for graph, checkpoint_id in outline.ids:
-            if newest_ids.get(graph) == checkpoint_id:
-                rows = await self._client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
-                with self._database.snapshot():
-                    (original,) = self._source.read([(graph, checkpoint_id)])
-                if positions(writes_in(rows)) - positions(original.writes):
-                    return True
+    async def _has_new_steps(
+        self, outline: Outline, stored: _StoredThread, removals: Removals
+    ) -> bool:
+        """Return whether the source has gone on with a thread that was continued in Statehouse."""
+        for graph, checkpoint_id in outline.resumable():
+            is_unchanged = outline.digests[graph, checkpoint_id] in stored.copied
+            if is_unchanged or checkpoint_id in removals.deleted_ids:
+                continue
+            if (graph, checkpoint_id) not in stored.ids:
+                return True
+            rows = await self._client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
+            with self._database.snapshot():
+                (original,) = self._tables.read([(graph, checkpoint_id)])
+            # Resuming a thread replaces its interrupts and errors, so only positions are compared.
+            positions = {(write.task, write.idx) for write in writes_in(rows)}
+            if any((write.task, write.idx) not in positions for write in original.writes):
+                return True
         return False
 
     async def _add_notes(self, inventory: Inventory) -> None:

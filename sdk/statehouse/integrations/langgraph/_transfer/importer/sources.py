@@ -1,0 +1,195 @@
+"""Records which database a namespace is a copy of, and notices when an application takes it over.
+
+An import makes the copy equal to its source, so it deletes and overwrites. That is safe only if the
+source is the same as last time, has not gone back in time, and is still what the application uses.
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from itertools import count
+from typing import Any, Final, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from statehouse import AsyncStatehouse, StatehouseError
+from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
+from statehouse.conversations.model import IMPORT_REASON
+from statehouse.errors import TrimmedError
+from statehouse.integrations._base.conflicts import retry_conflicts
+from statehouse.integrations._base.database import Database
+from statehouse.integrations._base.migration import Progress
+from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_CORRECTED
+from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
+from statehouse.models.events import ReplayEvent
+
+_KEY: Final = "import"
+
+
+class Source(msgspec.Struct, frozen=True):
+    """The table that a namespace's threads, or its items, are copied from.
+
+    Attributes:
+        id: Identifies the table. It is empty if the source of a copy is not known.
+        position: The database's next transaction id when it was last read. It is 0 for SQLite.
+        epoch: Changes when `--force` replaces the source. Another database, or a restored one, uses
+            the same transaction ids for other rows, so earlier fingerprints then prove nothing.
+        renewed_until: For items, the source's Unix time up to which renewals of TTLs were copied.
+    """
+
+    id: str = msgspec.field(default="", name="source")
+    position: int = 0
+    epoch: int = 0
+    renewed_until: float = 0
+
+    @classmethod
+    def of_table(cls, database: Database, table: str) -> Self:
+        """Identify a table in its present state."""
+        with database.snapshot():
+            if database.is_sqlite:
+                _, _, file = next(database.query("PRAGMA database_list"))
+                return cls(digest_of([file, table]))
+            position, *oids = next(
+                database.query(
+                    "SELECT txid_snapshot_xmax(txid_current_snapshot()), oid, ?::regclass::oid"
+                    " FROM pg_database WHERE datname = current_database()",
+                    table,
+                )
+            )
+            # The None keeps the ids that 0.6.0 has stored valid.
+            return cls(digest_of([_server_of(database), *oids, None]), position)
+
+    @classmethod
+    async def of_stamps(cls, stamps: AsyncIterator[Any]) -> Self | None:
+        """Return the source that 0.6.0 stored with every copy, or None if there are no copies."""
+        newest = None
+        async for stamp in stamps:
+            try:
+                source = msgspec.convert(stamp, cls)
+            except msgspec.ValidationError:
+                return cls()
+            if newest is not None and newest.id != source.id:
+                return cls()
+            if newest is None or source.position > newest.position:
+                newest = source
+        return newest
+
+    def objection_to(self, other: "Source", noun: str) -> str | None:
+        """Say why another source must not update the copy of this one, or return None if it may."""
+        if not self.id:
+            return (
+                f"Its {noun} were imported from several databases, or by a release before 0.6.0,"
+                " which did not record from where."
+            )
+        if other.id != self.id:
+            return (
+                f"Its {noun} are a copy of another database. Another schema, a restored dump, an"
+                " upgraded server and a moved SQLite file count as other databases too."
+            )
+        if other.position < self.position:
+            return (
+                f"Its {noun} are newer than this database, which may be a lagging replica or a"
+                " restored backup."
+            )
+        return None
+
+
+class _Stored(msgspec.Struct):
+    sources: dict[str, Source] = {}
+    checked_through: int = 0
+
+
+class ImportRecord:
+    """What a namespace's settings say about earlier imports.
+
+    Attributes:
+        sources: The source of the threads and that of the items, by the name of their table.
+        checked_through: Up to this commit, no application has written a checkpoint, or `--force`
+            has accepted it. So one rehearsal needs `--force` once, and the switch is still noticed.
+    """
+
+    def __init__(self, client: AsyncStatehouse, stored: _Stored) -> None:
+        self._client = client
+        self.sources = stored.sources
+        self.checked_through = stored.checked_through
+
+    @classmethod
+    async def read(cls, client: AsyncStatehouse) -> Self:
+        """Read the record of the client's namespace, which is empty before the first import."""
+        return cls(client, _parse((await client.get_state(SETTINGS_AGENT, _KEY)).value))
+
+    async def find_application_thread(self, progress: Progress) -> str | None:
+        """Advance `checked_through` to an application's next checkpoint, and name its thread."""
+        with progress(count(), label="Checking who wrote the checkpoints") as counter:
+            steps = iter(counter)
+            async for event in self._unchecked_events():
+                next(steps)
+                if agent_id := _thread_run_by_application(event):
+                    return agent_id
+                self.checked_through = event.commit_ts
+        return None
+
+    async def store(self, table: str, source: Source) -> None:
+        """Store a table's source, and `checked_through`.
+
+        Raises:
+            StatehouseError: A concurrent import has recorded another source.
+        """
+
+        async def attempt() -> None:
+            row = await self._client.get_state(SETTINGS_AGENT, _KEY)
+            stored = _parse(row.value)
+            previous, position = stored.sources.get(table), source.position
+            if previous and (previous.id, previous.epoch) == (source.id, source.epoch):
+                position = max(position, previous.position)
+            elif previous != self.sources.get(table):
+                raise StatehouseError("another import has changed this namespace's source")
+            stored.sources[table] = replace(source, position=position)
+            stored.checked_through = max(stored.checked_through, self.checked_through)
+            if (value := msgspec.to_builtins(stored)) != row.value:
+                tx = self._client.begin_transaction(reason=IMPORT_REASON)
+                tx.put(SETTINGS_AGENT, _KEY, value, if_version=row.version)
+                await tx.commit()
+
+        await retry_conflicts(self._client, attempt)
+        self.sources[table] = source
+
+    async def _unchecked_events(self) -> AsyncIterator[ReplayEvent]:
+        try:
+            async for event in self._events_from(self.checked_through or None):
+                yield event
+        except TrimmedError:
+            # Retention keeps the event of every checkpoint that still exists.
+            async for event in self._events_from(None):
+                yield event
+
+    async def _events_from(self, start: int | None) -> AsyncIterator[ReplayEvent]:
+        async for event in self._client.replay(start_ts=start, prefix=CHECKPOINTS, preview_bytes=0):
+            if event.commit_ts > self.checked_through:
+                yield event
+
+
+def _parse(value: Any) -> _Stored:
+    # Any client may have overwritten it. The source of the copies then counts as unknown.
+    with suppress(msgspec.ValidationError):
+        return msgspec.convert(value, _Stored)
+    return _Stored()
+
+
+def _thread_run_by_application(event: ReplayEvent) -> str | None:
+    if event.metadata.reason in (IMPORT_REASON, THREAD_CORRECTED):
+        return None
+    for operation in event.operations:
+        if operation.key.startswith(CHECKPOINTS) and not operation.deleted:
+            return operation.agent_id
+    return None
+
+
+def _server_of(database: Database) -> str:
+    """Identify a PostgreSQL server together with its replicas, whatever address leads to it."""
+    (may_ask,) = next(
+        database.query("SELECT has_function_privilege('pg_control_system()', 'EXECUTE')")
+    )
+    if may_ask:
+        return str(next(database.query("SELECT system_identifier FROM pg_control_system()"))[0])
+    return f"{database.connection.info.host}:{database.connection.info.port}"
