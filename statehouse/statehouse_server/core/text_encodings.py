@@ -17,6 +17,8 @@ from urllib.parse import unquote
 
 from msgspec import msgpack
 
+from statehouse_server.core import langgraph_layout
+
 # -- Escapes
 
 _NEEDS_UNESCAPING: Final = re.compile(r"\\[bfnrtu]")
@@ -79,8 +81,6 @@ _NUMBER_PATTERNS: Final = {
     first: re.compile(b"%c(?=(.{%d}))" % (first, number.size), re.DOTALL)
     for first, number in MSGPACK_NUMBERS.items()
 }
-_INLINE_NUMBER: Final = re.compile(rb'\["msgpack","((?:c[a-f]|d[0-3])(?:[0-9a-f]{2}){1,8})"')
-"""A LangGraph channel whose value is a number has it in its descriptor, as MessagePack in hex."""
 _UNUSUAL_JSON_NUMBER: Final = re.compile(
     rb"([0-9](?<=[-:,\[ ].)"
     rb"(?:[0-9]{0,20}+(?:\.[0-9]{1,20}+)?[eE][-+]?[0-9]{1,3}|\.0000[0-9]{1,20}))"
@@ -92,7 +92,7 @@ def numbers_in(data: bytes, *, is_binary: bool) -> Iterator[str]:
     """Yields the numbers that are not stored as the digits that a reader is shown."""
     if is_binary:
         yield from _msgpack_numbers(data)
-    for packed in set(_INLINE_NUMBER.findall(data)):
+    for packed in set(langgraph_layout.INLINE_NUMBER.findall(data)):
         yield from _msgpack_numbers(binascii.a2b_hex(packed))
     for digits in set(_UNUSUAL_JSON_NUMBER.findall(data)):
         yield str(float(digits))
@@ -107,18 +107,6 @@ def _msgpack_numbers(data: bytes) -> Iterator[str]:
 
 # -- Dates and durations
 
-_MSGPACK_INTEGER: Final = rb"(?:[\x00-\x7f\xe0-\xff]|[\xcc\xd0].|[\xcd\xd1]..|[\xce\xd2]....)"
-_MSGPACK_DATE: Final = re.compile(rb"\xa4date(\x93%b{3})" % _MSGPACK_INTEGER, re.DOTALL)
-_MSGPACK_DURATION: Final = re.compile(rb"\xa9timedelta(\x93%b{3})" % _MSGPACK_INTEGER, re.DOTALL)
-_JSON_ARGUMENTS: Final = rb'\],[^\[\]]{0,32}"args": ?(\[-?[0-9]{1,9}(?:, ?[0-9]{1,6}){2}\])'
-_JSON_DATE: Final = re.compile(rb'"date"' + _JSON_ARGUMENTS)
-_JSON_DURATION: Final = re.compile(rb'"timedelta"' + _JSON_ARGUMENTS)
-
-
-def may_have_dates(data: bytes) -> bool:
-    """A quick test that rules out most data for `dates_in`."""
-    return b"date" in data or b"timedelta" in data
-
 
 def dates_in(data: bytes) -> Iterator[str]:
     """Yields each `date` and `timedelta` that LangGraph serialized, as Python prints it.
@@ -126,9 +114,13 @@ def dates_in(data: bytes) -> Iterator[str]:
     LangGraph stores them as the name of the class and three numbers, such as `"date"` and
     `[1984, 7, 23]`. A `datetime` needs no decoding, because it is stored as ISO 8601 text.
     """
-    for year, month, day in _arguments(data, _MSGPACK_DATE, _JSON_DATE):
+    for year, month, day in _arguments(
+        data, langgraph_layout.MSGPACK_DATE, langgraph_layout.JSON_DATE
+    ):
         yield f"{year:04}-{month:02}-{day:02}"
-    for days, seconds, microseconds in _arguments(data, _MSGPACK_DURATION, _JSON_DURATION):
+    for days, seconds, microseconds in _arguments(
+        data, langgraph_layout.MSGPACK_DURATION, langgraph_layout.JSON_DURATION
+    ):
         text = f"{seconds // 3600}:{seconds // 60 % 60:02}:{seconds % 60:02}"
         if microseconds:
             text += f".{microseconds:06}"

@@ -7,6 +7,7 @@ something else, such as a photo. See docs/design/history.md#finding-a-text.
 import re
 from typing import Final
 
+from statehouse_server.core import langgraph_layout
 from statehouse_server.core.text_encodings import MSGPACK_NUMBERS, from_base64
 from statehouse_server.core.text_steps import EMBEDDED, OPAQUE, WINDOW_BYTES, Findings, Steps
 
@@ -27,50 +28,23 @@ def _occurs(pattern: re.Pattern[bytes], data: bytes, start: int = 0, end: int = 
 
 # -- What serializers say about a value
 
-_CIPHER_NAME: Final = re.compile(
-    rb'\+(?:(?<="msgpack\+)|(?<="json\+)|(?<="pickle\+)|(?<="bytes\+))[^"\\]{1,128}+"[,}]'
-)
-"""A type such as "msgpack+aes" in JSON, by which LangGraph says that a value is encrypted."""
-_PICKLE_TYPE: Final = re.compile(
-    rb'"pickle"(?:,"[0-9a-f]{0,32}",\[[\[\]]|,[0-9]{1,20}\]|(?<="kind":"pickle"))'
-)
-_UNKNOWN_TYPE: Final = (
-    rb'"(?!(?:msgpack|json|null|bytes|bytearray|pickle|lost|statehouse-json|statehouse-list)")'
-    rb'(?:[^"\\]|\\.){0,256}+"'
-)
-_UNKNOWN_IN_CHECKPOINT: Final = re.compile(
-    rb':\[%b,"[0-9a-f]{0,32}",\[[\[\]]|"metadata":\{"serialized":\[%b'
-    % (_UNKNOWN_TYPE, _UNKNOWN_TYPE)
-)
-"""In the descriptor of a channel, or for the metadata."""
-_UNKNOWN_IN_HEADER: Final = re.compile(rb'\{"kind":%b' % _UNKNOWN_TYPE)
-"""At the start of a record with one value."""
-_UNKNOWN_IN_INDEX: Final = re.compile(rb'",%b,[0-9]{1,20}\]' % _UNKNOWN_TYPE)
-"""In the second line of a record with a task's writes, which lists them."""
-
 
 def names_cipher(data: bytes) -> Steps[bool]:
     """Whether data has LangGraph's mark on an encrypted value."""
-    return _occurs(_CIPHER_NAME, data)
+    return _occurs(langgraph_layout.CIPHER_NAME, data)
 
 
 def names_pickle(data: bytes) -> Steps[bool]:
     """Whether data has LangGraph's mark on a pickled value, whose numbers are not decoded."""
-    return _occurs(_PICKLE_TYPE, data)
+    return _occurs(langgraph_layout.PICKLE_TYPE, data)
 
 
 def has_unknown_type(key: str, data: bytes) -> Steps[bool]:
     """Whether a record of a LangGraph thread names a serializer's type that may not be plain."""
-    if key.startswith("langgraph/checkpoint/"):
-        return (yield from _occurs(_UNKNOWN_IN_CHECKPOINT, data))
-    if not key.startswith(("langgraph/write/", "langgraph/transcript/")):
-        return False
-    if not data.startswith(b'{"path":'):
-        return bool(_UNKNOWN_IN_HEADER.match(data))
-    index_start = data.find(b"\n") + 1
-    if not index_start or not data.startswith(b"[", index_start):
-        return False
-    return (yield from _occurs(_UNKNOWN_IN_INDEX, data, index_start, data.find(b"\n", index_start)))
+    for pattern, start, end in langgraph_layout.unknown_type_searches(key, data):
+        if (yield from _occurs(pattern, data, start, end)):
+            return True
+    return False
 
 
 # -- Fernet tokens

@@ -1,7 +1,6 @@
 """Finds the versions of memories by what ties them to a person, for `statehousectl forget`.
 
-A memory is a key of an agent whose id begins with `store/`. The SDK defines that layout in
-`integrations/langgraph/_format/store_layout.py`, and this module reads three things from it:
+A memory is an item of the LangGraph store; see `core/langgraph_layout.py`. It has three such ties:
 
 - the *names*: the key `u1/:note` of `store/memories` has `memories`, `u1` and `note`;
 - the *users* of the run that wrote a version, which are in its attachment;
@@ -10,15 +9,12 @@ A memory is a key of an agent whose id begins with `store/`. The SDK defines tha
 A `HistoryIndex` narrows the keys down, and their stored versions decide.
 """
 
-import json
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import suppress
-from typing import Any, Final
-from urllib.parse import unquote
+from typing import Final
 
-from msgspec import MsgspecError, Raw, Struct, msgpack
+from msgspec import Raw, Struct, msgpack
 
-from statehouse_server.core import codec, system_records
+from statehouse_server.core import codec, langgraph_layout, system_records
 from statehouse_server.core.apply.retention.watermarks import is_compacted_range
 from statehouse_server.core.attributes import HistoryQuery
 from statehouse_server.core.codec import HASH_BYTES, Head
@@ -40,17 +36,7 @@ from statehouse_server.storage.attribute_history import AttributeHistorySearch
 from statehouse_server.storage.history_index import HistoryIndexes, Source, Term, has_value
 from statehouse_server.storage.table_rows import Row, Rows
 
-_AGENTS: Final = "store/"
-_THREAD_FIELDS: Final = ("thread_id", "calling_thread_id")
-_THREAD_NAME_CHARS_MAX: Final = 256
-"""A commit's metadata has this much of a thread's name."""
 _NO_USER: Final[Term] = ("no user",)
-
-
-class _Attachment(Struct, frozen=True, gc=False):
-    """Decodes only the details of an item, and skips its vectors."""
-
-    langgraph: str
 
 
 class _EventMetadata(Struct, frozen=True, array_like=True, gc=False):
@@ -64,29 +50,11 @@ class _EventMetadata(Struct, frozen=True, array_like=True, gc=False):
     metadata: Metadata
 
 
-_decode_attachment = msgpack.Decoder(_Attachment).decode
 _decode_event_metadata = msgpack.Decoder(_EventMetadata).decode
 
 
-def _names_of(agent_id: str, key: str) -> list[str]:
-    """Returns the labels of a memory's namespace, followed by its own key."""
-    path, _, item_key = key.rpartition(":")
-    return [agent_id.removeprefix(_AGENTS), *map(unquote, path.split("/")[:-1]), unquote(item_key)]
-
-
-def _details_of(row: bytes) -> dict[str, Any] | None:
-    """Returns what the store has attached to a version. None if something else wrote it."""
-    # Any client can write any attachment.
-    with suppress(MsgspecError, ValueError, RecursionError, OverflowError):
-        attachment = _decode_attachment(codec.attachment_of(codec.record_value(row)))
-        if isinstance(details := json.loads(attachment.langgraph), dict):
-            return details
-    return None
-
-
-def _users_in(details: dict[str, Any]) -> list[str]:
-    users = details.get("users")
-    return [user for user in users if isinstance(user, str)] if isinstance(users, list) else []
+def _details_of(row: bytes) -> langgraph_layout.MemoryDetails | None:
+    return langgraph_layout.memory_details(codec.attachment_of(codec.record_value(row)))
 
 
 def _threads_of(rows: Rows, record: bytes) -> tuple[str, ...]:
@@ -96,21 +64,25 @@ def _threads_of(rows: Rows, record: bytes) -> tuple[str, ...]:
     if row is None or is_compacted_range(row):
         return ()
     event = codec.decoded(_decode_event_metadata, row[HASH_BYTES + 1 :], "event")
-    return tuple(value for name, value in event.metadata.extra if value and name in _THREAD_FIELDS)
+    return tuple(
+        value
+        for name, value in event.metadata.extra
+        if value and name in langgraph_layout.THREAD_FIELDS
+    )
 
 
 def _terms_of(rows: Rows, record: bytes, row: bytes) -> set[Term]:
     _, agent_id, key = names(record[:-SUFFIX_BYTES])
     if key.startswith(system_records.PREFIX):
         return set()
-    terms: set[Term] = {("name", name) for name in _names_of(agent_id, key)}
+    terms: set[Term] = {("name", name) for name in langgraph_layout.memory_names(agent_id, key)}
     terms.update([("thread", thread) for thread in _threads_of(rows, record)])
     if has_value(row) and (details := _details_of(row)) is not None:
-        terms.update([("user", user) for user in _users_in(details)] or [_NO_USER])
+        terms.update([("user", user) for user in details.users] or [_NO_USER])
     return terms
 
 
-_SOURCE: Final = Source(_AGENTS, "", _terms_of)
+_SOURCE: Final = Source(langgraph_layout.STORE_AGENTS, "", _terms_of)
 
 
 class MemorySearch:
@@ -209,12 +181,12 @@ class MemorySearch:
     def _origin_of(self, record: bytes, row: bytes) -> Generator[None, None, Origin | None]:
         """Returns why a version has no user. None if it has one, or its thread can tell."""
         details = _details_of(row)
-        if details is None or _users_in(details):
+        if details is None or details.users:
             return None
-        if details.get("imported"):
+        if details.is_imported:
             _, agent_id, key = names(record[:-SUFFIX_BYTES])
             # The item's own key does not count: `cases/17` says nothing about the user 17.
-            for label in _names_of(agent_id, key)[:-1]:
+            for label in langgraph_layout.memory_names(agent_id, key)[:-1]:
                 if (yield from self._is_known_user(label)):
                     return "named-import"
             return "import"
@@ -245,7 +217,7 @@ class MemorySearch:
         return False
 
     def _threads_named(self, name: str) -> Iterator[str]:
-        if len(name) < _THREAD_NAME_CHARS_MAX:
+        if len(name) < langgraph_layout.THREAD_NAME_CHARS_MAX:
             yield name
             return
         prefix = namespace_key(self._query.namespace) + escaped(name)

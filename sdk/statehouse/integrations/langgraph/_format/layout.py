@@ -1,4 +1,8 @@
-"""The keys of a LangGraph thread, and the records that hold its serialized values."""
+"""The keys of a LangGraph thread, and the records that hold its serialized values.
+
+The node reads parts of this package's formats too. Before you change one, see
+`statehouse_server/core/langgraph_layout.py`.
+"""
 
 import json
 import re

@@ -1,0 +1,183 @@
+"""All that the node knows of how LangGraph's threads and memories are stored.
+
+The SDK defines that layout, in `integrations/langgraph/_format/`. The node reads parts of it for
+retention, for the search for texts, and to find a person's memories. It cannot import the SDK, so
+tests/unit/core/test_langgraph_layout.py checks this module against what the SDK writes.
+
+Any client may write these keys, so every function here accepts data of any shape. Retention uses
+this module while it applies the log: changing those results needs a new feature level.
+"""
+
+import json
+import re
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
+
+from msgspec import MsgspecError, Raw, Struct, msgpack
+from msgspec.json import decode as decode_json
+
+# -- The keys of a thread
+
+CHANNELS: Final = "langgraph/channel/"
+CHECKPOINTS: Final = "langgraph/checkpoint/"
+NEWEST: Final = "langgraph/newest/"
+TRANSCRIPTS: Final = "langgraph/transcript/"
+WRITES: Final = "langgraph/write/"
+WHOLE_CHECKPOINT: Final = "__statehouse_checkpoint__"
+"""Holds all channels of an imported checkpoint that could not be split."""
+CHUNK_BYTES_MAX: Final = 960_000
+"""The savers cut a longer value into chunks of this size, under numbered keys."""
+_KEY_CHARS_UNSHORTENED: Final = 900
+"""In a longer key, the channel's name may be shortened."""
+
+
+def graph_and_channel(key: str) -> tuple[str, str | None]:
+    """Returns the graph of a chunk's key, and its channel unless that name may be shortened."""
+    graph, _, rest = key.removeprefix(CHANNELS).partition("/")
+    return graph, unquote(rest.partition("/")[0]) if len(key) <= _KEY_CHARS_UNSHORTENED else None
+
+
+def checkpoint_prefix(graph: str) -> str:
+    """Returns what precedes the id in the keys of a graph's checkpoints."""
+    return f"{CHECKPOINTS}{graph}/"
+
+
+# -- Checkpoints
+
+_TRIGGERS: Final = ("__", "branch:", "join:")
+"""Prefixes of LangGraph's own channels, which are often empty but never delta channels."""
+
+
+class _Checkpoint(Struct):
+    values: dict[str, Raw]
+    metadata: dict[str, Raw]
+    channel_versions: dict[str, Raw] = {}
+
+
+def newest_checkpoint_id(value: bytes) -> str | None:
+    """Decodes the value of a `NEWEST` key."""
+    checkpoint_id: str | None = _parsed(value, str)
+    return checkpoint_id
+
+
+def delta_channels(value: bytes) -> frozenset[str] | None:
+    """Returns the channels that a checkpoint may rebuild from an ancestor; None for other data."""
+    record = _parsed(value, _Checkpoint)
+    if record is None:
+        return None
+    if "serialized" in record.metadata:
+        # The list of delta channels may be encrypted, but each has a version and no value.
+        empty = record.channel_versions.keys() - record.values.keys()
+        return frozenset(name for name in empty if not name.startswith(_TRIGGERS))
+    counters = record.metadata.get("counters_since_delta_snapshot", b"{}")
+    return frozenset(_parsed(counters, dict[str, Raw]) or ())
+
+
+def _parsed(data: bytes | Raw, shape: Any) -> Any:
+    """Returns None for another shape."""
+    try:
+        return decode_json(data, type=shape)
+    except (MsgspecError, ValueError, RecursionError):
+        return None
+
+
+# -- What serializers say about a value
+
+CIPHER_NAME: Final = re.compile(
+    rb'\+(?:(?<="msgpack\+)|(?<="json\+)|(?<="pickle\+)|(?<="bytes\+))[^"\\]{1,128}+"[,}]'
+)
+"""A type such as "msgpack+aes" in JSON, by which LangGraph says that a value is encrypted."""
+PICKLE_TYPE: Final = re.compile(
+    rb'"pickle"(?:,"[0-9a-f]{0,32}",\[[\[\]]|,[0-9]{1,20}\]|(?<="kind":"pickle"))'
+)
+_UNKNOWN_TYPE: Final = (
+    rb'"(?!(?:msgpack|json|null|bytes|bytearray|pickle|lost|statehouse-json|statehouse-list)")'
+    rb'(?:[^"\\]|\\.){0,256}+"'
+)
+_UNKNOWN_IN_DESCRIPTOR: Final = re.compile(rb':\[%b,"[0-9a-f]{0,32}",\[[\[\]]' % _UNKNOWN_TYPE)
+_UNKNOWN_IN_METADATA: Final = re.compile(rb'"metadata":\{"serialized":\[%b' % _UNKNOWN_TYPE)
+_UNKNOWN_IN_HEADER: Final = re.compile(rb'\A\{"kind":%b' % _UNKNOWN_TYPE)
+_UNKNOWN_IN_INDEX: Final = re.compile(rb'",%b,[0-9]{1,20}\]' % _UNKNOWN_TYPE)
+
+
+def unknown_type_searches(key: str, data: bytes) -> list[tuple[re.Pattern[bytes], int, int]]:
+    """Returns patterns for a type that may not be plain, each with the range of data to search."""
+    if key.startswith(CHECKPOINTS):
+        return [(_UNKNOWN_IN_DESCRIPTOR, 0, len(data)), (_UNKNOWN_IN_METADATA, 0, len(data))]
+    if not key.startswith((WRITES, TRANSCRIPTS)):
+        return []
+    has_one_value = not data.startswith(b'{"path":')
+    if has_one_value:
+        return [(_UNKNOWN_IN_HEADER, 0, len(data))]
+    # A record with a task's writes lists them in its second line.
+    start = data.find(b"\n") + 1
+    if not start or not data.startswith(b"[", start):
+        return []
+    end = data.find(b"\n", start)
+    return [(_UNKNOWN_IN_INDEX, start, len(data) if end < 0 else end)]
+
+
+# -- Numbers, dates and durations
+
+INLINE_NUMBER: Final = re.compile(rb'\["msgpack","((?:c[a-f]|d[0-3])(?:[0-9a-f]{2}){1,8})"')
+"""A LangGraph channel whose value is a number has it in its descriptor, as MessagePack in hex."""
+
+_MSGPACK_INTEGER: Final = rb"(?:[\x00-\x7f\xe0-\xff]|[\xcc\xd0].|[\xcd\xd1]..|[\xce\xd2]....)"
+MSGPACK_DATE: Final = re.compile(rb"\xa4date(\x93%b{3})" % _MSGPACK_INTEGER, re.DOTALL)
+MSGPACK_DURATION: Final = re.compile(rb"\xa9timedelta(\x93%b{3})" % _MSGPACK_INTEGER, re.DOTALL)
+_JSON_ARGUMENTS: Final = rb'\],[^\[\]]{0,32}"args": ?(\[-?[0-9]{1,9}(?:, ?[0-9]{1,6}){2}\])'
+JSON_DATE: Final = re.compile(rb'"date"' + _JSON_ARGUMENTS)
+JSON_DURATION: Final = re.compile(rb'"timedelta"' + _JSON_ARGUMENTS)
+
+
+def may_have_dates(data: bytes) -> bool:
+    """A quick test that rules out most data for the patterns of dates and durations."""
+    return b"date" in data or b"timedelta" in data
+
+
+# -- Memories
+
+STORE_AGENTS: Final = "store/"
+THREAD_FIELDS: Final = ("thread_id", "calling_thread_id")
+"""In a commit's metadata: the thread that made it, and its caller if it is a subagent's."""
+THREAD_NAME_CHARS_MAX: Final = 256
+"""A commit's metadata has this much of a thread's name."""
+
+
+class MemoryDetails(NamedTuple):
+    """What the store attaches to a version of a memory."""
+
+    users: list[str]
+    """The users of the run that wrote it."""
+    is_imported: bool
+
+
+class _Attachment(Struct, frozen=True, gc=False):
+    """Decodes only the details of an item, and skips its vectors."""
+
+    langgraph: str
+
+
+_decode_attachment = msgpack.Decoder(_Attachment).decode
+
+
+def memory_names(agent_id: str, key: str) -> list[str]:
+    """Returns the labels of a memory's namespace, followed by its own key."""
+    path, _, item_key = key.rpartition(":")
+    return [
+        agent_id.removeprefix(STORE_AGENTS),
+        *map(unquote, path.split("/")[:-1]),
+        unquote(item_key),
+    ]
+
+
+def memory_details(attachment: bytes) -> MemoryDetails | None:
+    """Decodes the attachment of a version. Returns None if the store did not write it."""
+    with suppress(MsgspecError, ValueError, RecursionError, OverflowError):
+        details = json.loads(_decode_attachment(attachment).langgraph)
+        if isinstance(details, dict):
+            listed = details["users"] if isinstance(details.get("users"), list) else []
+            users = [user for user in listed if isinstance(user, str)]
+            return MemoryDetails(users, is_imported=bool(details.get("imported")))
+    return None
