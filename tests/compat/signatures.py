@@ -30,7 +30,7 @@ _PROVISIONAL_FEATURES = {
     "UnrelatedAgentsError",
     "ownerships": "Statehouse.ownerships Transaction.own Ownership Ownerships",
     "search": "Statehouse.backfill_embeddings Statehouse.find_text Statehouse.search "
-    "Statehouse.find_memories "
+    "Statehouse.find_memories Statehouse.find_agents_with_text AgentMatches "
     "Transaction.search ChatStep.search Backfill "
     "Embedded Embedder Embedding EmbeddingError SearchHit TextMatch TextMatches Unsearchable",
     "traces": "ModelJudge",

@@ -107,7 +107,7 @@ from statehouse.models.ownership import GenericOperation, Ownership
 from statehouse.models.retention import ErasureStatus
 from statehouse.models.search import Backfill, SearchHit, SearchMode
 from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
-from statehouse.models.text_matches import TextMatches
+from statehouse.models.text_matches import AgentMatches, TextMatches
 
 Result = TypeVar("Result")
 
@@ -1184,6 +1184,7 @@ class AsyncStatehouse:
         after_ts: int = 0,
         commits: bool = True,
         ignore_punctuation: bool = False,
+        plain_only: bool = False,
         prefer_follower: bool = False,
         cursor: str | None = None,
         **options: Unpack[ReadOptions],
@@ -1210,6 +1211,8 @@ class AsyncStatehouse:
             commits: With `history`, whether to search the metadata of commits.
             ignore_punctuation: Also ignore punctuation, so that `555-0100` finds
                 `(555) 0100`.
+            plain_only: Skip base64 and attachments, which is several times as fast. No value is
+                then reported as `embedded`.
             prefer_follower: Spare the leader if a follower responds. The result is as recent.
             cursor: Continue after the page that had this cursor.
             **options: `stale`; see `ReadOptions`.
@@ -1242,10 +1245,58 @@ class AsyncStatehouse:
             history=history,
             commits=history and commits,
             ignore_punctuation=ignore_punctuation,
+            plain_only=plain_only,
             cursor=text_search.checked_cursor(cursor),
         )
         pages = text_search.pages_from_follower if prefer_follower else text_search.pages
         return self._session.iterate(pages, request)
+
+    def find_agents_with_text(
+        self,
+        texts: str | Iterable[str],
+        where: Attributes | None = None,
+        *,
+        having: Iterable[str] = (),
+        sort_key_from: SortKey | None = None,
+        sort_key_before: SortKey | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> AsyncIterator[AgentMatches]:
+        """Find the agents that have ever stored all of some texts, in the order of `find_agents`.
+
+        It searches like `find_text` with `history`, `ignore_punctuation`, `plain_only` and
+        `prefer_follower`, but not in the metadata of commits. An agent whose attributes change
+        meanwhile may move ahead of the search, and is then missed. Close the iterator to stop.
+
+        Args:
+            texts: Up to 32 texts. They need not be in the same value.
+            where: An agent must have every one of these values.
+            having: An agent must have some value of each of these attributes.
+            sort_key_from: Only agents with this sort key or a higher one.
+            sort_key_before: Only agents with a lower sort key.
+            **options: `stale`; see `ReadOptions`.
+
+        Yields:
+            About two pages a second, with only agents that the user may read.
+
+        Raises:
+            InvalidRequestError: An argument is invalid or too large.
+            UpgradeNeededError: The node is older than 0.7.0.
+        """
+        agents = state.AgentFilter(
+            where=wire_attributes.pairs(where, "where"),
+            having=wire_attributes.names(having, "having"),
+            sort_keys=wire_attributes.interval(sort_key_from, sort_key_before, "sort_key"),
+        )
+        request = self._scope.request(
+            state.FindTextRequest,
+            options,
+            texts=text_search.checked_texts(texts),
+            agents=agents,
+            history=True,
+            ignore_punctuation=True,
+            plain_only=True,
+        )
+        return self._session.iterate(text_search.pages_from_follower, request)
 
     async def backfill_embeddings(
         self,

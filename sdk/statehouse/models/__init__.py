@@ -67,7 +67,7 @@ from statehouse.models.retention import (
 )
 from statehouse.models.search import Backfill, SearchHit
 from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
-from statehouse.models.text_matches import TextMatch, TextMatches, Unsearchable
+from statehouse.models.text_matches import AgentMatches, TextMatch, TextMatches, Unsearchable
 
 if TYPE_CHECKING:
     from statehouse._async.activity import AsyncActivityLog
@@ -99,6 +99,7 @@ __all__ = [
     "Activity",
     "ActivityLog",
     "AddProgress",
+    "AgentMatches",
     "AsyncActivityLog",
     "AsyncAuth",
     "AsyncCluster",

@@ -1,8 +1,9 @@
-"""The results of `find_text`."""
+"""The results of `find_text` and `find_agents_with_text`."""
 
 from dataclasses import dataclass
 from typing import Literal
 
+from statehouse.models.attributes import FoundAgent
 from statehouse.models.state import Model
 
 TextPlace = Literal["value", "attachment", "key", "agent", "attributes", "record", "commit"]
@@ -79,3 +80,20 @@ class TextMatches(Model):
     searched: int
     is_limited: bool
     cursor: str
+
+
+@dataclass(frozen=True, slots=True)
+class AgentMatches(Model):
+    """One page of `find_agents_with_text`. It may have no agents, and only report progress.
+
+    Attributes:
+        agents: The agents that have all of the texts, or a value that looks encrypted.
+        ranks: For each of them, how many agents were searched up to and including it.
+        searched: How many agents were searched since the first page.
+        sort_key: No agent on a later page has a higher sort key.
+    """
+
+    agents: tuple[FoundAgent, ...]
+    ranks: tuple[int, ...]
+    searched: int
+    sort_key: int

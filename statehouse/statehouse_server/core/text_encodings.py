@@ -28,6 +28,16 @@ _PERCENT_ENCODED: Final = re.compile(r"%[0-9a-fA-F]{2}")
 _NESTING_MAX: Final = 4
 
 
+def has_escapes(text: str) -> bool:
+    """Whether a string may have more than one spelling."""
+    # Looking for one character is much faster than a pattern.
+    return bool(
+        ("\\" in text and _NEEDS_UNESCAPING.search(text))
+        or ("%" in text and _PERCENT_ENCODED.search(text))
+        or ("&" in text and _HTML_ENTITY.search(text))
+    )
+
+
 def spellings(text: str) -> Iterator[str]:
     r"""Yields a string, and then the result of each round of decoding its escapes.
 

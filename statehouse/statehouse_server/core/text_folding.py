@@ -31,28 +31,65 @@ GIL meanwhile: 64 KB of them would stop the whole node, its heartbeats included,
 _MARKS_MAX: Final = 30
 """No real text has more consecutive marks (Unicode Standard Annex #15, Stream-Safe Text Format)."""
 _ASCII: Final = bytes(range(0x80))
+_FOLDED_SINGLY_MAX: Final = 128
 _REPLACED_SINGLY_MAX: Final = 16
 """`str.replace` is much faster than `str.translate`, but makes one pass for each character."""
 
 
 def fold(text: str, *, ignore_punctuation: bool) -> bytes:
     """Returns a text without case, accents, whitespace and ligatures: `Zoë Li` is `zoeli`."""
+    data = text.encode(errors="ignore")
     if not text.isascii():
-        text = _decomposed(text).casefold()
-        others = set(text.encode(errors="ignore").translate(None, _ASCII).decode())
-        replacements = {}
-        for character in others:
-            if character in _PLAIN_LETTERS:
-                replacements[character] = _PLAIN_LETTERS[character]
-            elif _is_ignored(character, ignore_punctuation):
-                replacements[character] = ""
-        if len(replacements) > _REPLACED_SINGLY_MAX:
-            text = text.translate(str.maketrans(replacements))
+        others = set(data.translate(None, _ASCII).decode())
+        replacements = _few_replacements(others, ignore_punctuation)
+        if replacements is None:
+            data = _fold_unicode(text, ignore_punctuation).encode(errors="ignore")
         else:
-            for character, replacement in replacements.items():
-                text = text.replace(character, replacement)
-    ignored = _IGNORED_WITH_PUNCTUATION if ignore_punctuation else _IGNORED
-    return text.encode(errors="ignore").translate(_LOWERCASE, ignored)
+            for character, replacement in replacements:
+                data = data.replace(character.encode(), replacement.encode())
+    return data.translate(_LOWERCASE, _IGNORED_WITH_PUNCTUATION if ignore_punctuation else _IGNORED)
+
+
+def _few_replacements(
+    characters: set[str], ignore_punctuation: bool
+) -> list[tuple[str, str]] | None:
+    """Returns how to fold a text with these characters; None if it must be normalized as a whole.
+
+    Most texts have only a few that change, and replacing those is several times as fast.
+    """
+    if len(characters) > _FOLDED_SINGLY_MAX:
+        return None
+    replacements = []
+    for character in characters:
+        folded = _fold_character(character, ignore_punctuation)
+        if folded is None:
+            return None
+        if folded != character:
+            replacements.append((character, folded))
+    return replacements if len(replacements) <= _REPLACED_SINGLY_MAX else None
+
+
+@lru_cache(maxsize=8192)
+def _fold_character(character: str, ignore_punctuation: bool) -> str | None:
+    """Returns None if a mark remains, because its place depends on the marks beside it."""
+    folded = _fold_unicode(character, ignore_punctuation)
+    return None if any(map(unicodedata.combining, folded)) else folded
+
+
+def _fold_unicode(text: str, ignore_punctuation: bool) -> str:
+    """Folds all but the spaces and punctuation of ASCII."""
+    text = _decomposed(text).casefold()
+    replacements = {}
+    for character in set(text.encode(errors="ignore").translate(None, _ASCII).decode()):
+        if character in _PLAIN_LETTERS:
+            replacements[character] = _PLAIN_LETTERS[character]
+        elif _is_ignored(character, ignore_punctuation):
+            replacements[character] = ""
+    if len(replacements) > _REPLACED_SINGLY_MAX:
+        return text.translate(str.maketrans(replacements))
+    for character, replacement in replacements.items():
+        text = text.replace(character, replacement)
+    return text
 
 
 def _decomposed(text: str) -> str:

@@ -2,9 +2,8 @@
 
 Decoding a thread takes many reads, so a search of all threads has two stages:
 
-1. `candidates` lists the threads. For each page of them, it asks the node which ones ever stored
-   all words of the query. That rules out most threads.
-2. `search_thread` decodes one of the others, and applies the query to each of its texts.
+1. `scan_threads` asks the node for the threads that ever stored all words of the query.
+2. `search_thread` decodes one of those, and applies the query to each of its texts.
 
 The first stage must never rule out a thread in which the second would find something.
 `statehouse._text_matching` has the rules of both.
@@ -12,9 +11,7 @@ The first stage must never rule out a thread in which the second would find some
 
 import json
 import re
-from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, get_args
 
@@ -24,8 +21,7 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.captions import Caption
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations._threads.reading import list_paths, read
-from statehouse.conversations._threads.threads import find_threads, position_of
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.conversations.model import (
     Conversation,
     Message,
@@ -39,7 +35,6 @@ from statehouse.limits import SEARCH_TEXTS_MAX
 
 _TERMS_MAX: Final = 32
 _STEPS_PER_READ: Final = 200
-_THREADS_PER_READ: Final = 100
 _EXCERPT_LENGTH: Final = 240
 _EXCERPT_LEAD: Final = 60
 """An excerpt starts this many characters before the first match."""
@@ -147,139 +142,15 @@ class Matches:
     is_partial: bool = False
 
 
-class Candidate(NamedTuple):
-    """A thread to search. Unless `may_match`, its conversation lacks a word of the query."""
-
-    thread: Thread
-    may_match: bool = True
-
-
-class ScanProgress(NamedTuple):
-    """How many stored versions of the next threads the node has searched so far."""
-
-    versions: int
-
-
-# -- Stage 1: which threads may match
-
-
-async def candidates(
-    client: Client, query: TextQuery, cursor: str | None = None, **filters: Any
-) -> AsyncGenerator[Candidate | ScanProgress, None]:
-    """Yield a candidate for each of `threads_to_search`, and progress while the node searches."""
-    async with aclosing(threads_to_search(client, cursor, **filters)) as threads:
-        while page := await _next_page(threads):
-            scan = _NodeScan(query.stored_words, {thread.agent_id for thread in page})
-            async with aclosing(scan.run(client)) as progress_reports:
-                async for progress in progress_reports:
-                    yield progress
-            for thread in page:
-                yield Candidate(thread, may_match=scan.may_match(thread.agent_id))
-
-
-async def _next_page(threads: AsyncIterator[Thread]) -> list[Thread]:
-    page = []
-    async for thread in threads:
-        page.append(thread)
-        if len(page) == _THREADS_PER_READ:
-            break
-    return page
-
-
-class _NodeScan:
-    """Asks the node which of some agents ever stored all of some words."""
-
-    def __init__(self, words: list[str], agent_ids: set[str]) -> None:
-        self._words = words
-        self._agent_ids = agent_ids
-        self._words_found: dict[str, set[str]] = defaultdict(set)
-        self._unsearched_agents: set[str] = set()
-
-    async def run(self, client: Client) -> AsyncGenerator[ScanProgress, None]:
-        if not self._words:
-            return
-        # A conversation's earlier steps are read from earlier versions, so history is included.
-        search = client.find_text(
-            self._words,
-            agent_ids=self._agent_ids,
-            history=True,
-            commits=False,
-            ignore_punctuation=True,
-        )
-        versions = 0
-        async with aclosing(each(search)) as pages:
-            async for page in pages:
-                for match in page.matches:
-                    words = [self._words[index] for index in match.texts]
-                    self._words_found[match.agent_id].update(words)
-                for version in page.unsearchable:
-                    # Embedded data, such as an image, has no text for the decoder either.
-                    if version.reason == "opaque":
-                        self._unsearched_agents.add(version.agent_id)
-                if page.is_limited:
-                    # The node does not say which agents it skipped.
-                    self._unsearched_agents.update(self._agent_ids)
-                versions += page.searched
-                yield ScanProgress(versions)
-
-    def may_match(self, agent_id: str) -> bool:
-        """After `run`: return whether an agent has all the words, or could not be searched."""
-        has_all_words = self._words_found[agent_id].issuperset(self._words)
-        return has_all_words or agent_id in self._unsearched_agents
-
-
-async def threads_to_search(
-    client: Client, cursor: str | None = None, **filters: Any
-) -> AsyncGenerator[Thread, None]:
-    """Yield the threads that match the filters of `find_threads`, each once, newest first.
-
-    A thread that becomes active during the scan moves to the front of the list, which the scan has
-    passed. So a second pass yields the threads that are newer than the newest at the start.
-    """
-    first_page = await resolved(find_threads(client, limit=1, **filters))
-    if not first_page:
-        return
-    newest_at_start = position_of(first_page[0])
-    seen = set()
-    async for thread in _all_threads(client, cursor, filters):
-        seen.add(thread.agent_id)
-        yield thread
-    async for thread in _all_threads(client, None, filters):
-        if position_of(thread) <= newest_at_start:
-            return
-        if thread.agent_id not in seen:
-            yield thread
-
-
-async def _all_threads(
-    client: Client, cursor: str | None, filters: dict[str, Any]
-) -> AsyncGenerator[Thread, None]:
-    while True:
-        page = await resolved(
-            find_threads(client, limit=_THREADS_PER_READ, cursor=cursor, **filters)
-        )
-        for thread in page:
-            yield thread
-        if len(page) < _THREADS_PER_READ:
-            return
-        cursor = page[-1].cursor
-
-
-# -- Stage 2: the texts of one thread
-
-
 @for_both_clients
-async def search_thread(
-    client: Client, candidate: Candidate, query: TextQuery, limit: int
-) -> Matches:
-    """Search a thread from `candidates`, including its id, metadata and tags."""
-    thread = candidate.thread
-    matches = Matches()
-    if candidate.may_match:
-        try:
-            matches = await resolved(search_conversation(client, thread.agent_id, "", query, limit))
-        except UNREADABLE:
-            matches.is_partial = True
+async def search_thread(client: Client, thread: Thread, query: TextQuery, limit: int) -> Matches:
+    """Search a thread, including its id, metadata and tags."""
+    try:
+        matches: Matches = await resolved(
+            search_conversation(client, thread.agent_id, "", query, limit)
+        )
+    except UNREADABLE:
+        matches = Matches(is_partial=True)
     if not matches.hits and (label := _matching_label(thread, query)):
         matches.hits.append(MatchedText("thread", excerpt=((label, True),)))
     return matches

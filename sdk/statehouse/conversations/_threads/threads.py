@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable, Mapping
+from bisect import insort
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, NamedTuple
@@ -38,7 +40,7 @@ from statehouse.conversations._decoding.tagging import (
     time_of,
 )
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.model import Thread
 from statehouse.errors import InvalidRequestError
 from statehouse.models.attributes import FoundAgent
@@ -52,6 +54,15 @@ class ListPosition(NamedTuple):
 
     sort_key: int
     agent_id: str
+
+
+class Scanned(NamedTuple):
+    """A result of `scan_threads`."""
+
+    thread: Thread | None
+    """None if this only reports progress."""
+    searched: int
+    """How many threads were searched so far, including this one."""
 
 
 @for_both_clients
@@ -91,6 +102,62 @@ async def find_threads(
     Raises:
         InvalidRequestError: A filter or the cursor is malformed.
     """
+    search = _checked_search(
+        client,
+        metadata=metadata,
+        tags=tags,
+        framework=framework,
+        status=status,
+        since=since,
+        until=until,
+        limit=limit,
+        cursor=cursor,
+    )
+    return await search.run()
+
+
+async def scan_threads(
+    client: Client, words: Sequence[str] = (), **filters: Any
+) -> AsyncGenerator[Scanned, None]:
+    """Yield the threads that may have all of some words, each once and newest first, and progress.
+
+    The filters are those of `find_threads`. A thread that becomes active during the scan moves to
+    the front of the list, which the scan has passed. So a second pass covers the threads that are
+    newer than the newest at the start.
+    """
+    first_pass = _checked_search(client, **filters)
+    filters["cursor"] = None
+    first_page = await resolved(find_threads(client, limit=1, **filters))
+    if not first_page:
+        return
+    newest_at_start = position_of(first_page[0])
+    seen, searched = set(), 0
+    async with aclosing(first_pass.scan(words)) as items:
+        async for thread, searched in items:
+            if thread:
+                seen.add(thread.agent_id)
+            yield Scanned(thread, searched)
+
+    second_pass = replace(_checked_search(client, **filters), sort_key_min=newest_at_start.sort_key)
+    async with aclosing(second_pass.scan(words)) as items:
+        async for thread, _ in items:
+            if thread and thread.agent_id not in seen and position_of(thread) > newest_at_start:
+                searched += 1
+                yield Scanned(thread, searched)
+
+
+def _checked_search(
+    client: Client,
+    *,
+    metadata: Mapping[str, str | int | float | bool] | None = None,
+    tags: Iterable[str] | None = None,
+    framework: str | None = None,
+    status: ThreadStatus | None = None,
+    since: datetime | None = None,
+    until: datetime | None = None,
+    limit: int | None = None,
+    cursor: str | None = None,
+) -> _ThreadSearch:
     check_positive(limit=limit)
     check_status(status)
 
@@ -103,7 +170,7 @@ async def find_threads(
     if cursor:
         upper_bounds.append(_decode_cursor(cursor))
 
-    search = _ThreadSearch(
+    return _ThreadSearch(
         client=client,
         labels=_checked_labels(metadata or {}, tags=tags or ()),
         framework=framework,
@@ -112,7 +179,6 @@ async def find_threads(
         before=min(upper_bounds, default=None),
         limit=limit,
     )
-    return await search.run()
 
 
 @for_both_clients
@@ -153,7 +219,7 @@ async def _deciding_attributes(client: Client, filters: Mapping[str, Any]) -> li
 
 @dataclass(slots=True, kw_only=True)
 class _ThreadSearch:
-    """One call of `find_threads`.
+    """One call of `find_threads`, or one pass of `scan_threads`.
 
     Attributes:
         client: The client.
@@ -176,30 +242,80 @@ class _ThreadSearch:
 
     async def run(self) -> list[Thread]:
         """Return the page, ready for display."""
-        scope: list[Pair] = []
-        if self.framework is not None:
-            scope.append((FRAMEWORK, self.framework))
-        conditions = self.labels.indexed_pairs()[:CONDITIONS_MAX]
-        if self.status is not None:
-            conditions.append((STATUS, self.status))
-
+        scope, conditions = self._indexed_filters()
         page = await self._add_matches([], where=scope + conditions)
         if conditions:
             # A thread that overflowed may match although its attributes lack those pairs.
             page = await self._add_matches(page, where=[*scope, (OVERFLOW, "true")])
         return [_for_display(thread) for thread in page]
 
+    async def scan(self, words: Sequence[str]) -> AsyncGenerator[Scanned, None]:
+        """Yield the matches that may have all of some words, and progress after each page."""
+        scope, conditions = self._indexed_filters()
+        results = _OrderedResults(await self._unlisted_matches())
+        search = self.client.find_agents_with_text(
+            words,
+            grouped(scope + conditions),
+            having=[FRAMEWORK],
+            sort_key_from=self.sort_key_min,
+            sort_key_before=self._sort_key_before(),
+        )
+        listed = 0
+        async with aclosing(each(search)) as pages:
+            async for page in pages:
+                for agent, rank in zip(page.agents, page.ranks, strict=True):
+                    for result in results.take_newer_than(agent.sort_key):
+                        yield result
+                    results.searched += rank - listed - 1
+                    listed = rank
+                    if thread := await self._matching_thread(agent):
+                        results.add(thread)
+                for result in results.take_newer_than(page.sort_key):
+                    yield result
+                results.searched += page.searched - listed
+                listed = page.searched
+                yield Scanned(None, results.searched)
+        for result in results.take_newer_than(-1):
+            yield result
+
+    async def _unlisted_matches(self) -> list[Thread]:
+        """Return the matches that the index misses because they overflowed, which is rare."""
+        scope, conditions = self._indexed_filters()
+        if not conditions:
+            return []
+        threads = []
+        bounds = {"sort_key_from": self.sort_key_min, "sort_key_before": self._sort_key_before()}
+        async for agent in tagged_agents(self.client, [*scope, (OVERFLOW, "true")], None, **bounds):
+            is_listed = all(value in agent.attributes.get(name, ()) for name, value in conditions)
+            if not is_listed and (thread := await self._matching_thread(agent)):
+                threads.append(thread)
+        return threads
+
+    def _indexed_filters(self) -> tuple[list[Pair], list[Pair]]:
+        """Return the attributes that every match has, and those that an overflow may have lost."""
+        scope: list[Pair] = []
+        if self.framework is not None:
+            scope.append((FRAMEWORK, self.framework))
+        conditions = self.labels.indexed_pairs()[:CONDITIONS_MAX]
+        if self.status is not None:
+            conditions.append((STATUS, self.status))
+        return scope, conditions
+
+    def _sort_key_before(self) -> int | None:
+        if self.before is None:
+            return None
+        # Threads with the same sort key as `before` may still be below it, by their agent's id.
+        return self.before.sort_key + 1 if self.before.agent_id else self.before.sort_key
+
     async def _add_matches(self, page: list[Thread], *, where: list[Pair]) -> list[Thread]:
         """Return a page after adding the matches among the agents that have some attributes."""
         matches = {thread.agent_id: thread for thread in page}
-        # Threads with the same sort key as `before` may still be below it, by their agent's id.
-        sort_key_before = None if self.before is None else self.before.sort_key + 1
         candidates = tagged_agents(
             self.client,
             where,
             count=self.limit,
             sort_key_from=self.sort_key_min,
-            sort_key_before=sort_key_before,
+            sort_key_before=self._sort_key_before(),
         )
         async for agent in candidates:
             # A full page is final only once a candidate is strictly older than its last thread,
@@ -271,6 +387,25 @@ class _ThreadSearch:
 
     def _first_page(self, threads: Iterable[Thread]) -> list[Thread]:
         return sorted(threads, key=position_of, reverse=True)[: self.limit]
+
+
+class _OrderedResults:
+    """Holds each thread of a scan back until the node has passed its sort key.
+
+    The index breaks ties in another way than `ListPosition`, on which cursors rely.
+    """
+
+    def __init__(self, threads: Sequence[Thread]) -> None:
+        self.searched = 0
+        self._waiting = sorted(threads, key=position_of)
+
+    def add(self, thread: Thread) -> None:
+        insort(self._waiting, thread, key=position_of)
+
+    def take_newer_than(self, sort_key: int) -> Iterator[Scanned]:
+        while self._waiting and position_of(self._waiting[-1]).sort_key > sort_key:
+            self.searched += 1
+            yield Scanned(_for_display(self._waiting.pop()), self.searched)
 
 
 def _status_in(attributes: Mapping[str, list[str]]) -> ThreadStatus | None:
