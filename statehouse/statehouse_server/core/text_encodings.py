@@ -150,10 +150,16 @@ def _arguments(
 
 # -- Base64
 
-_BASE64_ALPHABET: Final = (string.ascii_letters + string.digits + "+/-_").encode()
-_BASE64_MASK: Final = bytes(ord("a" if byte in _BASE64_ALPHABET else " ") for byte in range(256))
-_BASE64_RUN: Final = re.compile(b"a" * 11 + b"+")
-"""Eight bytes or more, in data that was translated with `_BASE64_MASK`."""
+_BASE64_CLASSES: Final = {
+    **dict.fromkeys(string.ascii_uppercase, "A"),
+    **dict.fromkeys(string.ascii_lowercase + string.digits + "+/-_", "a"),
+}
+_BASE64_MASK: Final = bytes(ord(_BASE64_CLASSES.get(chr(byte), " ")) for byte in range(256))
+_FROM_INNER_CAPITAL: Final = re.compile(rb"A(?<=[aA]A)[^ ]*+")
+"""In data that was translated with `_BASE64_MASK`: a run from a capital inside it to its end. Such
+capitals are much rarer than long runs."""
+_RUN_BYTES_MIN: Final = 11
+"""This many characters encode eight bytes."""
 _FROM_URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
@@ -162,8 +168,12 @@ def base64_runs(data: bytes) -> tuple[bytes, ...]:
     # An escaped line break may interrupt a run.
     data = data.replace(b"\\n", b"\n")
     mask = data.translate(_BASE64_MASK)
-    runs = [data[match.start() : match.end()] for match in _BASE64_RUN.finditer(mask)]
-    return tuple([run for run in runs if not run[1:].islower() and run.upper() != run])
+    runs = []
+    for match in _FROM_INNER_CAPITAL.finditer(mask):
+        run = data[mask.rfind(b" ", 0, match.start()) + 1 : match.end()]
+        if len(run) >= _RUN_BYTES_MIN and not run.isupper():
+            runs.append(run)
+    return tuple(runs)
 
 
 def from_base64(run: bytes) -> bytes:

@@ -9,7 +9,14 @@ from typing import Final
 
 from statehouse_server.core import langgraph_layout
 from statehouse_server.core.text_encodings import MSGPACK_NUMBERS, from_base64
-from statehouse_server.core.text_steps import EMBEDDED, OPAQUE, WINDOW_BYTES, Findings, Steps
+from statehouse_server.core.text_steps import (
+    EMBEDDED,
+    OPAQUE,
+    WINDOW_BYTES,
+    Findings,
+    Steps,
+    finish,
+)
 
 _MATCH_BYTES_MAX: Final = 1024
 """No pattern that is searched for in windows has a longer match."""
@@ -99,6 +106,7 @@ _MEDIA_IN_MSGPACK: Final = re.compile(
 )
 """The header of MessagePack's `bin`, and the first bytes of a media file."""
 _CONTROL_BYTES: Final = bytes(set(range(0x20)) - set(b"\t\n\r"))
+_PRINTABLE_ASCII: Final = bytes(range(0x20, 0x7F))
 _TEXT_SHARE_MIN: Final = 0.7
 """About 45% of random bytes happen to be UTF-8 text."""
 _CIPHERTEXT_BYTES_MIN: Final = 16
@@ -122,6 +130,24 @@ def classify(data: bytes) -> Steps[Findings]:
     if is_msgpack(body):
         return EMBEDDED if len(body) >= _BINARY_MSGPACK_BYTES_MIN else 0
     return EMBEDDED if (yield from has_media_file(body)) else OPAQUE
+
+
+def hides_nothing(key: str, data: bytes, *, is_binary: bool) -> bool:
+    """Whether `has_unknown_type` and `classify` would find nothing in a value of at most a window.
+
+    This is their common case, without the cost of working in steps.
+    """
+    for pattern, start, end in langgraph_layout.unknown_type_searches(key, data):
+        if pattern.search(data, start, end):
+            return False
+    if not is_binary:
+        return True
+    body = _without_header(data)
+    ascii_bytes = len(body) - len(body.translate(None, _PRINTABLE_ASCII))
+    is_mostly_ascii = ascii_bytes >= _TEXT_SHARE_MIN * len(body)
+    if is_mostly_ascii and not body.startswith(b"%PDF-") and not _ARMORED.fullmatch(body):
+        return True
+    return not finish(classify(data))
 
 
 def has_media_file(data: bytes) -> Steps[bool]:
