@@ -5,7 +5,7 @@ import json
 import os
 import re
 import threading
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from datetime import UTC, date, datetime
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -27,12 +27,10 @@ from statehouse.console.request_context import Console, RequestContext
 from statehouse.conversations import Source, find_threads
 from statehouse.conversations._threads import overview
 from statehouse.conversations._threads.text_search import (
-    Candidate,
     TextQuery,
-    candidates,
     search_thread,
-    threads_to_search,
 )
+from statehouse.conversations._threads.threads import scan_threads
 from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Message
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
@@ -182,16 +180,15 @@ def search(client, text):
 
     @for_both_clients
     async def listed(client):
-        return [item async for item in candidates(client, query) if isinstance(item, Candidate)]
+        return [thread async for thread, _ in scan_threads(client, query.stored_words) if thread]
 
-    for item in listed(client):
-        matches = search_thread(client, item, query, 1)
-        for names, applies in zip(
-            (found, partial, decoded),
-            (matches.hits, matches.is_partial, item.may_match),
-            strict=True,
-        ):
-            names.update([item.thread.agent_id] if applies else [])
+    for thread in listed(client):
+        matches = search_thread(client, thread, query, 1)
+        decoded.add(thread.agent_id)
+        if matches.hits:
+            found.add(thread.agent_id)
+        if matches.is_partial:
+            partial.add(thread.agent_id)
     return found, partial, decoded
 
 
@@ -224,28 +221,6 @@ def test_the_nodes_search_rules_out_only_threads_without_a_hit(client):
     graph.checkpointer = StatehouseSaver(client, serde=serde)
     say(graph, "encrypted", "zebra")
     assert search(client, "zebra") == (set(), {"encrypted"}, {"encrypted"})
-
-
-def test_a_search_reads_only_the_threads_that_it_has_reached(client, monkeypatch):
-    monkeypatch.setattr("statehouse.conversations._threads.text_search._THREADS_PER_READ", 10)
-    graph = graph_of(client)
-    for number in range(40):
-        say(graph, f"thread-{number:02}", "zebra" if number == 12 else "horse")
-
-    @for_both_clients
-    async def versions_before_the_hit(client):
-        async with aclosing(candidates(client, TextQuery("zebra"))) as items:
-            progress = []
-            async for item in items:
-                if not isinstance(item, Candidate):
-                    progress.append(item.versions)
-                elif item.thread.agent_id == "thread-12":
-                    return max(progress), item.may_match
-
-    stored = sum(page.searched for page in client.find_text("zebra", history=True, commits=False))
-    searched_at_once, may_match = versions_before_the_hit(client)
-    assert may_match
-    assert 0 < searched_at_once < stored / 2
 
 
 def test_search_covers_the_current_memories(node, client, page, capsys):
@@ -388,18 +363,19 @@ async def test_a_long_list_is_counted_in_full_only_on_request(node, generated, m
     assert f">{COUNT} threads<" in await respond(node.url, query, lambda _: False)
 
 
-async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(
-    client, async_client, monkeypatch
-):
-    monkeypatch.setattr("statehouse.conversations._threads.text_search._THREADS_PER_READ", 1)
-    graph = graph_of(client)
-    for name in "abc":
-        say(graph, name, "hello")
-    scan = threads_to_search(async_client)
-    assert (await anext(scan)).agent_id == "c"
-    for name in "ac":
-        say(graph, name, "again")
-    assert [thread.agent_id async for thread in scan] == ["b", "a"]
+async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(client, async_client):
+    # The node lists these in several streams, each with a new view of the index.
+    names = [f"t{number:03}" for number in range(120)]
+    with client.begin_transaction() as tx:
+        for name in reversed(names):
+            since = datetime.fromtimestamp(1000 - int(name[1:]), UTC)
+            conversations.tag_thread(tx, name, "own", last_activity=since)
+    scan = (thread.agent_id async for thread, _ in scan_threads(async_client) if thread)
+    assert await anext(scan) == names[0]
+    with client.begin_transaction() as tx:
+        for name in (names[0], names[-2]):
+            conversations.tag_thread(tx, name, "own", last_activity=datetime.now(UTC))
+    assert [name async for name in scan] == [*names[1:-2], names[-1], names[-2]]
 
 
 def test_the_cli_lists_searches_and_shows_the_inbox(node, generated, capsys):

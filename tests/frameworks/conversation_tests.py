@@ -16,7 +16,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import Command, Overwrite, interrupt
 from statehouse.conversations._threads import overview
-from statehouse.conversations._threads.text_search import Candidate, TextQuery, search_thread
+from statehouse.conversations._threads.text_search import TextQuery, search_thread
 from statehouse.integrations.langgraph import StatehouseSaver
 
 from statehouse import conversations
@@ -246,7 +246,7 @@ def test_state_without_messages_is_shown_and_found_with_all_its_writes(statehous
     ]
     assert title(statehouse) == "water?"
     (thread,) = conversations.find_threads(statehouse)
-    (hit,) = search_thread(statehouse, Candidate(thread), TextQuery("river"), 5).hits
+    (hit,) = search_thread(statehouse, thread, TextQuery("river"), 5).hits
     assert (hit.source, hit.step.name) == ("state", "node")
 
 

@@ -10,8 +10,10 @@ import zlib
 from urllib.parse import quote
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec import msgpack
-from statehouse_server.core import text_hiding, text_matching
+from statehouse_server.core import text_folding, text_hiding, text_matching
 from statehouse_server.core.text_steps import EMBEDDED, OPAQUE, TEXTS, WINDOW_BYTES, finish
 
 TEXT = 'Zoë "Z" Straße\nC:\\new/東京 🙂 ann@example.com'
@@ -132,3 +134,14 @@ def test_marks_that_make_another_letter_count():
 
 def test_an_html_entity_with_thousands_of_digits_is_left_alone():
     assert found(["ann"], b"&#" + b"9" * 5000 + b"; &#97;nn") == 1
+
+
+@given(
+    st.text(st.characters() | st.sampled_from("aΣᾴİßẞǾﬁ゙ゴ각ཱི\u0301\u0345\u0e38\u0e48")),
+    st.booleans(),
+)
+def test_folding_character_by_character_equals_folding_the_whole(text, ignore_punctuation):
+    folded = text_folding.fold(text, ignore_punctuation=ignore_punctuation)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(text_folding, "_FOLDED_SINGLY_MAX", -1)
+        assert text_folding.fold(text, ignore_punctuation=ignore_punctuation) == folded

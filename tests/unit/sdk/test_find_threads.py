@@ -4,8 +4,11 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pytest
+from statehouse._calls.text_search import _AgentsPosition
 from statehouse.conversations import find_threads, tag_thread
 from statehouse.conversations._threads import threads
+from statehouse.conversations.clients import for_both_clients
+from statehouse.errors import UpgradeNeededError
 from statehouse.testing import Server
 from statehouse_proto.v2.state_pb2 import FindAgentsRequest
 
@@ -143,3 +146,38 @@ def test_a_status_alone_keeps_the_metadata_and_new_metadata_replaces_its_names(c
 def test_malformed_filters_are_rejected(client, filters):
     with pytest.raises(InvalidRequestError):
         find_threads(client, **filters)
+
+
+@for_both_clients
+async def scan(client, *words, **filters):
+    """Returns the threads that may have the words, and how many were searched."""
+    items = [item async for item in threads.scan_threads(client, words, **filters)]
+    return [item.thread for item in items if item.thread], items[-1].searched
+
+
+def test_a_scan_has_the_order_and_cursors_of_the_listing_across_ties_and_overflow(client):
+    many = {f"name{number}": number for number in range(40)}
+    with client.begin_transaction() as tx:
+        tx.set_attributes("zebra, but no thread", {"plan": "0"})
+        for number in range(110):
+            metadata = (many if number % 15 == 1 else {}) | {"plan": number % 2}
+            last_activity = START + timedelta(days=number // 7)
+            tag_thread(tx, f"t{number}", "own", metadata=metadata, last_activity=last_activity)
+            tx.put(f"t{number}", "text", "a zebra" if number % 3 else "a horse")
+    for filters in ({}, {"metadata": {"plan": 0}}, {"until": START + timedelta(days=2)}):
+        listed = find_threads(client, **filters)
+        planted = [thread for thread in listed if int(thread.agent_id[1:]) % 3]
+        assert scan(client, **filters) == (listed, len(listed))
+        assert scan(client, "zebra", **filters) == (planted, len(listed))
+        assert scan(client, "zebra", cursor=planted[2].cursor, **filters)[0] == planted[3:]
+
+
+def test_a_node_that_cannot_list_threads_by_text_is_not_taken_to_have_none(client, monkeypatch):
+    def without_the_new_field(position):
+        position._request.ClearField("agents")
+        return position._request
+
+    monkeypatch.setattr(_AgentsPosition, "next_request", without_the_new_field)
+    tag(client, "t")
+    with pytest.raises(UpgradeNeededError, match="Upgrade all members"):
+        scan(client, "zebra")

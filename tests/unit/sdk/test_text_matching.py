@@ -66,7 +66,7 @@ few_examples = settings(suppress_health_check=list(HealthCheck))
 
 
 def node_finds(text, data, *, ignore_punctuation=True):
-    matcher = TextMatcher([text], ignore_punctuation=ignore_punctuation)
+    matcher = TextMatcher([text], ignore_punctuation=ignore_punctuation, plain_only=True)
     return bool(finish(matcher.in_bytes(data)) & TEXTS)
 
 
@@ -208,4 +208,6 @@ def test_the_node_finds_each_occurrence_of_a_wording(spelling, context, variants
         stored = variant(stored)
     if wording.is_in(stored):
         for data in (json.dumps(stored).encode(), JsonPlusSerializer().dumps_typed(stored)[1]):
-            assert node_finds(wording.texts[0], data, ignore_punctuation=ignore_punctuation)
+            assert node_finds(
+                wording.texts[0], data, ignore_punctuation=ignore_punctuation, plain_only=True
+            )
