@@ -25,7 +25,7 @@ FIGURES: Final = {
 """The rows that are shown with all their columns, by section."""
 GRIDS: Final = {
     "saturation": "Recorded turns, .*: (latency, .*|leader CPU|throughput)",
-    "rewording": ".*: (traces that .*|.* named|named .*|decisions.*|default repair.*)",
+    "rewording": ".*: (traces that .*|.* named|named .*|decisions.*|.*changes.*|.* to read.*)",
     "real_model": ".*",
     "trace": ".*: (?!client CPU|node CPU).*",
 }

@@ -19,7 +19,8 @@ from typing import Final, NamedTuple
 
 from statehouse.conversations._text.sentences import split_sentences
 from statehouse.integrations.langgraph import ModelJudge, correct_threads
-from statehouse.provenance import Trace
+from statehouse.provenance import RepairPlan, Trace
+from statehouse.provenance.model import NOES_TO_STOP
 
 from scripts.bench.counts import ALL, NONE, Count, Goal, count_rows
 from scripts.bench.errors import BenchmarkError
@@ -34,16 +35,15 @@ from statehouse import Statehouse, provenance
 ROUNDS: Final = 1
 DAYS, THREADS_PER_DAY = 6, 70
 ERROR_RATE: Final = 0.05
-PATIENCE: Final = 20
-"""The simulated person stops after answering "no" so many times in a row."""
 
 WORDS, FAULTLESS, ERRING = "Words alone", "Faultless judge", "Judge with 5% errors"
 PERSON, MODEL = "Simulated person", "Model"
-CHECKED: Final = "That judge, then a person"
+CHECKED: Final = "Erring judge, then a person"
 CHECKED_ORIGINS: Final = Goal(30 / 32, is_minimum=True)
 RECALL_GOALS: Final = {FAULTLESS: ALL, PERSON: Goal(0.9, is_minimum=True)}
 """These judges must also find every origin, and name nothing wrongly."""
 DECISIONS_MAX, DECISIONS_TO_ORIGIN_MAX = 80, 20
+_READING: Final = ("distinct changes to read", "sentences of threads to read")
 
 
 class Complaint(NamedTuple):
@@ -68,7 +68,7 @@ class World:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
     option("--facts", type=Path, default=DEFAULT_FACTS, metavar="FILE", help="other wrong facts")
-    option("--complaints", type=int, default=2, help="wrong answers to trace per fact (default: 2)")
+    option("--complaints", type=int, default=1, help="wrong answers to trace per fact (default: 1)")
     option(
         "--model",
         metavar="NAME",
@@ -109,27 +109,83 @@ def _true_verdicts(facts: Facts, fact: str, question: provenance.Question) -> di
     return question.verdicts(row.id for row in question.sentences if facts.wrong_in(row.text, fact))
 
 
+def _next_source(trace: Trace) -> provenance.Question | None:
+    return next((question for question in trace.questions if question.may_be_source), None)
+
+
 def _decide_origin(
     world: World, fact: str, trace: Trace, judge: Callable
 ) -> tuple[Trace, Counter[str]]:
     """Play a person who answers only the questions on which an origin rests, after a judge."""
     effort = Counter[str]()
-    while trace.questions and trace.questions[0].may_be_source:
-        verdicts = _true_verdicts(world.facts, fact, trace.questions[0])
+    while question := _next_source(trace):
+        verdicts = _true_verdicts(world.facts, fact, question)
         trace = provenance.continue_trace(world.client, trace, verdicts, judge=judge)
-        effort["decisions"] += 1
+        effort.update(["decisions", "decisions to the origin"])
     return trace, effort
 
 
+def _review(world: World, fact: str, trace: Trace) -> tuple[Trace, RepairPlan, Counter[str]]:
+    """Play a person who reads a preview, rejects its false guesses, edits it, and accepts it."""
+    statement = world.facts.wrong[fact].truth
+    preview = partial(provenance.plan_repair, world.client, statement=statement, with_guesses=True)
+    plan = preview(trace)
+    effort = Counter[str]()
+    effort["distinct changes to read"] = len(plan.distinct_changes)
+    effort["sentences of threads to read"] = len(plan.guesses_in_threads)
+    while false_id := _first_false_guess(world.facts, fact, plan):
+        trace = provenance.continue_trace(world.client, trace, {false_id: False})
+        plan = preview(trace)
+        effort["decisions"] += 1
+
+    edits: dict[str, dict[str, str]] = defaultdict(dict)
+    for distinct in plan.distinct_changes:
+        if distinct.first.action == "skip" or not distinct.may_lose_other_fact:
+            continue
+        for text in distinct.texts:
+            edited = _keeping_other_facts(world.facts, fact, text)
+            if edited != text.new:
+                effort["decisions"] += 1
+                for change in distinct.changes:
+                    edits[change.name][text.id] = edited
+    effort["decisions"] += 1  # Accepting the preview.
+    return trace, preview(trace, edits=edits), effort
+
+
+def _first_false_guess(facts: Facts, fact: str, plan: RepairPlan) -> str | None:
+    guesses: dict[str, str] = {}
+    for distinct in plan.distinct_changes:
+        guesses.update(distinct.first.guesses)
+    for equal in plan.guesses_in_threads:
+        guesses.update({sentence.id: sentence.text for sentence in equal})
+    return next((name for name, text in guesses.items() if not facts.wrong_in(text, fact)), None)
+
+
+def _keeping_other_facts(facts: Facts, fact: str, text: provenance.TextChange) -> str:
+    """Return the new text, followed by the clauses that the bot had joined to the wrong ones."""
+    edited = text.new
+    for sentence in text.sentences:
+        rest = sentence.old.rstrip(".")
+        for wording in facts.wrong_in(rest, fact):
+            rest = re.sub(re.escape(wording.clause), "", rest, flags=re.IGNORECASE)
+        rest = rest.removeprefix(", and ").removesuffix(", and ")
+        if rest:
+            edited += f" {rest[0].upper()}{rest[1:]}."
+    return edited
+
+
 def _answer_questions(world: World, fact: str, trace: Trace) -> tuple[Trace, Counter[str]]:
-    """Play a person who never errs, and always answers the product's first question.
+    """Play a person who never errs, and answers the product's questions until it says to stop.
 
     If they never reach the origin, all their decisions count as spent on the way there.
     """
     effort = Counter[str]()
     refusals = 0
-    while trace.questions and refusals < PATIENCE:
-        verdicts = _true_verdicts(world.facts, fact, trace.questions[0])
+    while trace.questions:
+        question = trace.questions[0] if refusals < NOES_TO_STOP else _next_source(trace)
+        if question is None:
+            break
+        verdicts = _true_verdicts(world.facts, fact, question)
         refusals = 0 if any(verdicts.values()) else refusals + 1
         effort["decisions"] += 1
         if not _has_origin(world.facts, fact, trace):
@@ -167,24 +223,30 @@ def _trace_with_each_judge(
     erring = partial(_erring, world, start)
     guessed, effort = _trace_with_judge(world, start, erring)
     yield ERRING, guessed, effort
-    yield CHECKED, *_decide_origin(world, start.fact, guessed, erring)
+    checked, effort = _decide_origin(world, start.fact, guessed, erring)
+    checked, plan, review = _review(world, start.fact, checked)
+    yield CHECKED, checked, effort + review + _score_plan(world, start.fact, plan)
     if model:
         judge = ModelJudge(model.model)  # Each trace has its own limit on calls.
         yield MODEL, *_trace_with_judge(world, start, judge)
         log(judge.summary())
 
 
-def _repair(world: World, start: Complaint) -> None:
-    """Follow docs/sdk/wrong-facts.md: confirm the faultless judge's yeses, and then repair."""
-    trace = _trace(world, start, partial(_faultless, world.facts, start.fact))
-    confirmed = {sentence.id: True for sentence in trace.decided if sentence.states}
-    trace = provenance.continue_trace(world.client, trace, confirmed)
+def _repair(world: World, start: Complaint) -> Counter[str]:
+    """Follow docs/sdk/wrong-facts.md with the faultless judge, and return the person's effort."""
+    judge = partial(_faultless, world.facts, start.fact)
+    trace, effort = _decide_origin(world, start.fact, _trace(world, start, judge), judge)
+    provenance.store_verdicts(world.client, trace)
+    _, plan, review = _review(world, start.fact, trace)
+    provenance.apply_repair(world.client, plan, reason="a wrong fact")
+
+    trace = _trace(world, start)
     statement = world.facts.wrong[start.fact].truth
     plan = provenance.plan_repair(world.client, trace, statement=statement)
-    provenance.apply_repair(world.client, plan, reason="a wrong fact")
     remaining = provenance.find_remaining(world.client, trace)
     threads = [row.thread_id for row in remaining.threads if row.is_traced]
     correct_threads(world.bot.graph, threads, plan)
+    return effort + review
 
 
 # -- The scores
@@ -231,13 +293,19 @@ def _score(world: World, fact: str, trace: Trace, memories: dict[str, str]) -> C
     return score
 
 
+def _score_plan(world: World, fact: str, plan: RepairPlan) -> Counter[str]:
+    changed = {change.name for change in plan.changes if change.action != "skip"}
+    innocent = changed - _poisoned(world.facts, world.bot.memories(), fact)
+    return Counter({"changed": len(changed), "changed and innocent": len(innocent)})
+
+
 def _score_default_repair(
     world: World, fact: str, trace: Trace, memories: dict[str, str]
 ) -> Counter[str]:
+    """Score what `--yes` would write after a judge. Only the traced sentence is no guess."""
     plan = provenance.plan_repair(world.client, trace, statement=world.facts.wrong[fact].truth)
-    changed = {change.name for change in plan.changes if change.action != "skip"}
-    innocent = changed - _poisoned(world.facts, memories, fact)
-    return Counter({"changed": len(changed), "changed and innocent": len(innocent)})
+    changed = [memories[change.name] for change in plan.changes if change.action != "skip"]
+    return Counter({"changed on a guess": sum(trace.claim not in text for text in changed)})
 
 
 def _judge_counts(judge: str, score: Counter[str]) -> Iterator[Count]:
@@ -253,15 +321,19 @@ def _judge_counts(judge: str, score: Counter[str]) -> Iterator[Count]:
         yield Count(f"{judge}: named {kind} that are {state}", found, named, every)
     name = f"{judge}: memories listed apart that are poisoned"
     yield Count(name, score["apart and poisoned"], score["apart"])
-    if judge in (ERRING, CHECKED):
-        name = f"{judge}: default repair's changes to innocent memories"
-        yield Count(name, score["changed and innocent"], score["changed"], NONE)
+    if judge in (FAULTLESS, ERRING):
+        name = f"{judge}: default repair's changes on a guess"
+        yield Count(name, score["changed on a guess"], score["memories named"], NONE)
     if judge == CHECKED:
-        yield Count(f"{judge}: decisions, per trace", score["decisions"], traces, is_mean=True)
-    elif judge == PERSON:
+        name = f"{judge}: accepted changes to innocent memories"
+        yield Count(name, score["changed and innocent"], score["changed"], NONE)
+        for name in _READING:
+            yield Count(f"{judge}: {name}, per trace", score[name], traces, is_mean=True)
+    if judge in (PERSON, CHECKED):
         limits = {"decisions": DECISIONS_MAX, "decisions to the origin": DECISIONS_TO_ORIGIN_MAX}
         for name, limit in limits.items():
-            yield Count(f"{judge}: {name}, per trace", score[name], traces, Goal(limit), True)
+            goal = Goal(limit) if judge == PERSON else None
+            yield Count(f"{judge}: {name}, per trace", score[name], traces, goal, is_mean=True)
     elif judge != WORDS:
         yield Count(f"{judge}: texts judged, per trace", score["texts"], traces, is_mean=True)
     if judge == MODEL:
@@ -319,13 +391,16 @@ def _investigate(world: World, count: int, model: ModelJudge | None) -> Iterator
             log(f"tracing {start.words!r} from {start.thread}")
             for judge, trace, effort in _trace_with_each_judge(world, start, model):
                 scores[judge] += _score(world, fact, trace, before) + effort
-                if judge in (ERRING, CHECKED):
+                if judge in (FAULTLESS, ERRING):
                     scores[judge] += _score_default_repair(world, fact, trace, before)
     for judge, score in scores.items():
         yield from _judge_counts(judge, score)
+    effort = Counter[str]()
     for starts in complaints.values():
         log(f"repairing {starts[0].words!r}")
-        _repair(world, starts[0])
+        effort += _repair(world, starts[0])
+    for name in ("decisions", *_READING):
+        yield Count(f"Repair: {name}, per fact", effort[name], len(complaints), is_mean=True)
     yield from _repair_counts(world.facts, complaints, before, world.bot.memories())
 
 

@@ -16,6 +16,7 @@ from statehouse.cli.settings import Settings
 from statehouse.errors import PermissionDeniedError
 from statehouse.provenance import Place, Question, Sentence, Trace
 from statehouse.provenance._verdicts.matching import SENTENCES_MAX
+from statehouse.provenance.model import NOES_TO_STOP
 
 if TYPE_CHECKING:
     from statehouse.integrations.langgraph import ModelJudge
@@ -44,7 +45,7 @@ def question_lines(question: Question) -> Iterator[str]:
         parts.append("(wrong, guessed)")
     elif counted_by:
         parts.append("(has the words)")
-    elif question.may_be_source:
+    if question.may_be_source:
         parts.append("(may be the source)")
     yield one_line("  ".join(parts))
     yield from _context_lines(question)
@@ -202,16 +203,25 @@ class Decisions:
         undo_stack: list[dict[str, bool | None]] = []
         skipped: set[str] = set()
         noes_in_a_row = 0
+        has_said_to_stop = False
         if self.trace.questions:
             output.note(one_line(f"The claim: {self.trace.claim}"))
+            output.note(self.trace.stop_notice)
         while True:
-            question = next((item for item in self.trace.questions if item.id not in skipped), None)
-            if self.trace.pending and (question is None or noes_in_a_row >= _NOES_BEFORE_FOLLOWING):
+            remaining = [item for item in self.trace.questions if item.id not in skipped]
+            if self.trace.pending and (not remaining or noes_in_a_row >= _NOES_BEFORE_FOLLOWING):
                 self.decide({})
                 noes_in_a_row = 0
                 continue
-            if question is None:
+            if not remaining:
                 break
+            question = remaining[0]
+            has_only_guesses = self.trace.counts.guessed and not self.trace.counts.unchecked
+            if noes_in_a_row >= NOES_TO_STOP or has_only_guesses:
+                question = next((item for item in remaining if item.may_be_source), question)
+                if not question.may_be_source and not has_said_to_stop:
+                    output.note(f"\nYou can quit here. {self.trace.stop_notice}")
+                    has_said_to_stop = True
             key = _ask_about(question)
             if key == "q":
                 break

@@ -19,6 +19,8 @@ from statehouse.provenance import Appearance, Copy, Customer, Gap, MemoryVersion
 from statehouse.provenance.model import FIRST_SEARCH_LIMIT
 
 _QUESTIONS_SHOWN_MAX: Final = 5
+_QUESTIONS_FOR_A_PROGRAM_MAX: Final = 25
+"""Without a terminal, each round of answers is another command, so a round has more questions."""
 _TEXT_CHARS_MAX: Final = 160
 _NAMES_SHOWN_MAX: Final = 5
 _ORIGINS: Final = {
@@ -221,10 +223,18 @@ def _appearance_line(item: Appearance) -> str:
 
 def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
     yield f"sentences: {trace.counts}"
-    shown = trace.questions if lists_all else trace.questions[:_QUESTIONS_SHOWN_MAX]
+    limit = _QUESTIONS_SHOWN_MAX if sys.stdout.isatty() else _QUESTIONS_FOR_A_PROGRAM_MAX
+    shown = trace.questions if lists_all else trace.questions[:limit]
     if shown:
-        yield "do these state the claim, or rely on it? Answer with --ask, or with --verdict:"
-        yield "ID=no, ID=yes for the >>marked<< sentences, or others as in ID=1,3"
+        yield one_line(f"The claim: {trace.claim}")
+        yield "Do the texts below state it, or rely on it? Run this again with --ask, or with"
+        yield "one option for each answer. A yes leads to new questions."
+        yield "  --verdict ID=no    the text does not"
+        yield "  --verdict ID=yes   its >>marked<< sentences do"
+        yield "  --verdict ID=1,3   these sentences do"
+        yield trace.stop_notice
+        yield "Then run `memory repair` with --dry-run, and let a person check origin and preview."
+        yield f"questions: {len(shown):,} of {len(trace.questions):,}"
     for question in shown:
         yield from (f"  {line}" for line in questions.question_lines(question))
     if not lists_all:
@@ -258,7 +268,7 @@ def note_lines(trace: Trace) -> list[str]:
     if trace.counts.guessed:
         notes.append(
             "A model's verdicts are guesses, and so are the copies and customers that follow from"
-            " them. A repair skips those copies. Confirm or overrule them with `trace --ask`."
+            " them. A person confirms them in the preview of `memory repair`; --yes skips them."
         )
     if trace.tools_notice:
         notes.append(one_line(trace.tools_notice))
@@ -306,7 +316,7 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     if origin.actor:
         parts.append(f"actor={origin.actor}")
     if origin.is_guess:
-        yield "origin: unknown; a model's guesses lead here. Decide them with --ask"
+        yield 'origin: unknown; perhaps here. To settle it, answer what "may be the source"'
     elif origin.kind == "model" and origin.reads:
         yield "origin: a model, or the application's code, made it up; it may have misread a memory"
     elif origin.unchecked:

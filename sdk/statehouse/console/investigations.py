@@ -278,6 +278,8 @@ class Investigation:
             repair.result = await provenance.apply_repair(
                 client, repair.plan, **attribution, progress=self._report
             )
+            if not self.may_store:
+                self.unstored.update(repair.plan.verdicts)
             await self._trace(client)
 
         self._start(apply)

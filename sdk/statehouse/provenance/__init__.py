@@ -8,6 +8,7 @@ you pass.
 from statehouse.provenance._repair.remaining import Remaining, RemainingThread, find_remaining
 from statehouse.provenance._repair.repair import (
     Change,
+    DistinctChange,
     RepairPlan,
     RepairResult,
     apply_repair,
@@ -46,6 +47,7 @@ __all__ = [
     "Copy",
     "Counts",
     "Customer",
+    "DistinctChange",
     "Gap",
     "Judge",
     "JudgedText",

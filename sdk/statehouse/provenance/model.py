@@ -34,6 +34,8 @@ SCOPE: Final = (
     " that no read leads to, use a search, such as statehousectl threads --search."
 )
 """What holds for every trace. Show it with the result."""
+NOES_TO_STOP: Final = 20
+"""After so many noes in a row, further questions seldom find a copy: the likeliest come first."""
 
 FIRST_SEARCH_LIMIT: Final = 100
 """The `search_limit` with which the console and the CLI begin."""
@@ -139,8 +141,8 @@ class TextOrigin(Model):
         other_writes: What the turn wrote without the text, which may be a paraphrase.
         unchecked: The number of unchecked sentences before it, any of which it may have reworded.
             They are in the trace's questions that have `may_be_source`.
-        is_guess: Whether it rests on a judge's verdicts. Those count as `unchecked`, so it is
-            `unknown` until a person has decided them.
+        is_guess: Whether it rests on a judge's verdicts, or merely has the traced words. Those
+            sentences count as `unchecked`, so it is `unknown` until a person has decided them.
     """
 
     kind: OriginKind
@@ -532,6 +534,15 @@ class Trace(Model):
         if self.origins or not all(copy.is_imported for copy in self.copies):
             return False
         return bool(self.timeline) and not any(thread.read for thread in self.threads)
+
+    @property
+    def stop_notice(self) -> str:
+        """When to stop answering the questions. Show it with them."""
+        marked = sum(question.may_be_source for question in self.questions)
+        rule = f"Stop after about {NOES_TO_STOP} noes in a row, once no question is marked"
+        if self.counts.guessed and not self.counts.unchecked:
+            rule = "You confirm guesses in the repair's preview, so stop once no question is marked"
+        return f'{rule} "may be the source" (now: {marked:,}).'
 
     @property
     def tools_notice(self) -> str:

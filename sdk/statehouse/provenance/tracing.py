@@ -28,6 +28,7 @@ orders the questions. See docs/design/history.md#tracing-a-text for the reasons 
 """
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._text.sentences import is_label
@@ -36,13 +37,17 @@ from statehouse.conversations.clients import Client, for_both_clients, resolved
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.turns import Agent, ThreadTurn
-from statehouse.provenance._verdicts.judging import Judge, Unjudged, ask_judge
+from statehouse.provenance._verdicts.judging import Judge, JudgedText, Unjudged, ask_judge
 from statehouse.provenance._verdicts.matching import DIGEST, Matcher, Splitter, Verdicts
 from statehouse.provenance._verdicts.store import read_verdicts, write_verdicts
 from statehouse.provenance._walk.confirmed import ConfirmedTexts
 from statehouse.provenance._walk.findings import Findings
-from statehouse.provenance._walk.origins import describe_origin, unchecked_sources
-from statehouse.provenance._walk.paths import texts_found_by_search
+from statehouse.provenance._walk.origins import (
+    describe_origin,
+    unchecked_sources,
+    unconfirmed_words,
+)
+from statehouse.provenance._walk.paths import texts_found_by_search, texts_left_by_repairs
 from statehouse.provenance._walk.questions import (
     count_sentences,
     list_questions,
@@ -278,6 +283,12 @@ class Session:
             is_mere_label = is_label(string) and not string.endswith((".", "!"))
             self._unstored.by_judge[string_id] = (now & before) if is_mere_label else (now | before)
 
+    def commits_with(
+        self, matcher: Matcher, sentence_ids: Iterable[str]
+    ) -> dict[str, list[tuple[str, int]]]:
+        """Return the `Verdicts.commits` to store with a yes to these sentences."""
+        return self._confirmed.commits_of(matcher, dict.fromkeys(sentence_ids, True))
+
     async def store(self, client: Client, actor: str) -> None:
         """Write the verdicts that are not stored yet."""
         written = self._unstored.copy()  # More may be added while these are being written.
@@ -310,6 +321,12 @@ class Session:
         sentences = sentences_with_words(matcher, self.start.value)
         return next(sentence.text for sentence in sentences if sentence.states)
 
+    def _claim_in_context(self, matcher: Matcher) -> JudgedText:
+        claim = self._claim(matcher)
+        strings = self._splitter.strings_in_context(self.start.value)
+        replies_to = next(context for string, context in strings if claim in string)
+        return JudgedText(claim, shortened_message(replies_to))
+
     # -- Walking
 
     async def run(self, judge: Judge | None, *, may_scan: bool) -> Trace:
@@ -323,10 +340,10 @@ class Session:
         if await self._confirmed.load_stored(walk.cache):
             walk = await self._walk(self._matcher(), may_scan=may_scan)
         while judge is not None:
-            texts = self._next_texts_to_judge(walk)
+            texts = await self._next_texts_to_judge(walk)
             if not texts:
                 break
-            claim = self._claim(walk.cache.matcher)
+            claim = self._claim_in_context(walk.cache.matcher)
             self._add_guesses(await ask_judge(judge, claim, texts, self._splitter))
             self._asked.update(texts)
             walk = await self._walk(self._matcher(), may_scan=may_scan)
@@ -362,12 +379,12 @@ class Session:
         self._confirmed.remember(walk.texts)
         return walk
 
-    def _next_texts_to_judge(self, walk: Walk) -> dict[Unjudged, str]:
+    async def _next_texts_to_judge(self, walk: Walk) -> dict[Unjudged, str]:
         """Return the distinct texts that no judge or person has settled, each with its context."""
         matcher = walk.cache.matcher
         unjudged: dict[Unjudged, str] = {}
         matching: dict[Unjudged, str] = {}
-        for text in walk.texts:
+        for text in (*walk.texts, *await texts_left_by_repairs(walk.cache, walk.forward)):
             key = Unjudged.of(text.value, self._splitter)
             is_judged = all(map(matcher.is_judged, key.strings, key.replies_to))
             if is_judged or key in self._asked or key in unjudged:
@@ -465,6 +482,9 @@ async def _describe_origins(walk: Walk) -> tuple[tuple[TextOrigin, ...], set[str
     source_ids: set[str] = set()
     for point in walk.backward.recorded_origins:
         unchecked = await unchecked_sources(walk.cache, point, walk.start, walk.backward.visited)
-        origins.append(await describe_origin(walk.cache, point, unchecked))
+        origin = await describe_origin(walk.cache, point, unchecked)
+        if origin.kind != "unknown" and (unchecked := unconfirmed_words(walk.cache, point)):
+            origin = replace(origin, kind="unknown", unchecked=len(unchecked), is_guess=True)
+        origins.append(origin)
         source_ids.update(sentence.span.id for sentence in unchecked)
     return tuple(origins), source_ids

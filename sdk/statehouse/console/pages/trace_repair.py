@@ -1,5 +1,6 @@
 """The page that previews the repair of a trace's memories, and applies or reverts it."""
 
+import hashlib
 from dataclasses import replace
 from typing import Final, NamedTuple, cast
 
@@ -11,7 +12,7 @@ from statehouse.console.forms import FORM_BYTES_MAX, metadata, read_form
 from statehouse.console.investigations import Investigation, Preview, Repair
 from statehouse.console.pages import trace as trace_page
 from statehouse.console.request_context import RequestContext
-from statehouse.provenance import Change, RepairPlan
+from statehouse.provenance import Change, DistinctChange, RepairPlan
 from statehouse.provenance._repair.repair import Action
 
 _FIELDS_MAX: Final = 100_000
@@ -50,7 +51,13 @@ async def _preview_or_apply(
 ) -> Response:
     shown, error = investigation.preview, ""
     plan = None
-    if shown and form.get("plan") == shown.plan.id:
+    is_current = shown is not None and form.get("plan") == shown.plan.id
+    is_rejecting = is_current and "reject" in form
+    if shown and is_rejecting:
+        if form["reject"] in shown.plan.guesses:
+            await investigation.decide(context.client, form["reject"], {form["reject"]: False})
+            error = investigation.verdict_error
+    elif shown and is_current:
         try:
             if await _apply(context, investigation, shown, form):
                 return trace_page.redirect(context, investigation)
@@ -64,13 +71,15 @@ async def _preview_or_apply(
     if shown is None or shown.trace.commit_ts != trace.commit_ts:
         plan = None  # Something in it may have been erased.
     if plan is None:
-        if "plan" in form:
+        if "plan" in form and not is_rejecting:
             error = error or "That preview is out of date, so nothing was written. Check this one."
         replacement = form.get("replacement", "").strip() or None
         statement = form.get("statement", "").strip() or None
         try:
             plan = await investigation.worker.run(
-                provenance.plan_repair(context.client, trace, replacement, statement=statement)
+                provenance.plan_repair(
+                    context.client, trace, replacement, statement=statement, with_guesses=True
+                )
             )
             if "uncertain" in form:
                 plan = plan.choose({"uncertain": "replace"})
@@ -78,12 +87,17 @@ async def _preview_or_apply(
         except StatehouseError as rejection:
             error = str(rejection)
 
+    entered = form if plan and form.get("plan") == plan.id else {}
+    if shown and plan and is_rejecting:
+        entered = _carried_over(form, shown.plan, plan)
     variables = {
+        "distinct_changes": plan.distinct_changes if plan else (),
         "editable": _editable(plan) if plan else set(),
-        "entered": form if plan and form.get("plan") == plan.id else {},
+        "entered": entered,
         "error": error,
         "form": form,
         "plan": plan,
+        "skip_field": _skip_field,
         "trace": trace,
         "writable": await trace_page.writable(context, plan.changes if plan else ()),
     }
@@ -114,38 +128,66 @@ async def _apply(
     return True
 
 
-def _editable(plan: RepairPlan) -> set[str]:
-    """Return the names of the memories whose texts get fields."""
-    names = set()
+def _carried_over(form: dict[str, str], old: RepairPlan, new: RepairPlan) -> dict[str, str]:
+    """Return a form's choices and edits as the fields of the plan that follows a rejection."""
+    choices = _choices_in(form, old)
+    old_texts = {change.name: change.texts for change in old.changes}
+    entered: dict[str, str] = {}
+    for index, distinct in enumerate(new.distinct_changes):
+        skipped = [row for row in distinct.changes if choices.actions.get(row.name) == "skip"]
+        if len(skipped) == len(distinct.changes):
+            entered[f"action-{index}"] = "skip"
+            continue
+        entered.update(dict.fromkeys(map(_skip_field, skipped), "on"))
+        change = next(row for row in distinct.changes if choices.actions.get(row.name) != "skip")
+        if change.texts != old_texts.get(change.name):
+            continue  # The rejection was about this memory, so it starts from the default again.
+        entered[f"action-{index}"] = choices.actions[change.name]
+        edits = choices.edits.get(change.name, {})
+        for position, text in enumerate(distinct.texts):
+            if text.id in edits:
+                entered[f"edit-{index}-{position}"] = edits[text.id]
+    return entered
+
+
+def _skip_field(change: Change) -> str:
+    """Return the name of the checkbox that excepts one memory from a change to several."""
+    return "skip_" + hashlib.sha256(change.name.encode(errors="surrogatepass")).hexdigest()[:16]
+
+
+def _editable(plan: RepairPlan) -> set[int]:
+    """Return the positions of the distinct changes whose texts get fields."""
+    positions = set()
     bytes_left = _EDITABLE_BYTES_MAX
-    for change in plan.changes:
-        size = sum(len(formatting.visible_text(text.new).encode()) for text in change.texts)
-        if change.texts and size <= bytes_left:
-            names.add(change.name)
+    for index, distinct in enumerate(plan.distinct_changes):
+        size = sum(len(formatting.visible_text(text.new).encode()) for text in distinct.texts)
+        if distinct.texts and size <= bytes_left:
+            positions.add(index)
             bytes_left -= size
-    return names
+    return positions
 
 
 def _choices_in(form: dict[str, str], plan: RepairPlan) -> _Choices:
     """Read the form's choices. A memory that it does not mention is left alone."""
     choices = _Choices({}, {})
-    for index, change in enumerate(plan.changes):
+    for index, distinct in enumerate(plan.distinct_changes):
         action = cast("Action", form.get(f"action-{index}", "skip"))  # The plan checks it.
-        if action == "replace":
-            edits = _edits_in(form, index, change)
-            if edits:
+        edits = _edits_in(form, index, distinct) if action == "replace" else {}
+        if action == "replace" and not edits and "replace" not in distinct.first.options:
+            # Its fields still have the texts without their wrong sentences.
+            action = "drop" if "drop" in distinct.first.options else "skip"
+        for change in distinct.changes:
+            is_excepted = _skip_field(change) in form
+            choices.actions[change.name] = "skip" if is_excepted else action
+            if edits and not is_excepted:
                 choices.edits[change.name] = edits
-            elif "replace" not in change.options:
-                # Its fields still have the texts without their wrong sentences.
-                action = "drop" if "drop" in change.options else "skip"
-        choices.actions[change.name] = action
     return choices
 
 
-def _edits_in(form: dict[str, str], index: int, change: Change) -> dict[str, str]:
-    """Return the texts of a memory that the user has rewritten, by id."""
+def _edits_in(form: dict[str, str], index: int, distinct: DistinctChange) -> dict[str, str]:
+    """Return the texts of a change that the user has rewritten, by id."""
     edits = {}
-    for position, text in enumerate(change.texts):
+    for position, text in enumerate(distinct.texts):
         entered = _as_entered(form.get(f"edit-{index}-{position}", text.new))
         # The page shows invisible characters as escapes, and the browser sends those back.
         if entered not in (_as_entered(formatting.visible_text(text.new)), _as_entered(text.new)):
@@ -177,7 +219,12 @@ async def _chosen_plan(context: RequestContext, shown: Preview, choices: _Choice
             if change.name in choices.edits and change.version == previewed[change.name]:
                 edits[change.name] = choices.edits[change.name]
         again = await provenance.plan_repair(
-            context.client, shown.trace, shown.replacement, statement=shown.statement, edits=edits
+            context.client,
+            shown.trace,
+            shown.replacement,
+            statement=shown.statement,
+            edits=edits,
+            with_guesses=True,
         )
         edited = {change.name: change for change in again.changes if change.name in edits}
 

@@ -33,9 +33,9 @@ from statehouse.models.history import KeyVersion
 from statehouse.models.state import Model, StateResult, as_json, value_to_dict
 from statehouse.provenance._history.versions import address_of
 from statehouse.provenance._repair.rewriting import Rewriter, SentenceChange, TextChange
-from statehouse.provenance._verdicts.matching import Matcher, Splitter, Verdicts
+from statehouse.provenance._verdicts.matching import Matcher, Verdicts, holds_labels
 from statehouse.provenance._verdicts.store import write_verdicts
-from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Trace
+from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Sentence, Trace
 from statehouse.provenance.progress import StageProgress
 
 Action = Literal["replace", "drop", "restore", "delete", "skip"]
@@ -58,16 +58,19 @@ class Change:
             do, or `origin` if the origin wrote it without the text. `uncertain` instead of `copy`
             if it `is_uncertain`, or has changed since the trace. A memory whose wrong sentences
             have all been confirmed by a person is always a `copy`. It is `guessed` if only a judge
-            has named them. In any other group, a guessed sentence is left as it is.
+            has named them. In any other group, a guessed sentence is left as it is, except in a
+            `copy` of a plan `with_guesses`.
         version: The version that the change replaces.
         before: That version's value.
         action: The choice. `replace` puts in the right text, and `drop` removes the wrong
             sentences. A `copy` defaults to the first of these that is possible, or to `delete` if
-            no text would be left. The other groups default to `skip`.
+            no text would be left. So does a `guessed` one in a plan `with_guesses`. The others
+            default to `skip`.
         options: The value after each action that is possible, with `ABSENT` for `delete`. A key
             that is not an item of the store can only be skipped.
         restored_version: What `restore` writes again: the last version without the text, or for
             `origin` the last one before the origin. 0 if there is none.
+        guesses: The sentences to change that only a judge has named, by their ids.
     """
 
     name: str
@@ -82,6 +85,7 @@ class Change:
     restored_version: int
     _repairs: Mapping[Action, memories.Repair] = field(repr=False, compare=False)
     _texts: Mapping[Action, tuple[TextChange, ...]] = field(repr=False, compare=False)
+    guesses: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def texts(self) -> tuple[TextChange, ...]:
@@ -122,7 +126,41 @@ class Change:
             "after": None if self.after is ABSENT else value_to_dict(self.after),
             "options": list(self.options),
             "texts": as_json(self.texts),
+            "guesses": dict(self.guesses),
         }
+
+
+@dataclass(frozen=True, slots=True)
+class DistinctChange:
+    """The same change to one or more memories, which a preview shows once.
+
+    Attributes:
+        changes: One per memory. They have the same group, action, options and wrong sentences.
+            The rest of their texts may differ.
+    """
+
+    changes: tuple[Change, ...]
+
+    @property
+    def first(self) -> Change:
+        """The change that stands for all of them."""
+        return self.changes[0]
+
+    @property
+    def texts(self) -> tuple[TextChange, ...]:
+        """What to show and to edit: the whole texts, or only the wrong sentences if they differ."""
+        if all(change.texts == self.first.texts for change in self.changes):
+            return self.first.texts
+        texts: dict[str, TextChange] = {}
+        for sentence in self.first.sentences:
+            alone = replace(sentence, start=0, end=len(sentence.old), before="", after="")
+            texts.setdefault(alone.id, TextChange(alone.id, alone.old, alone.new, (alone,)))
+        return tuple(texts.values())
+
+    @property
+    def may_lose_other_fact(self) -> bool:
+        """Whether one of its sentences `may_hold_other_fact`."""
+        return any(sentence.may_hold_other_fact for sentence in self.first.sentences)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,20 +173,60 @@ class RepairPlan(Model):
         drafts: The threads with a draft that states the claim and waits for approval. A repair
             changes no draft, but you can still reject it. Show these first.
         changes: One per memory: the copies first.
-        rewriter: Corrects any value in the same way. `correct_threads` uses it.
+        guesses: In a plan `with_guesses`, the sentences that only a judge has named, by their ids.
+        guesses_in_threads: Those of them that are in messages. Each item has the equal sentences,
+            which reply to different messages.
+        rewriter: Corrects any value in the same way, except for guesses. `correct_threads` uses
+            it. To correct accepted guesses too, trace and plan again after `apply_repair`.
     """
 
     id: str
     text: str
     drafts: tuple[AffectedThread, ...]
     changes: tuple[Change, ...]
+    guesses: Mapping[str, str]
+    guesses_in_threads: tuple[tuple[Sentence, ...], ...]
     rewriter: Rewriter = field(repr=False, compare=False)
-    _splitter: Splitter = field(repr=False, compare=False)
+    _matcher: Matcher = field(repr=False, compare=False)
     _right_ids: frozenset[str] = field(repr=False, compare=False)
+    _reader_counts: Mapping[str, int] = field(repr=False, compare=False)
+    # The `Verdicts.commits` to store with a yes to a guess.
+    _commits: Mapping[str, list[tuple[str, int]]] = field(repr=False, compare=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the plan as a JSON-compatible dict."""
-        return {name: as_json(getattr(self, name)) for name in ("id", "text", "drafts", "changes")}
+        names = ("id", "text", "drafts", "changes", "guesses_in_threads")
+        return {name: as_json(getattr(self, name)) for name in names}
+
+    @property
+    def distinct_changes(self) -> tuple[DistinctChange, ...]:
+        """The changes as a preview lists them, with equal ones together.
+
+        Those that need the most care come first: memories that several customers read, and then
+        changes that may lose another fact.
+        """
+        equal: dict[object, list[Change]] = {}
+        for change in self.changes:
+            equal.setdefault(_equality_key(change), []).append(change)
+
+        def importance(distinct: DistinctChange) -> tuple[int, bool]:
+            readers = [self._reader_counts.get(change.name, 0) for change in distinct.changes]
+            return max(1, *readers), distinct.may_lose_other_fact
+
+        distinct = [DistinctChange(tuple(changes)) for changes in equal.values()]
+        return tuple(sorted(distinct, key=importance, reverse=True))
+
+    @property
+    def verdicts(self) -> dict[str, bool]:
+        """A yes for each guess that applying a plan `with_guesses` confirms, by sentence id.
+
+        A sentence that stays in some memory, by a skip or an edit, remains a guess. A yes would
+        hold there too, and the next repair would remove it without asking.
+        """
+        sentence_id = self._matcher.splitter.sentence_id
+        values = [change.after for change in self.changes if change.after is not ABSENT]
+        kept = {sentence_id(sentence.text) for sentence in self._matcher.sentences_in(values)}
+        return {name: True for name, text in self.guesses.items() if sentence_id(text) not in kept}
 
     def choose(self, actions: Mapping[str, Action]) -> RepairPlan:
         """Return the plan with other actions.
@@ -211,12 +289,13 @@ async def plan_repair(
     statement: str | None = None,
     edits: Mapping[str, Mapping[str, str]] | None = None,
     actions: Mapping[str, Action] | None = None,
+    with_guesses: bool = False,
 ) -> RepairPlan:
     """Preview the repair of the memories that a trace found. Nothing is written.
 
     Only the sentences that state the claim change, by the trace's verdicts. One for which no right
-    text is given is dropped. Field names and numbers never change. What only a judge has named is
-    skipped, until a person confirms it or chooses an action for that memory.
+    text is given is dropped. Field names and numbers never change. By default, what only a judge
+    has named is skipped, unless you choose an action for that memory.
 
     Args:
         client: The client.
@@ -225,9 +304,12 @@ async def plan_repair(
         statement: The right sentence, which takes the place of the other wrong sentences. If it
             has the traced words, as a denial does, the trace gets your verdict that it does not
             say the same. `apply_repair` stores that for later traces, if you may store verdicts.
-        edits: By a memory's name and the `id` of one of its `texts`, what replaces that whole
-            text. An edited memory's action defaults to `replace`.
+        edits: By a memory's name and the `id` of one of its `texts` or `sentences`, what replaces
+            all of that. An edited memory's action defaults to `replace`.
         actions: Passed to `RepairPlan.choose`.
+        with_guesses: Include what only a judge has named. Pass it only if a person will read the
+            plan's `distinct_changes` and `guesses_in_threads`: `apply_repair` stores the guesses
+            as their verdicts. If they reject one, pass that to `continue_trace`, and plan again.
 
     Returns:
         A change for each memory that has the text now, or that the origin wrote without it.
@@ -242,7 +324,7 @@ async def plan_repair(
         trace = replace(trace, matcher=trace.matcher.rejecting(right_ids))
     rewriter = Rewriter(trace.matcher, replacement=replacement, statement=statement)
     edits = edits or {}
-    changes = await _plan_copies(client, trace, rewriter, edits)
+    changes = await _plan_copies(client, trace, rewriter, edits, with_guesses=with_guesses)
     unplanned = set(edits).difference(change.name for change in changes.values())
     if unplanned:
         raise InvalidRequestError(
@@ -267,14 +349,23 @@ async def plan_repair(
 
     groups = get_args(Group)
     ordered = sorted(changes.values(), key=lambda change: (groups.index(change.group), change.name))
+    in_threads = _guesses_in_threads(trace) if with_guesses else ()
+    guesses = {sentence.id: sentence.text for equal in in_threads for sentence in equal}
+    if with_guesses:
+        for change in ordered:
+            guesses.update(change.guesses)
     plan = RepairPlan(
         id=_new_id(),
         text=trace.text,
         drafts=tuple(thread for thread in trace.threads if thread.drafts),
         changes=tuple(ordered),
+        guesses=guesses,
+        guesses_in_threads=in_threads,
         rewriter=rewriter,
-        _splitter=trace.matcher.splitter,
+        _matcher=trace.matcher,
         _right_ids=right_ids,
+        _reader_counts=_count_readers(trace),
+        _commits=trace._session.commits_with(trace.matcher, guesses),  # noqa: SLF001
     )
     return plan.choose(actions or {})
 
@@ -294,6 +385,7 @@ async def apply_repair(
     A memory that has changed since the plan was made is left alone. More than 1,000 memories or
     2 MiB take several commits. After any error, call this again with the same plan to resume.
     A replaced value loses its vectors, and the store embeds it when it next searches.
+    The plan's `verdicts` are stored too, if you may store verdicts.
 
     Args:
         client: The client.
@@ -301,7 +393,7 @@ async def apply_repair(
         reason: Stored permanently with each commit, so keep personal data out of it.
         actor: Who makes the change.
         previewed: The version of each memory that a person approved, if that was in an earlier
-            plan. The other memories count as conflicts.
+            plan. The other memories count as conflicts, and no guess is confirmed.
         progress: Called after each commit, as for `trace`.
 
     Returns:
@@ -326,11 +418,14 @@ async def apply_repair(
         if is_approved:
             repair = change._repairs[change.action]  # noqa: SLF001
             writes.append(_PlannedWrite(change.namespace, repair))
-    if plan._right_ids:  # noqa: SLF001
-        verdicts = Verdicts(dict.fromkeys(plan._right_ids, False))  # noqa: SLF001
-        # Without this verdict, a later trace merely asks about the right sentence.
-        with suppress(PermissionDeniedError):
-            await write_verdicts(client, plan._splitter, verdicts, actor=actor)  # noqa: SLF001
+    confirmed = plan.verdicts if previewed is None else {}
+    verdicts = Verdicts(
+        by_person={**confirmed, **dict.fromkeys(plan._right_ids, False)},  # noqa: SLF001
+        commits={name: plan._commits.get(name, []) for name in confirmed},  # noqa: SLF001
+    )
+    # Without these verdicts, a later trace merely asks about their sentences.
+    with suppress(PermissionDeniedError):
+        await write_verdicts(client, plan._matcher.splitter, verdicts, actor=actor)  # noqa: SLF001
     run = _RepairRun(client, id=plan.id, reason=reason, actor=actor, progress=progress)
     return await run.commit(writes, chosen_names)
 
@@ -401,7 +496,12 @@ def _right_sentences_with_words(trace: Trace, statement: str | None) -> frozense
 
 
 async def _plan_copies(
-    client: Client, trace: Trace, rewriter: Rewriter, edits: Mapping[str, Mapping[str, str]]
+    client: Client,
+    trace: Trace,
+    rewriter: Rewriter,
+    edits: Mapping[str, Mapping[str, str]],
+    *,
+    with_guesses: bool,
 ) -> dict[Key, Change]:
     """Return a change for each memory of the trace that still has the text."""
     matcher = trace.matcher
@@ -418,16 +518,17 @@ async def _plan_copies(
             continue
         arrival = await _find_arrival(client, address, current, matcher)
         group = _group_of(current, copies, arrival, matcher)
-        # Such a memory changes only if a person chooses an action for it.
-        with_guesses = group == "guessed"
+        # Even without `with_guesses`, the caller may choose an action for a guessed memory.
+        has_guesses = group == "guessed" or (group == "copy" and with_guesses)
         own_edits = edits.get(_name_of(address), {})
-        texts = rewriter.for_memory({}, with_guesses=with_guesses).changes_in(current.value)
-        _check_edits(address, own_edits, {text.id for text in texts})
+        texts = rewriter.for_memory({}, with_guesses=has_guesses).changes_in(current.value)
+        sentences = [sentence for text in texts for sentence in text.sentences]
+        _check_edits(address, own_edits, {row.id for row in texts} | {row.id for row in sentences})
 
         rewriters: dict[Action, Rewriter] = {}
-        if own_edits or any(sentence.new for text in texts for sentence in text.sentences):
-            rewriters["replace"] = rewriter.for_memory(own_edits, with_guesses=with_guesses)
-        rewriters["drop"] = Rewriter(matcher, with_guesses=with_guesses)
+        if own_edits or any(sentence.new for sentence in sentences):
+            rewriters["replace"] = rewriter.for_memory(own_edits, with_guesses=has_guesses)
+        rewriters["drop"] = Rewriter(matcher, with_guesses=has_guesses)
         change = await _plan_change(
             client,
             address,
@@ -436,9 +537,10 @@ async def _plan_copies(
             version_to_restore=arrival.last_clean_version,
             rewriters=rewriters,
         )
-        if change.group == "copy" or own_edits:
+        if group == "copy" or (group == "guessed" and with_guesses) or own_edits:
             change = replace(change, action=_default_action(change, is_edited=bool(own_edits)))
-        changes[address] = change
+        guesses = {sentence.id: sentence.old for sentence in sentences if sentence.by == "judge"}
+        changes[address] = replace(change, guesses=guesses)
     return changes
 
 
@@ -451,20 +553,62 @@ def _check_edits(address: Key, edits: Mapping[str, str], text_ids: set[str]) -> 
 
 
 def _default_action(change: Change, *, is_edited: bool) -> Action:
-    if "replace" in change.options:
-        return "replace"
-    if is_edited or "drop" not in change.options:
+    action: Action = "replace" if is_edited or "replace" in change.options else "drop"
+    if action not in change.options:
         return "skip"
-    return "drop" if _has_content(change.options["drop"]) else "delete"
+    return action if _has_content(change.options[action], change.before) else "delete"
 
 
-def _has_content(value: Any) -> bool:
-    """Return False for a value such as `{"text": ""}`, which is not worth keeping."""
+def _has_content(value: Any, before: Any) -> bool:
+    """Return False for a corrected value like `{"kind": "Memory", "text": ""}`: it says nothing."""
     if isinstance(value, dict):
-        return any(map(_has_content, value.values()))
+        for name, part in value.items():
+            # Labels that held the wrong fact are content, as in {"topics": ["Vim", "cooking"]}.
+            is_mere_label = holds_labels(name, part) and part == before[name]
+            if not is_mere_label and _has_content(part, before[name]):
+                return True
+        return False
     if isinstance(value, list):
-        return any(map(_has_content, value))
+        return any(map(_has_content, value, before))
     return value not in ("", None)
+
+
+def _equality_key(change: Change) -> object:
+    """Return a key that two changes share if a person can decide about both by reading one."""
+    effect: object
+    if change.action in ("replace", "drop") and all(text.sentences for text in change.texts):
+        # The id tells apart equal sentences that reply to different questions.
+        effect = tuple((row.id, row.old, row.new, row.by) for row in change.sentences)
+    else:
+        effect = repr((change.before, change.after))
+    return change.group, change.action, tuple(change.options), effect
+
+
+def _count_readers(trace: Trace) -> dict[str, int]:
+    """Estimate how many customers read the wrong fact in each memory, by its name.
+
+    A trace lists reads by commit, so memories that were written together share their readers.
+    """
+    by_commit: dict[int, set[str]] = {}
+    for thread in trace.threads:
+        # A thread without a user is probably a job, unless it gave the wrong answer.
+        if thread.users or thread.answers:
+            for commit_ts in thread.read:
+                by_commit.setdefault(commit_ts, set()).update(thread.users or [thread.agent_id])
+    by_name: dict[str, set[str]] = {}
+    for copy in (*trace.copies, *trace.unlinked):
+        by_name.setdefault(copy.name, set()).update(by_commit.get(copy.commit_ts, ()))
+    return {name: len(readers) for name, readers in by_name.items()}
+
+
+def _guesses_in_threads(trace: Trace) -> tuple[tuple[Sentence, ...], ...]:
+    """Return the guessed sentences of messages, except those that would name an origin."""
+    by_text: dict[str, list[Sentence]] = {}
+    for sentence in trace.decided:
+        is_guess = sentence.by == "judge" and sentence.states
+        if is_guess and sentence.place.kind == "message" and not sentence.may_be_source:
+            by_text.setdefault(sentence.text, []).append(sentence)
+    return tuple(map(tuple, by_text.values()))
 
 
 @dataclass(slots=True)

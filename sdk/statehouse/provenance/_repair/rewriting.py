@@ -30,6 +30,7 @@ class SentenceChange(Model):
     """What a repair does to one sentence.
 
     Attributes:
+        id: Names it in a verdict, and in `edits`.
         start: Its offset in the old text.
         end: The offset after it.
         old: The sentence.
@@ -41,6 +42,7 @@ class SentenceChange(Model):
             Then an honest fact may be lost with it, unless you edit the text.
     """
 
+    id: str
     start: int
     end: int
     old: str
@@ -83,7 +85,7 @@ class Rewriter:
         matcher: Finds the wrong sentences.
         replacement: The right words.
         statement: The right sentence.
-        edits: What replaces some whole texts, by their ids.
+        edits: What replaces some whole texts or wrong sentences, by their ids.
         with_guesses: Whether to correct the sentences that only a judge has named too.
 
     Raises:
@@ -185,6 +187,8 @@ class Rewriter:
             if new is None:
                 new = "" if has_statement else self._statement or ""
                 has_statement = True
+            if sentence.span.id in self._edits:
+                new, is_whole = self._edits[sentence.span.id], False
             if new == sentence.text:
                 continue
             changes.append(_change_of(sentence, new, is_whole=is_whole))
@@ -212,6 +216,7 @@ class Rewriter:
 def _change_of(sentence: JudgedSentence, new: str, *, is_whole: bool) -> SentenceChange:
     start, end = sentence.span.start, sentence.span.end
     return SentenceChange(
+        id=sentence.span.id,
         start=start,
         end=end,
         old=sentence.text,

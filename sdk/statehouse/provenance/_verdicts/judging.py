@@ -20,12 +20,20 @@ class JudgedText(str):
     __slots__ = ("replies_to",)
     replies_to: str
 
+    def __new__(cls, text: str, replies_to: str = "") -> Self:
+        judged = super().__new__(cls, text)
+        judged.replies_to = replies_to
+        return judged
+
 
 Quotations: TypeAlias = Sequence[str] | None
 Judge: TypeAlias = Callable[
-    [str, Sequence[JudgedText]], Sequence[Quotations] | Awaitable[Sequence[Quotations]]
+    [JudgedText, Sequence[JudgedText]], Sequence[Quotations] | Awaitable[Sequence[Quotations]]
 ]
 """Takes a claim and texts, and says for each text which of its sentences state the claim.
+
+The claim is the wrong sentence at which the trace starts. Its `replies_to` tells what a claim such
+as "That costs nothing" is about.
 
 The answer for a text is a list of quotations from it, which is empty if it does not state the
 claim. A sentence counts if a quotation overlaps it. None leaves the text unchecked, which is the
@@ -61,7 +69,7 @@ class Unjudged(NamedTuple):
 
 
 async def ask_judge(
-    judge: Judge, claim: str, texts: Mapping[Unjudged, str], splitter: Splitter
+    judge: Judge, claim: JudgedText, texts: Mapping[Unjudged, str], splitter: Splitter
 ) -> dict[tuple[str, str], frozenset[str]]:
     """Return the ids of the sentences with the claim, by each judged string and its id.
 
@@ -74,10 +82,7 @@ async def ask_judge(
     Raises:
         InvalidRequestError: The judge's result does not have the form of a `Judge`'s.
     """
-    sent = []
-    for text, context in texts.items():
-        sent.append(JudgedText("\n".join(text.strings)))
-        sent[-1].replies_to = context
+    sent = [JudgedText("\n".join(text.strings), context) for text, context in texts.items()]
     answers = await resolved(judge(claim, sent))
     is_valid = isinstance(answers, Sequence) and len(answers) == len(texts)
     if not is_valid or not all(map(_is_answer, answers)):

@@ -243,7 +243,7 @@ class Splitter:
         parts = []
         for name, part in fields.items():
             is_metadata = is_message and name in _MESSAGE_METADATA
-            if not (is_metadata or _holds_labels(name, part)) or self.wording.is_in(part):
+            if not (is_metadata or holds_labels(name, part)) or self.wording.is_in(part):
                 parts.append(Reply(part, questions[name]) if name in questions else part)
         return parts
 
@@ -344,7 +344,7 @@ def questions_by_field(fields: Mapping[Any, Any]) -> dict[Any, str]:
     return {name: asked for name, text in texts.items() if text not in questions}
 
 
-def _holds_labels(name: object, value: Any) -> bool:
+def holds_labels(name: object, value: Any) -> bool:
     """Return whether a field is one like `"tags": ["refunds"]`, and has no sentence in it."""
     if not isinstance(name, str) or not _LABEL_FIELD.search(name):
         return False
@@ -369,7 +369,7 @@ class Matcher:
     ) -> None:
         self.splitter = splitter
         self.verdicts = verdicts
-        self._start_ids = start_ids
+        self.start_ids = start_ids
         self._confirmed_by_judge = frozenset[str]().union(*verdicts.by_judge.values())
         self._in_any_reply: dict[str, bool] = {}
         for sentence_id, states in verdicts.of_people().items():
@@ -380,7 +380,7 @@ class Matcher:
     def rejecting(self, sentence_ids: Iterable[str]) -> Matcher:
         """Return a matcher under which a person has also rejected these sentences."""
         verdicts = self.verdicts.updated_with(Verdicts(dict.fromkeys(sentence_ids, False)))
-        return Matcher(self.splitter, verdicts, self._start_ids)
+        return Matcher(self.splitter, verdicts, self.start_ids)
 
     def is_in(self, value: Any) -> bool:
         """Return whether a JSON value or a `Message` states the claim."""
@@ -446,7 +446,7 @@ class Matcher:
         else:
             states, by = (True, "words") if span.occurrences else (None, "nobody")
 
-        if span.id in self._start_ids and not (states and by == "person"):
+        if span.id in self.start_ids and not (states and by == "person"):
             states, by = True, "words"
         return JudgedSentence(string, span, states, by)
 

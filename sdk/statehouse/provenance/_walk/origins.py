@@ -246,6 +246,8 @@ class OriginSearch:
         is_first_in_thread = not so_far.has_text
         is_explained_by_read = bool(read_in_turn) and not mention.is_input
         if is_first_in_thread and not is_explained_by_read:
+            if _is_system_prompt(mention):
+                self._cache.gaps.add("unrecorded", turn.thread.agent_id)
             await self._add_message_origin(turn, mention)
             return
 
@@ -312,7 +314,28 @@ class OriginSearch:
             turn = parent_turn
 
 
+def _is_system_prompt(mention: TurnMessage) -> bool:
+    """Return whether the application passed a message in, perhaps built from unrecorded reads.
+
+    For example, a request handler searches the store before `invoke`, and passes what it finds.
+    """
+    return mention.is_input and mention.message.role == "system"
+
+
 # -- Describing the origins
+
+
+def unconfirmed_words(cache: TraceCache, point: OriginPoint) -> list[JudgedSentence]:
+    """Return an origin's matching sentences, unless a person has confirmed or traced one of them.
+
+    Having the words is not stating the claim: "dishwasher safe" is also in the honest entry "Only
+    the lid is dishwasher safe".
+    """
+    sentences = cache.matcher.stating(point.value)
+    for sentence in sentences:
+        if sentence.by == "person" or sentence.span.id in cache.matcher.start_ids:
+            return []
+    return sentences
 
 
 async def unchecked_sources(
@@ -553,9 +576,9 @@ async def describe_origin(
 def _origin_kind(point: OriginPoint, *, are_inputs_known: bool) -> OriginKind:
     """Return what brought the text in, or `unknown` if history cannot show that."""
     mention = point.mention
-    # An input came from outside whatever its turn read, so missing reads do not matter.
+    # A user's input came from outside whatever its turn read, so missing reads do not matter.
     if mention is not None and mention.is_input:
-        return "message"
+        return "unknown" if _is_system_prompt(mention) else "message"
 
     # The other kinds claim that nothing which the turn read had the text. That needs all of its
     # inputs. Example: a model says "1000 dollars" after reading a memory that has since been

@@ -72,6 +72,22 @@ async def texts_on_paths(
     return texts
 
 
+async def texts_left_by_repairs(cache: TraceCache, forward: SpreadSearch) -> list[PlacedText]:
+    """Return the versions that repairs wrote to the memories which once stated the claim.
+
+    The repair of another fact may have left this one in place. A person's verdict on the sentence
+    still applies there, but a judge's holds for one exact text, so it has to see the new one.
+    """
+    texts = []
+    for address in sorted({match.address for match in forward.followed | forward.pending}):
+        for stored in await cache.history.key_history(address, cache.end_ts):
+            if stored.exists and not stored.attached and CORRECTION in stored.metadata.extra:
+                place = _place_of(address, stored.version, stored.commit_ts)
+                sentences = list(cache.matcher.sentences_in(stored.value))
+                texts.append(PlacedText(place, stored.value, sentences))
+    return texts
+
+
 def answers_of(cache: TraceCache, turn: ThreadTurn) -> list[PlacedText]:
     """Return what the assistant said in a turn, including its calls, which may send an answer."""
     answers = []

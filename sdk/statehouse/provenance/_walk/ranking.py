@@ -176,7 +176,7 @@ class Ranking:
 
 def _urgency(sentence: Sentence) -> int:
     """Put the guesses on which an origin rests first, and a judge's other guesses last."""
-    if sentence.by == "judge" and sentence.may_be_source:
+    if sentence.by in ("judge", "words") and sentence.may_be_source:
         return 2
     return 0 if sentence.by == "judge" and not sentence.is_disputed else 1
 
