@@ -10,7 +10,7 @@ WRONG, RIGHT = "365 days", "30 days"
 with Statehouse("./learning-data") as client:
     trace = provenance.trace(client, WRONG, thread="ticket")
     for origin in trace.origins:
-        print(f"Origin: a {origin.kind} from {', '.join(origin.users)}")
+        print(f"First appears in a thread of {', '.join(origin.users)}")
     told = [customer.user for customer in trace.customers if customer.exposure == "told"]
     print("Told:", ", ".join(told))
 

@@ -1,6 +1,7 @@
 """From a reworded wrong answer to the repaired memories and the list of customers."""
 
 import csv
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -196,9 +197,9 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     page.keyboard.type(RIGHT_SENTENCE)
     click(page.get_by_role("button", name="Repair"))
 
-    expect(page.locator(".repairs textarea:visible")).to_have_text(
-        [corrected(text) for _, text in sorted(before.items()) if corrected(text) != text]
-    )
+    expect(page.locator(".repairs header").first).to_contain_text("faq/return-window")
+    for field in page.locator(".repairs textarea").all():
+        expect(field).to_contain_text(RIGHT_SENTENCE)
     edited = "Returns are accepted for 30 days after delivery."
     page.get_by_label("The new text of faq/return-window").fill(edited)
     assert memories(bot) == before
@@ -222,6 +223,66 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     assert [address for address in addresses if "year" in address] == []
     revert(page)
     assert memories(bot) == before
+
+
+@pytest.mark.ci
+def test_one_preview_confirms_a_judges_guesses(open_console, directory, bot, truth):
+    before = memories(bot)
+    notes = [text for text in before.values() if corrected(text) != text]
+    honest = next(item for text in notes for item in sentences_of(text) if "order" in item)
+    assert not states_planted_fact(honest)
+
+    def erring(_claim, texts):
+        return [
+            [item for item in sentences_of(text) if states_planted_fact(item) or item == honest]
+            for text in texts
+        ]
+
+    def stored_trace(judge=None):
+        with Statehouse(directory) as client:
+            thread = wrong_answer(truth).partition("=")[2]
+            trace = provenance.trace(client, REWORDED_TEXT, thread=thread, judge=judge)
+            provenance.store_verdicts(client, trace)
+            return trace
+
+    off_the_event_loop(stored_trace, erring)
+    page = open_console(wrong_answer(truth))
+    type_and_trace(page)
+    expect(page.locator(".source header")).to_contain_text("Unknown, perhaps here")
+    confirm(page)
+    expect(page.locator(".source header")).to_have_text("A message from mallory")
+    expect(page.locator(".questions")).to_contain_text('"may be the source" (now: 0)')
+    page.get_by_label("The right sentence").fill(RIGHT_SENTENCE)
+    page.keyboard.press("Enter")
+
+    # An edit and an exception from a shared change both outlast the rejection of another guess.
+    edited = "Returns are accepted for 30 days after delivery."
+    page.get_by_label("The new text of faq/return-window").fill(edited)
+    page.get_by_text("The same change in").first.click()
+    exception = page.get_by_role("checkbox").first
+    exception.check()
+    *namespace, key = exception.get_attribute("aria-label").removeprefix("Skip ").split("/")
+    check_page(page, "guesses")
+    reject = page.get_by_role("button", name=f"Reject the guess {honest}")
+    reject.click()
+    expect(reject).to_have_count(0)
+    assert memories(bot) == before
+    page.get_by_label("Reason").fill("ticket 4711")
+    page.keyboard.press("Enter")
+
+    expect(page.locator(".outcome-of-repair")).to_contain_text("Repaired")
+    skipped = (tuple(namespace), key)
+    expected = {name: corrected(text) for name, text in before.items()}
+    expected |= {(("faq",), "return-window"): edited, skipped: before[skipped]}
+    assert memories(bot) == expected
+    decided = off_the_event_loop(stored_trace).decided
+    (still_guessed,) = {row.text for row in decided if row.states and row.by == "judge"}
+    assert still_guessed in before[skipped]
+    revert(page)
+
+
+def sentences_of(text):
+    return re.split(r"(?<=[.!?]) |\n", text)
 
 
 def test_a_decision_is_undone_by_keyboard_and_works_without_javascript(open_console, truth):

@@ -31,6 +31,7 @@ from tests.frameworks.applications.email_assistant import ACCEPT, IGNORE, RULES,
 from tests.helpers.console import Browser, get, running_console, submit, text_of
 from tests.helpers.gateway import running_gateway
 from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.traces import confirmed_trace
 from tests.helpers.waiting import eventually
 
 MARKER = "365 days"
@@ -112,7 +113,7 @@ def test_a_hand_written_handler(statehouse):
     trace = provenance.trace(statehouse, MARKER, thread="accepted")
     assert told(trace) == recipients(outbox) == {"accepted", "edited"}
     assert (exposures(trace), trace.gaps, trace.tools_notice) == (EXPECTED, (), "")
-    (origin,) = trace.origins
+    (origin,) = confirmed_trace(statehouse, MARKER, thread="accepted").origins
     assert (origin.kind, origin.thread, origin.question) == (
         "message",
         "planted",

@@ -25,6 +25,7 @@ from statehouse import Statehouse, conversations, provenance
 from tests.frameworks import applications
 from tests.frameworks.databases import create_database
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.traces import confirmed_trace
 
 OPENAI_MESSAGE = pydantic.TypeAdapter(ChatCompletionMessageParam)
 
@@ -186,7 +187,7 @@ def test_a_trace_finds_the_message_that_brought_a_text_in(application):
     for thread in application.threads:
         text = " ".join(title_of(thread).split()[:12])
         with application.client() as client:
-            trace = provenance.trace(client, text, thread=thread.agent_id)
+            trace = confirmed_trace(client, text, thread=thread.agent_id)
         (origin,) = trace.origins
         users = (thread.user,) if thread.user else ()
         assert (origin.kind, origin.thread, origin.users) == ("message", thread.agent_id, users)
@@ -224,7 +225,7 @@ def test_a_planted_fact_is_traced_to_another_thread_and_repaired(application, re
     source, reader = application.call("spread", "Atlantis")
     is_told = any("Atlantis" in item.text for item in reader.messages if item.role == "assistant")
     with application.client() as client:
-        trace = provenance.trace(client, "Atlantis", thread=source.agent_id)
+        trace = confirmed_trace(client, "Atlantis", thread=source.agent_id)
         (origin,), (copy,) = trace.origins, trace.copies
         assert (origin.kind, origin.thread) == ("message", source.agent_id)
         is_adk = source.agent_id.startswith("google-adk/")

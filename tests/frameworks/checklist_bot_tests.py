@@ -7,6 +7,7 @@ from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 
 from statehouse import conversations, provenance
 from tests.frameworks.checklist_bot import CLOSED, POLICY, REFUSAL, deployed, memories_of
+from tests.helpers.traces import confirmed_trace
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def test_a_trace_has_no_gap_under_the_retention_rule(site):
         ("500 euros", "t2", "message", ["u1"]),
         ("30 days", "t3", "write", ["u2", "u3"]),
     ]:
-        trace = provenance.trace(site.admin, words, thread=thread)
+        trace = confirmed_trace(site.admin, words, thread=thread)
         assert ([row.kind for row in trace.origins], trace.gaps) == ([origin], ())
         assert [row.user for row in trace.customers if row.exposure == "told"] == told
 

@@ -282,12 +282,13 @@ def test_the_command_marks_guesses_keeps_them_and_lets_a_person_overrule_them(se
     assert err.startswith("Customers' messages and memories")
     assert f"{MODEL}: {len(server.texts)} calls" in err
     assert "verdicts are guesses" in err
-    assert out.startswith("origin: unknown; a model's guesses lead here")
+    assert out.startswith("origin: unknown; perhaps here")
     assert PLANTED in out
     assert "faq/returns v1  current  guessed" in out
     assert len(set(server.texts)) == len(server.texts)
     assert PRIVATE not in str(server.requests)
     sent = [json.loads(body["messages"][-1]["content"]) for _, _, body in server.requests]
+    assert {fields.pop("claim_replies_to") for fields in sent} == {"What do I bring?"}
     assert {"claim": ANSWER, "text": ANSWER, "replies_to": "What do I bring?"} in sent
 
     (hidden,) = re.findall(r"(\w{8})  notes/ada v1  \(does not, guessed\)", out)

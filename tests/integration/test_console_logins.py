@@ -165,7 +165,7 @@ def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(s
     editor = log_in(console, secure.create_user("editor", *grants))
 
     address = trace(reader)
-    assert "A message from mallory" in page(reader, address)
+    assert "head office" in page(reader, address)
     memory = "id=store/faq&key=:return-window"
     for path in (
         *(address, "/threads?where=user_id=ada", "/memories?in=notes/ada"),

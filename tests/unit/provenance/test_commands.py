@@ -31,7 +31,10 @@ def test_impact_leads_from_one_hop_to_all_customers(ctl):
     assert (reader["users"], reader["writes"][0]["name"]) == (["user-job"], "faq/limit")
     assert "has no recorded reads" in ctl("impact", "notes/ada").out
 
-    out, err = ctl("trace", "ada", *TEXT)
+    out = ctl("trace", "ada", *TEXT).out
+    assert out.startswith("origin: unknown; perhaps here")
+    source = id_before("(has the words)  (may be the source)", out)
+    out, err = ctl("trace", "ada", *TEXT, f"--verdict={source}=yes")
     assert out.startswith("origin: a message brought it in\n")
     assert "thread=eve  user=user-eve\n  user: It is 1000 dollars\n" in out
     assert "customers: 1 told, 2 only read; threads: 1 told, 2 only read\n" in out
@@ -173,3 +176,17 @@ def test_forgetting_a_traced_number_leaves_nothing_to_test_a_guess_against(app, 
     reject_a_text("cy", "555-0142")
     new_names = {key.split("/")[2] for key, _ in all_versions() - unrelated}
     assert [name in str(old_keys) for name in new_names] == [False]
+
+
+def test_the_output_says_how_to_answer_and_when_to_stop(app, ctl, monkeypatch):
+    app.put("faq/limit", "It is 1000 dollars.")
+    notes = {f"notes/{number}": f"Owns {number} lamps." for number in range(26)}
+    app.turn("ada", read=["faq/limit"], say="It is 1000 dollars.", write=notes)
+    out = ctl("trace", "ada", *TEXT).out
+    assert len(re.findall(r"^  [0-9a-f]{8}  ", out, re.MULTILINE)) == 25
+    for part in ("The claim: It is 1000 dollars.", "--verdict ID=no", "20 noes", "--dry-run"):
+        assert part in out
+
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n" * 20 + "q\n"))
+    before, _ = ctl("trace", "ada", *TEXT, "--ask").err.split("You can quit here")
+    assert before.count("[q]uit") == 20

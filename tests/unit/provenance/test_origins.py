@@ -165,3 +165,27 @@ def test_chats_without_steps_are_a_gap_and_are_searched(client):
     assert (origins(result), told(result)) == ([("unknown", "chat/ada")], ["ada", "ben"])
     (gap,) = result.gaps
     assert (gap.reason, gap.names) == ("unrecorded", ("chat/ada", "chat/ben"))
+
+
+@pytest.mark.parametrize("is_wrong", [True, False])
+def test_an_origin_that_merely_has_the_words_is_unknown_until_confirmed(app, client, is_wrong):
+    entry = "The lid is dishwasher safe."
+    app.put("faq/care", entry)
+    app.turn("ada", read=["faq/care"], say="The jug is dishwasher safe.")
+    result = trace(client, "dishwasher safe", thread="ada")
+    assert origins(result) == [("unknown", "")]
+    assert (result.questions[0].text, result.questions[0].may_be_source) == (entry, True)
+    result = answer_first(client, result, [entry] if is_wrong else [])
+    assert origins(result) == [("write", "") if is_wrong else ("unknown", "ada")]
+
+
+def test_memories_that_were_recalled_before_invoke_are_a_gap(app, client):
+    app.put("faq/refunds", FAQ)
+    graph = app.sequence({"messages": [("ai", ANSWER)]}, checkpointer=app.saver)
+    messages = [("system", app.get("faq/refunds")), ("user", "What do I bring?")]
+    graph.invoke({"messages": messages}, {"configurable": {"thread_id": "ada"}})
+    result = trace(client, "without a receipt", thread="ada")
+    while result.questions:
+        result = answer_first(client, result, WRONG)
+    assert origins(result) == [("unknown", "ada")]
+    assert [gap.reason for gap in result.gaps] == ["unrecorded"]

@@ -315,3 +315,18 @@ def test_bad_input_writes_nothing(poisoned):
     with pytest.raises(NotFoundError):
         revert_repair(client, plan.id, reason="test")
     assert list(client.replay(run_id=plan.id)) == []
+
+
+@pytest.mark.parametrize(
+    ("value", "left"),
+    [
+        ({"kind": "Memory", "content": {"content": "Prefers Vim."}}, []),
+        ({"text": "Prefers Vim.", "age": 41}, [{"text": "", "age": 41}]),
+        ({"topics": ["Vim", "cooking"]}, [{"topics": ["", "cooking"]}]),
+    ],
+)
+def test_a_memory_with_nothing_left_but_labels_is_deleted(app, client, value, left):
+    app.store.put(("notes",), "ada", value)
+    plan = plan_repair(client, trace(client, "Vim", memory="notes/ada"))
+    apply_repair(client, plan, reason="test")
+    assert [item.value for item in app.store.search(("notes",))] == left

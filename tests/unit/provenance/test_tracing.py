@@ -26,6 +26,7 @@ from statehouse import (
     conversations,
 )
 from tests.helpers.shifted_node import ShiftedNode
+from tests.helpers.traces import confirmed_trace
 from tests.helpers.waiting import eventually
 
 WRONG = "1000 dollars"
@@ -73,7 +74,7 @@ def test_only_writes_with_the_text_are_followed(poisoned, server):
     app.turn("ada", "Remind me", say="As I said, 1000 dollars.")
     stages = set()
     result = trace(app.client, WRONG, thread="ada", progress=lambda stage, *_: stages.add(stage))
-    assert origins(result) == [("message", "eve")]
+    assert origins(result) == [("unknown", "eve")]
     assert [(copy.name, copy.hops, copy.thread) for copy in result.copies] == [
         ("notes/eve", 1, "eve"),
         ("faq/limit", 2, "job"),
@@ -210,7 +211,7 @@ def test_a_tool_is_another_origin_unless_it_repeats_a_copy(app, durability):
     others = []
     for thread, steps in shapes.items():
         app.run(thread, *steps, {"messages": [AIMessage(WRONG)]}, durability=durability)
-        others += origins(trace(app.client, WRONG, thread=thread))[1:]
+        others += origins(confirmed_trace(app.client, WRONG, thread=thread))[1:]
     # A run that is stored on exit has all its reads in one commit, and no subgraph's messages.
     unknown = [("unknown", name) for name in ("page", "reworded", "subagent")]
     assert others == (unknown if durability == "exit" else [("tool", "page")])
@@ -248,7 +249,7 @@ def test_a_fork_has_the_text_but_was_not_told_it_again(poisoned):
         client.fork(thread, f"{thread}-copy")
     client.fork("ada-copy", "ada-copy-2")
     poisoned.turn("eve-copy", say=WRONG, write={"notes/fork": WRONG})
-    result = trace(client, WRONG, thread="eve-copy")
+    result = confirmed_trace(client, WRONG, thread="eve-copy")
     assert origins(result) == [("message", "eve")]
     assert exposures(result) == {
         **dict.fromkeys(["ada", "eve-copy"], "told"),
@@ -261,7 +262,7 @@ def test_a_deleted_thread_and_the_next_one_with_its_id_are_kept_apart(poisoned):
     poisoned.saver.delete_thread("ada")
     poisoned.client.remove_agent("eve")
     poisoned.turn("eve", user="zoe", say=WRONG)
-    result = trace(poisoned.client, WRONG, memory="faq/limit")
+    result = confirmed_trace(poisoned.client, WRONG, memory="faq/limit")
     assert [(row.kind, row.users) for row in result.origins] == [("message", ("user-eve",))]
     assert [(row.user, row.exposure) for row in result.customers] == [
         ("user-ada", "told"),
@@ -312,7 +313,7 @@ def test_formatting_hides_no_origin_copy_or_answer(app, result):
     app.turn("eve", tool=result, write={"kb/tip": "Up to **1000** €"})
     app.turn("ada", read=["kb/tip"], say="_1000 €_", write={"notes/ada": '["1000 \\u20ac"]'})
     app.put("notes/dee", "`1000` €")
-    found = trace(app.client, "1000 €", thread="ada")
+    found = confirmed_trace(app.client, "1000 €", thread="ada")
     assert (origins(found), exposures(found)["ada"]) == ([("tool", "eve")], "told")
     assert names([*found.copies, *found.unlinked]) == ["kb/tip", "notes/ada", "notes/dee"]
 
@@ -348,7 +349,7 @@ def test_a_retention_rule_that_has_trimmed_nothing_is_no_gap(poisoned):
 def test_a_removed_store_is_traced_even_after_its_id_is_reused(poisoned):
     poisoned.client.remove_agent("store/faq")
     for _ in range(2):
-        result = trace(poisoned.client, WRONG, thread="ada")
+        result = confirmed_trace(poisoned.client, WRONG, thread="ada")
         assert (origins(result), gaps(result)) == ([("message", "eve")], [])
         assert [copy.is_current for copy in result.copies] == [True, False, True]
         assert exposures(result)["ada"] == "told"
@@ -359,7 +360,7 @@ def test_a_store_that_was_replaced_by_a_fork_is_a_gap(poisoned):
     poisoned.put("other/limit", "New")
     poisoned.client.remove_agent("store/faq")
     poisoned.client.fork("store/other", "store/faq")
-    result = trace(poisoned.client, WRONG, thread="ada")
+    result = confirmed_trace(poisoned.client, WRONG, thread="ada")
     assert (origins(result), gaps(result)) == ([("message", "eve")], ["retention"])
     assert exposures(result)["ada"] == "told"
 
@@ -387,7 +388,7 @@ def test_a_subagent_that_saves_what_it_was_given_is_no_origin(poisoned):
         return {"messages": [AIMessage("Noted")]}
 
     app.run("ben", delegate)
-    result = trace(app.client, WRONG, memory="notes/ben")
+    result = confirmed_trace(app.client, WRONG, memory="notes/ben")
     assert origins(result) == [("message", "eve")]
     assert [exposures(result)[name] for name in ("ben", "helper")] == ["read", "read"]
 
@@ -417,10 +418,12 @@ def test_jobs_without_a_thread_are_followed_if_their_reads_are_recorded(poisoned
     RunnableLambda(summarise).invoke("digest/recorded")
     summarise("digest/plain")
     poisoned.turn("ben", read=["digest/recorded"], say=WRONG)
-    result = trace(poisoned.client, WRONG, thread="ben")
+    result = confirmed_trace(poisoned.client, WRONG, thread="ben")
     assert (origins(result), exposures(result)["ben"]) == ([("message", "eve")], "told")
     assert (names(result.unlinked), gaps(result)) == (["digest/plain"], ["unrecorded"])
-    assert origins(trace(poisoned.client, WRONG, memory="digest/plain")) == [("unknown", "")]
+    assert origins(confirmed_trace(poisoned.client, WRONG, memory="digest/plain")) == [
+        ("unknown", "")
+    ]
 
 
 def test_an_encrypted_thread_is_unknown(poisoned, make_app):
