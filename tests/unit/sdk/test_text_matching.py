@@ -102,7 +102,7 @@ def check_thread(client, agent_id, monkeypatch):
         batch = words[start : start + SEARCH_TEXTS_MAX]
         missed = set(batch)
         options = {"history": True, "commits": False, "ignore_punctuation": True}
-        for page in client.find_text(batch, agent_ids=[agent_id], **options):
+        for page in client.find_text(batch, agent_ids=[agent_id], plain_only=True, **options):
             missed -= {batch[index] for match in page.matches for index in match.texts}
         assert not {word: needed_by[word] for word in missed}
     return len(words)
@@ -208,6 +208,4 @@ def test_the_node_finds_each_occurrence_of_a_wording(spelling, context, variants
         stored = variant(stored)
     if wording.is_in(stored):
         for data in (json.dumps(stored).encode(), JsonPlusSerializer().dumps_typed(stored)[1]):
-            assert node_finds(
-                wording.texts[0], data, ignore_punctuation=ignore_punctuation, plain_only=True
-            )
+            assert node_finds(wording.texts[0], data, ignore_punctuation=ignore_punctuation)
