@@ -118,6 +118,10 @@ from statehouse import Statehouse
 
 with Statehouse(timeout=20) as client:
     client.put("web", "started", True)
+    with gevent.Timeout(0.05, False):  # Celery's gevent pool limits a task's time this way.
+        next(client.watch("quiet"))
+    with client.lease("web", "lock"):
+        gevent.sleep(0.3)
     # This waits for the other greenlets, so it must not block them.
     watcher = gevent.spawn(next, client.watch("web", after=client.head().commit_ts))
     gevent.sleep(0.05)
@@ -220,6 +224,17 @@ def redis_url(monkeypatch):
         yield os.environ["REDIS_URL"]
 
 
+@contextmanager
+def celery_worker(redis_url):
+    options = ["--pool=prefork", "--concurrency=2"]
+    options += ["--without-mingle", "--without-gossip", "--without-heartbeat"]
+    with (
+        running(sys.executable, "-m", "celery", "--app=celery_app", "worker", *options),
+        Celery(broker=redis_url, backend=redis_url) as app,
+    ):
+        yield app
+
+
 @pytest.mark.parametrize(
     ("target", "warm_up"),
     [("network", ""), ("network", WARM_UP_ENABLED), ("embedded", WARM_UP_ENABLED)],
@@ -227,16 +242,18 @@ def redis_url(monkeypatch):
 )
 def test_celery_prefork_worker(client, target, redis_url, warm_up, monkeypatch):
     monkeypatch.setenv("WARM_UP", warm_up)
-    options = ["--pool=prefork", "--concurrency=2"]
-    options += ["--without-mingle", "--without-gossip", "--without-heartbeat"]
-    with (
-        running(sys.executable, "-m", "celery", "--app=celery_app", "worker", *options),
-        Celery(broker=redis_url, backend=redis_url) as app,
-    ):
+    with celery_worker(redis_url) as app:
         results = [app.send_task("count") for _ in range(10)]
         outcomes = [results.pop().get(timeout=60) for _ in range(10)]
     works = target.survives_fork or not warm_up
     check_outcomes(outcomes, client.get("worker", "tasks", 0), works=works)
+
+
+def test_celery_soft_time_limit(client, redis_url):
+    client.put("worker", "started", True)
+    with celery_worker(redis_url) as app:
+        results = [app.send_task("replay until the limit") for _ in range(30)]
+        assert [results.pop(0).get(timeout=60) for _ in range(30)] == [1] * 30
 
 
 def on_abandoned_loop(work):

@@ -15,7 +15,7 @@ from statehouse._session.watchdog import Renew, Watchdog
 from statehouse._shared.cleanup import Cleanups
 from statehouse._shared.extras import requires_extra
 from statehouse._shared.threads import wait_for_thread
-from statehouse._transport import forked_process
+from statehouse._transport import forked_process, signal_safety
 from statehouse._transport.aio import AsyncTransport
 from statehouse._transport.blocking import Transport
 from statehouse._transport.failure import Certainty
@@ -58,7 +58,7 @@ class BlockingSession(Session):
         else:
             self._channels = BlockingLocalTransport(config.directory, config)
             self._check_process = lambda: None
-        self._stop_events: set[threading.Event] = set()
+        self._stop_events: set[signal_safety.Flag] = set()
         """The stop signal of each thread started by `repeat`."""
         super().__init__(config, self._channels)
 
@@ -114,7 +114,7 @@ class BlockingSession(Session):
         Each call returns the delay until the next. The thread stops when a call returns None, the
         client is closed, or the returned function is called.
         """
-        stopped = threading.Event()
+        stopped = signal_safety.Flag()
 
         def work() -> None:
             delay_s: float | None = wait_s
@@ -123,7 +123,11 @@ class BlockingSession(Session):
             self._stop_events.discard(stopped)
 
         self._stop_events.add(stopped)
-        threading.Thread(target=work, name="statehouse-renewal", daemon=True).start()
+        try:
+            signal_safety.start_thread(work, "statehouse-renewal")
+        except BaseException:
+            stopped.set()  # An interrupted caller could never stop the thread.
+            raise
         return stopped.set
 
     def clean_up(

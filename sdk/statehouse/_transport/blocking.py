@@ -3,15 +3,20 @@
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import grpc
 from statehouse_proto.services import Method
 
-from statehouse._transport import forked_process
+from statehouse._transport import forked_process, signal_safety
 from statehouse._transport.blocking_exchange import Exchange
+from statehouse._transport.blocking_stream import Stream
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
 from statehouse._transport.fast_path.blocking import BlockingDialer
+
+_CLOSE_WAIT_S_MAX: Final = 5.0
+"""If a signal handler calls `close`, the code that it interrupted may hold a lock that it needs."""
 
 
 class _NodeChannel(NodeChannel):
@@ -39,11 +44,15 @@ class _NodeChannel(NodeChannel):
         # Each thread has one call in flight, so no long queue forms that would need `limit_s`.
         exchange = self.preferred_exchange()
         if exchange is None or exchange.ended:
-            exchange = self.exchange()
+            exchange = signal_safety.call(self.exchange)
         return exchange.call(field, request, timeout_s)
 
     async def call_unary(self, method: Method, request: Any, timeout_s: float) -> Any:
-        return self.callable_of(method)(request, timeout=timeout_s, metadata=self.metadata)
+        rpc = self.callable_of(method)
+        return signal_safety.call(partial(rpc, request, timeout=timeout_s, metadata=self.metadata))
+
+    def call_streaming(self, method: Method, request: Any, timeout_s: float | None) -> Stream:
+        return Stream(partial(super().call_streaming, method, request, timeout_s))
 
     def close(self) -> None:
         """Close the channel. Calls in flight fail."""
@@ -54,11 +63,29 @@ class _NodeChannel(NodeChannel):
         self.grpc_channel.close()
 
 
+class _Timer:
+    """Like `threading.Timer`, but a signal handler may interrupt its start and `cancel`."""
+
+    def __init__(self, delay_s: float, callback: Callable[[], None]) -> None:
+        self._cancelled = signal_safety.Flag()
+        signal_safety.start_thread(partial(self._run, delay_s, callback), "statehouse-timer")
+
+    def _run(self, delay_s: float, callback: Callable[[], None]) -> None:
+        if not self._cancelled.wait(delay_s):
+            callback()
+
+    def cancel(self) -> None:
+        self._cancelled.set()
+
+
 class Transport(ChannelPool[_NodeChannel]):
     """The channels of one client; thread-safe. Its coroutines never suspend."""
 
     client = "Statehouse"
     """The name of the client class, for error messages."""
+
+    def channel(self, address: str) -> _NodeChannel:
+        return self._channels.get(address) or signal_safety.call(partial(super().channel, address))
 
     def open(self, address: str, credentials: grpc.ChannelCredentials | None) -> _NodeChannel:
         timeout_s = self.connect_timeout_s(address)
@@ -66,16 +93,13 @@ class Transport(ChannelPool[_NodeChannel]):
 
     async def end(self, *channels: _NodeChannel) -> None:
         for channel in channels:
-            channel.close()
+            signal_safety.call(channel.close)
 
-    async def read(self, call: Any) -> Any:
-        return next(call, None)
+    async def read(self, call: Stream) -> Any:
+        return call.read()
 
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> threading.Timer:
-        timer = threading.Timer(delay_s, callback)
-        timer.name, timer.daemon = "statehouse-timer", True
-        timer.start()
-        return timer
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> _Timer:
+        return _Timer(delay_s, callback)
 
     async def sleep(self, wait_s: float) -> None:
         time.sleep(wait_s)
@@ -84,6 +108,15 @@ class Transport(ChannelPool[_NodeChannel]):
         """Close every channel. Calls in flight fail, and later calls are rejected."""
         if forked_process.is_grpc_unusable():
             return
-        for channel in self.take_all():
-            channel.close()
-        forked_process.closed(self)
+        closed = signal_safety.Flag()
+
+        def close_channels() -> None:
+            for channel in self.take_all():
+                channel.close()
+            forked_process.closed(self)
+            closed.set()
+
+        if signal_safety.try_in_helper(close_channels):
+            closed.wait(_CLOSE_WAIT_S_MAX)
+        else:
+            close_channels()

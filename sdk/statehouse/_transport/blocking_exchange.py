@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 from statehouse_proto.v2 import state_pb2 as state
 
-from statehouse._transport import forked_process, framing
+from statehouse._transport import forked_process, framing, status_codes
 from statehouse.limits import EXCHANGE_CALLS_MAX
 
 
@@ -150,7 +150,7 @@ class Exchange:
             for _ in self._call:
                 pass
         except grpc.RpcError as rpc_error:
-            error = rpc_error
+            error = status_codes.copy_of(rpc_error)
         self._end(error)
 
     def _end(self, error: grpc.RpcError | None) -> None:

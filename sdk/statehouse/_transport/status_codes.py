@@ -236,6 +236,14 @@ def rpc_failure(error: grpc.RpcError, address: str) -> FailedAttempt:
     return _failure_from_code(code, details_of(error), address)
 
 
+def copy_of(error: grpc.RpcError) -> grpc.RpcError:
+    """Return a stream's error as plain data. The original takes a lock in each of its methods."""
+    if not isinstance(error, grpc.Call):
+        return error
+    trailing: Any = error.trailing_metadata()
+    return grpc.aio.AioRpcError(error.code(), grpc.aio.Metadata(), trailing, error.details())
+
+
 def details_of(error: grpc.RpcError) -> str:
     """Return gRPC's own error message."""
     return str(error.details() if isinstance(error, _STATUS_ERRORS) else error)

@@ -3,6 +3,7 @@
 import os
 
 from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
 from statehouse.errors import ForkedProcessError
 
 from statehouse import Statehouse
@@ -20,3 +21,12 @@ def count():
     except ForkedProcessError as error:
         return str(error)
     return "ok"
+
+
+@app.task(name="replay until the limit", soft_time_limit=0.5, time_limit=30)
+def replay_until_the_limit():
+    try:
+        while True:
+            list(client.replay("worker"))
+    except SoftTimeLimitExceeded:
+        return len(list(client.replay("worker")))

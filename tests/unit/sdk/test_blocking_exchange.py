@@ -28,8 +28,13 @@ class StreamError(grpc.RpcError, grpc.Call):
     def code(self):
         return self._code
 
-    add_callback = cancel = details = initial_metadata = is_active = None
-    time_remaining = trailing_metadata = None
+    def details(self):
+        return ""
+
+    def trailing_metadata(self):
+        return ()
+
+    add_callback = cancel = initial_metadata = is_active = time_remaining = None
 
 
 StreamError.__abstractmethods__ = frozenset()

@@ -5,11 +5,14 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
 from statehouse_proto import frames
+from statehouse_proto.v2 import cluster_pb2 as cluster
 
+from statehouse._transport import signal_safety
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse._transport.fast_path.connection import Connection, error_of
 from statehouse._transport.fast_path.dialer import Dialer
@@ -79,6 +82,9 @@ class _FastExchange(Exchange):
 
 class BlockingDialer(Dialer[Exchange]):
     """See Dialer. Thread-safe."""
+
+    def _start_dial(self, offer: cluster.FastPath) -> None:
+        signal_safety.call(partial(super()._start_dial, offer))
 
     def _adopt_when_open(self, dial: Future[Connection | None]) -> None:
         dial.add_done_callback(self._adopt)

@@ -73,15 +73,15 @@ class Dialer(Generic[E]):
         exchange = self.usable()
         if exchange is None and self._offer is not None:
             self._calls += 1
-            if self._calls >= CALLS_BEFORE_DIAL and (dial := self._dial_if_due()):
-                self._adopt_when_open(dial)
+            if self._calls >= CALLS_BEFORE_DIAL and (offer := self._take_offer_if_due()):
+                self._start_dial(offer)
         return exchange
 
     def _adopt_when_open(self, dial: Future[Connection | None]) -> None:
         """Start an exchange on the connection, if there will be one, and clear `_is_dialing`."""
         raise NotImplementedError
 
-    def _dial_if_due(self) -> Future[Connection | None] | None:
+    def _take_offer_if_due(self) -> cluster.FastPath | None:
         with self._lock:
             previous, offer, now_s = self._exchange, self._offer, time.monotonic()
             if self._is_dialing or self._is_closed or (previous and not previous.ended):
@@ -93,6 +93,9 @@ class Dialer(Generic[E]):
             self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_MIN_S), BACKOFF_MAX_S)
             self._exchange, self._dialed_offer, self._dialed_s = None, offer, now_s
             self._is_dialing = True
+            return offer
+
+    def _start_dial(self, offer: cluster.FastPath) -> None:
         dial: Future[Connection | None] = Future()
         dial.set_running_or_notify_cancel()
         arguments = dial, self._route.rpartition(":")[0].strip("[]"), offer, self._credentials
@@ -101,7 +104,7 @@ class Dialer(Generic[E]):
             threading.Thread(None, _dial, "statehouse-dial", arguments, daemon=True).start()
         except RuntimeError:  # The interpreter is exiting, or has too many threads.
             dial.set_result(None)
-        return dial
+        self._adopt_when_open(dial)
 
 
 def _dial(
