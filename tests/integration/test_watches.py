@@ -3,6 +3,7 @@
 import itertools
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from statehouse.errors import CursorMovedError, PointOutOfRangeError
@@ -24,6 +25,12 @@ BOTH_CLIENTS = pytest.mark.parametrize(
 def client(request: pytest.FixtureRequest, cluster: LocalCluster) -> Iterator[Statehouse]:
     with request.param(cluster.endpoints) as connection:
         yield connection
+
+
+@pytest.fixture
+def frequent_idle_moves(monkeypatch):
+    monkeypatch.setattr("statehouse._calls.subscription.FIRST_IDLE_MOVE_S", 0)
+    monkeypatch.setattr("statehouse._calls.subscription.IDLE_MOVE_INTERVAL_S", 0)
 
 
 class TestWatch:
@@ -79,6 +86,36 @@ class TestSubscriptions:
         client.cursors.delete(agent_id)
         with pytest.raises(NotFoundError):
             client.cursors.delete(agent_id)
+
+    def test_idle_subscriber_does_not_block_retention(self, client, agent_id, frequent_idle_moves):
+        def unread():
+            return client.retention.preview(agents=agent_id, versions=1).unread
+
+        client = client.with_options(namespace=agent_id)
+        subscription = client.subscribe("mailer", prefix="inbox/")
+        for number in range(5):
+            put(client, agent_id, "heartbeat", number)
+        assert unread() == 4
+        with ThreadPoolExecutor(1) as pool:
+            event = pool.submit(next_event, subscription)
+            try:
+                eventually(lambda: unread() == 0)
+            finally:
+                sent = put(client, agent_id, "inbox/1", "come home")
+        assert subscription.ack(event.result()) == sent
+
+    def test_cursor_never_passes_an_unacknowledged_event(
+        self, client, agent_id, frequent_idle_moves
+    ):
+        first = put(client, agent_id, "inbox/1", 1)
+        for number in range(3):
+            put(client, agent_id, "heartbeat", number)
+        subscription = client.subscribe(agent_id, agent_id, prefix="inbox/", start=first - 1)
+        for event in subscription:
+            if event.commit_ts > first:
+                break
+            put(client, agent_id, "inbox/2", 2)
+        assert client.subscribe(agent_id, agent_id, prefix="inbox/").position == first - 1
 
     def test_slower_of_two_readers_gets_cursor_moved_error(self, client, agent_id):
         points = [put(client, agent_id, "k", number) for number in range(3)]

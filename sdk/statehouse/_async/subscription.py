@@ -27,13 +27,28 @@ class AsyncSubscription(SubscriptionReader):
         self._session = session
 
     async def __aiter__(self) -> AsyncIterator[ReplayEvent]:
-        """Yield the events after the acknowledged position as they are committed, until `close`."""
+        """Yield the events after the acknowledged position as they are committed, until `close`.
+
+        While every event is acknowledged, the cursor also moves past commits outside its scope,
+        about once a minute, so that retention can trim them.
+
+        Raises:
+            CursorMovedError: Another subscriber with the same name moved the cursor, or it was
+                deleted; subscribe again.
+        """
+        delivered_ts = 0
         async with aclosing(self._session.iterate(self._follow)) as events:
             async for event in events:
                 if self.closed:
                     return
                 if isinstance(event, ReplayEvent):
+                    if self._idle_move is not None:
+                        # A transaction that acknowledges this event needs the cursor's version.
+                        await self._session.run(self._settle_idle_move)
+                    delivered_ts = event.commit_ts
                     yield event
+                elif delivered_ts <= self.position and self._is_idle_move_due(event.commit_ts):
+                    await self._session.run(self._follow_progress, event.commit_ts)
 
     async def ack(self, event: ReplayEvent | int) -> int:
         """Acknowledge all events up to this one. The position never moves backwards.

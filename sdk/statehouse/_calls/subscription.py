@@ -1,7 +1,9 @@
 """Moves the cursor of a subscription."""
 
+import logging
+import time
 from collections.abc import AsyncGenerator, Iterable
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from statehouse import errors
 from statehouse._calls import history, replay
@@ -10,6 +12,13 @@ from statehouse._session.session import Session
 from statehouse._wire import requests
 from statehouse.models.events import CursorChange, ReplayEvent
 from statehouse.models.leases import HeldLease
+
+IDLE_MOVE_INTERVAL_S: Final = 60.0
+"""How often a subscription without events moves its cursor. Each move is a commit."""
+FIRST_IDLE_MOVE_S: Final = 10.0
+"""The first move comes sooner, so that a subscriber that runs only briefly makes one too."""
+
+_log = logging.getLogger("statehouse")
 
 
 class SubscriptionReader:
@@ -26,6 +35,8 @@ class SubscriptionReader:
     """
 
     _last_move: BaseTransaction | None = None
+    _idle_move: BaseTransaction | None = None
+    """The move that `_follow_progress` has sent, until its outcome is known."""
 
     def __init__(
         self,
@@ -43,6 +54,7 @@ class SubscriptionReader:
         self.position = 0
         self.version = 0
         self.closed = False
+        self._idle_move_due_s = time.monotonic() + FIRST_IDLE_MOVE_S
 
     def _position_for(self, event: ReplayEvent | int) -> int | None:
         """Return the position that acknowledges an event, or None if it is already acknowledged."""
@@ -88,27 +100,58 @@ class SubscriptionReader:
                 continue
 
     async def _acknowledge_event(self, session: Session, event: ReplayEvent | int) -> int:
-        if self._last_move is not None and self._last_move._is_in_doubt():
-            # The next commit needs the cursor's version, so first learn whether it moved.
-            try:
-                await self._send(session, self._last_move)
-            except errors.OutcomeUnknownError as error:
-                if not error.is_final:
-                    raise
-                # The next commit decides: it is rejected if the cursor did move.
+        await self._settle(session, self._last_move)
+        if self._position_for(event) is not None:
+            await self._settle_idle_move(session)
         position = self._position_for(event)
         if position is not None:
             await self._move(session, position, self.version)
         return self.position
 
+    def _is_idle_move_due(self, commit_ts: int) -> bool:
+        # The last move was a commit too. Following that one would keep a quiet cluster writing.
+        return commit_ts > self.position + 1 and time.monotonic() >= self._idle_move_due_s
+
+    async def _follow_progress(self, session: Session, commit_ts: int) -> None:
+        """Move the cursor past commits outside its scope, which it would keep from retention."""
+        self._idle_move_due_s = time.monotonic() + IDLE_MOVE_INTERVAL_S
+        try:
+            await self._settle_idle_move(session)
+            self._idle_move = self._transaction_to(max(commit_ts, self.position))
+            await self._send(session, self._idle_move)
+            self._idle_move = None
+        except errors.CursorMovedError:
+            raise
+        except errors.StatehouseError as error:
+            # The application did not ask for this write, so a full disk must not end its loop.
+            _log.warning("could not advance the idle cursor %r, will retry: %s", self.name, error)
+
+    async def _settle_idle_move(self, session: Session) -> None:
+        await self._settle(session, self._idle_move)
+        self._idle_move = None
+
+    async def _settle(self, session: Session, move: BaseTransaction | None) -> None:
+        """Learn whether a move was committed, because the next one needs the cursor's version."""
+        if move is None or not move._is_in_doubt():
+            return
+        try:
+            await self._send(session, move)
+        except errors.OutcomeUnknownError as error:
+            if not error.is_final:
+                raise
+            # The next commit decides: it is rejected if the cursor did move.
+
     async def _move(self, session: Session, position: int, version: int) -> None:
-        tx = BaseTransaction(self.namespace, None, None, self._claims)
         self.version = version
+        self._last_move = self._transaction_to(position)
+        await self._send(session, self._last_move)
+
+    def _transaction_to(self, position: int) -> BaseTransaction:
+        tx = BaseTransaction(self.namespace, None, None, self._claims)
         tx._acknowledge(self, self._change_to(position))
-        await self._send(session, tx)
+        return tx
 
     async def _send(self, session: Session, tx: BaseTransaction) -> None:
-        self._last_move = tx
         description = f"advancing cursor {self.name!r}"
         await committed(session, tx, description, "acknowledge again to learn the outcome")
 

@@ -261,3 +261,30 @@ def test_repr_shows_the_position():
     _, reader = existing_subscription()
     assert repr(reader) == "<SubscriptionReader 'c' of a: through 5>"
     assert reader._change_to(7) == CursorChange("c", 7, "a", "")
+
+
+class TestIdleMove:
+    def test_moves_are_rare_and_do_not_follow_their_own_commit(self, monkeypatch):
+        monkeypatch.setattr("statehouse._calls.subscription.FIRST_IDLE_MOVE_S", 0)
+        session, reader = existing_subscription(commit_response(4))
+        assert not reader._is_idle_move_due(reader.position + 1)
+        assert reader._is_idle_move_due(20)
+        session.run(reader._follow_progress(session, 20))
+        assert reader.position == 20
+        assert not reader._is_idle_move_due(40)
+
+    def test_lost_reply_is_only_logged_and_settled_before_the_next_ack(self, monkeypatch, caplog):
+        session, reader = existing_subscription(lost(), commit_response(4), commit_response(5))
+        with monkeypatch.context() as patch:
+            patch.setattr(session, "timeout_s", 0.0)
+            session.run(reader._follow_progress(session, 20))
+        assert "could not advance the idle cursor" in caplog.text
+        assert session.run(reader._acknowledge_event(session, 30)) == 30
+        first, retry, last = session.requests["Commit"]
+        assert first.op_id.sequence == retry.op_id.sequence
+        assert cursor_of(last).if_version == 4
+
+    def test_another_subscriber_is_reported(self):
+        session, reader = existing_subscription(CURSOR_CONFLICT)
+        with pytest.raises(CursorMovedError):
+            session.run(reader._follow_progress(session, 20))
