@@ -1,8 +1,8 @@
 """The Python client for Statehouse.
 
 Start with `Statehouse`, or `AsyncStatehouse` for asyncio. This module has the names that most
-applications need. All errors are in `statehouse.errors`, and the other types in
-`statehouse.models`.
+applications need. All errors are in `statehouse.errors`, the types of `client.labels` and the like
+in `statehouse.groups`, and the other types in `statehouse.models`.
 
 Names are imported on first use, which keeps the command line and the pytest plugin fast to start.
 """

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 import statehouse
-from statehouse import models
+from statehouse import groups, models
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -21,13 +21,13 @@ PUBLIC_APIS = (
     models,
 )
 GROUPS = {
-    "activity": models.ActivityLog,
-    "cursors": models.Cursors,
-    "effects": models.Effects,
-    "integrity": models.Integrity,
-    "labels": models.Labels,
-    "leases": models.Leases,
-    "retention": models.Retention,
+    "activity": groups.ActivityLog,
+    "cursors": groups.Cursors,
+    "effects": groups.Effects,
+    "integrity": groups.Integrity,
+    "labels": groups.Labels,
+    "leases": groups.Leases,
+    "retention": groups.Retention,
 }
 INLINE_CALL = re.compile(r"`((?:\w+\.)*\w+\([^`]*\))`")
 

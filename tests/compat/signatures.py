@@ -13,6 +13,7 @@ from typing import Unpack, get_args, get_origin
 MODULES = (
     "statehouse",
     "statehouse.errors",
+    "statehouse.groups",
     "statehouse.models",
     "statehouse.integrations.chat",
     "statehouse.integrations.langgraph",

@@ -1,8 +1,5 @@
 """The types that the clients accept and return. `statehouse` exports the common ones too."""
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
 from statehouse._values.codec import Preview
 from statehouse._values.embedding import Attached, Embedded, Embedding
 from statehouse.models.activity import Activity, RecentAgent, RecentAgents, RecentRun, RecentRuns
@@ -69,59 +66,22 @@ from statehouse.models.search import Backfill, SearchHit
 from statehouse.models.state import Get, Scan, Snapshot, StateResult, state_hash
 from statehouse.models.text_matches import AgentMatches, TextMatch, TextMatches, Unsearchable
 
-if TYPE_CHECKING:
-    from statehouse._async.activity import AsyncActivityLog
-    from statehouse._async.auth import AsyncAuth
-    from statehouse._async.cluster import AsyncCluster
-    from statehouse._async.cursors import AsyncCursors
-    from statehouse._async.effects import AsyncEffects
-    from statehouse._async.integrity import AsyncIntegrity
-    from statehouse._async.labels import AsyncLabels
-    from statehouse._async.leases import AsyncLeases
-    from statehouse._async.ownership import AsyncOwnerships
-    from statehouse._async.retention import AsyncRetention
-    from statehouse._sync.activity import ActivityLog
-    from statehouse._sync.auth import Auth
-    from statehouse._sync.cluster import Cluster
-    from statehouse._sync.cursors import Cursors
-    from statehouse._sync.effects import Effects
-    from statehouse._sync.integrity import Integrity
-    from statehouse._sync.labels import Labels
-    from statehouse._sync.leases import Leases
-    from statehouse._sync.ownership import Ownerships
-    from statehouse._sync.retention import Retention
-
 __all__ = [
     "ABSENT",
     "Access",
     "AccessCheck",
     "AccessToken",
     "Activity",
-    "ActivityLog",
     "AddProgress",
     "AgentMatches",
-    "AsyncActivityLog",
-    "AsyncAuth",
-    "AsyncCluster",
-    "AsyncCursors",
-    "AsyncEffects",
-    "AsyncIntegrity",
-    "AsyncLabels",
-    "AsyncLeases",
-    "AsyncOwnerships",
-    "AsyncRetention",
     "Attached",
     "AttributesChange",
-    "Auth",
     "Backfill",
-    "Cluster",
     "Cursor",
     "CursorChange",
-    "Cursors",
     "Diff",
     "Effect",
     "EffectContext",
-    "Effects",
     "Embedded",
     "Embedding",
     "ErasureChange",
@@ -137,18 +97,15 @@ __all__ = [
     "Grant",
     "Head",
     "Impact",
-    "Integrity",
     "KeyBlame",
     "KeyChange",
     "KeyVersion",
     "Label",
     "LabelChange",
-    "Labels",
     "Leader",
     "LeaseChange",
     "LeaseHolder",
     "LeaseToken",
-    "Leases",
     "Lineage",
     "Member",
     "Merge",
@@ -157,7 +114,6 @@ __all__ = [
     "NodeStatus",
     "Operation",
     "Ownership",
-    "Ownerships",
     "Preview",
     "Progress",
     "Proof",
@@ -172,7 +128,6 @@ __all__ = [
     "RemainingCopy",
     "RemovalChange",
     "ReplayEvent",
-    "Retention",
     "RetentionPreview",
     "RetentionRule",
     "RevocationChange",
@@ -195,26 +150,3 @@ __all__ = [
     "replay_state",
     "state_hash",
 ]
-
-if not TYPE_CHECKING:
-    # The types of `client.labels` and the other groups of calls, for an application's annotations.
-    # They are imported on first use, because they themselves import this package.
-    _GROUP_MODULES = {
-        "ActivityLog": "activity",
-        "Auth": "auth",
-        "Cluster": "cluster",
-        "Cursors": "cursors",
-        "Effects": "effects",
-        "Integrity": "integrity",
-        "Labels": "labels",
-        "Leases": "leases",
-        "Ownerships": "ownership",
-        "Retention": "retention",
-    }
-
-    def __getattr__(name: str) -> object:
-        module = _GROUP_MODULES.get(name.removeprefix("Async"))
-        if module is None:
-            raise AttributeError(f"module 'statehouse.models' has no attribute {name!r}")
-        package = "_async" if name.startswith("Async") else "_sync"
-        return getattr(import_module(f"statehouse.{package}.{module}"), name)

@@ -8,7 +8,7 @@ import pytest
 from statehouse.cli.settings import Settings
 from statehouse.cli.verify import NodeResult, check_node, report
 from statehouse.errors import UnavailableError
-from statehouse.models import Integrity
+from statehouse.groups import Integrity
 from statehouse.models.history import Verification
 
 
