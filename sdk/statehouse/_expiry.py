@@ -38,7 +38,6 @@ from statehouse.errors import (
     AgentNotFoundError,
     ConflictError,
     PermissionDeniedError,
-    ProtocolError,
     StaleOwnerError,
     StatehouseError,
 )
@@ -232,8 +231,8 @@ class _Examiner:
     async def read_batch(self, threads: Sequence[Thread]) -> None:
         """Settle the common case for the next threads at once. The others are read one by one."""
         self._idle_without_forks, self._finished = set(), set()
-        # It needs to read the whole namespace, and a node of release 0.5.0 does not know the call.
-        with suppress(PermissionDeniedError, ProtocolError):
+        # It needs to read the whole namespace.
+        with suppress(PermissionDeniedError):
             agent_ids = [thread.agent_id for thread in threads]
             query = self._client.activity.idle_agents(agent_ids, self._cutoff)
             self._idle_without_forks = set(await resolved(query))

@@ -167,13 +167,7 @@ def _is_disk_full(node: NodeStatus) -> bool:
 def _storage_problems(name: str, node: NodeStatus) -> Iterator[Problem]:
     if corruption := known_corruption(node):
         yield _corrupt_data(name, corruption)
-    if node.disk_reserve_bytes is None:
-        message = (
-            f"{name} runs {node.version}, which does not report disk space or rejected writes, and "
-            "forgets corruption when it restarts: upgrade it"
-        )
-        yield Problem("unknown", name, f"state of {name} unknown", message, _NOT_REPORTED)
-    elif _is_disk_full(node):
+    if node.disk_reserve_bytes is not None and _is_disk_full(node):
         message = (
             f"the disk of {name} is full: {free_space_text(node)} are free, and its reserve is "
             f"{_size_text(node.disk_reserve_bytes)}. Free up space, or enlarge the disk"

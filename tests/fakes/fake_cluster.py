@@ -84,6 +84,7 @@ class FakeNode:
         """The methods that were called as a stream of their own."""
         self.lag = 0
         """How many commits this node is behind."""
+        self.version = "9.9.9"
         self.lifecycle = "serving"
         self._scripts = defaultdict(deque)
         self._port = 0
@@ -284,7 +285,7 @@ class FakeNode:
                     *(("lost", address, False) for address in self.owner.lost),
                 ]
             ],
-            version="9.9.9",
+            version=self.version,
             git_sha="cafe",
         )
 

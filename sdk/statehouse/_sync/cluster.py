@@ -95,7 +95,6 @@ class Cluster(Group):
 
         Raises:
             UnavailableError: No quorum stored it within the client's timeout.
-            ProtocolError: The node runs a release that lacks this call.
             PermissionDeniedError: The caller lacks the `operate` permission.
         """
         self._scope.check_unfenced()

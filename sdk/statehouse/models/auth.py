@@ -248,7 +248,7 @@ class AccessCheck(Model):
         allowed: Whether the user has the permission.
         roles: The roles that grant it.
         changed_at: The last commit that changed the user, its tokens or one of its roles. It is 0
-            without access control, and from a node of 0.4.0.
+            without access control.
     """
 
     user: str

@@ -187,9 +187,7 @@ class StatusResponse(_message.Message):
     corruption: _builtins.str
     """Which file of its database the node has found to be corrupt. Empty if it has found none."""
     failed_verification: _builtins.str
-    """Nodes of 0.4.0 report none of the following.
-    Where its history does not match its hashes. Empty unless a verification has found that.
-    """
+    """Where its history does not match its hashes. Empty unless a verification has found that."""
     disk_free_bytes: _builtins.int
     """The free space on its disk, unset until it is measured, and how much of it must stay free."""
     disk_reserve_bytes: _builtins.int

@@ -10,7 +10,6 @@ from statehouse.conversations._threads import threads
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import UpgradeNeededError
 from statehouse.testing import Server
-from statehouse_proto.v2.state_pb2 import FindAgentsRequest
 
 from statehouse import InvalidRequestError, Statehouse
 
@@ -38,8 +37,7 @@ def ids(client, **filters):
     return [thread.thread_id for thread in find_threads(client, **filters)]
 
 
-@pytest.mark.parametrize("node_counts", [True, False], ids=["current node", "node of 0.4.0"])
-def test_the_count_is_that_of_the_planted_threads(client, monkeypatch, node_counts):
+def test_the_count_is_that_of_the_planted_threads(client, monkeypatch):
     with client.begin_transaction() as tx:
         for number in range(12):
             tx.set_attributes(f"newer, but no thread {number}", {"plan": "0"})
@@ -53,17 +51,6 @@ def test_the_count_is_that_of_the_planted_threads(client, monkeypatch, node_coun
                 last_activity=START + timedelta(days=number),
             )
     client.remove_agent("t11")
-    if not node_counts:
-        collect = client._session.collect
-
-        def collect_without_new_fields(request):
-            if isinstance(request, FindAgentsRequest):
-                request = FindAgentsRequest.FromString(request.SerializeToString())
-                request.ClearField("count_only")
-                request.ClearField("having")
-            return collect(request)
-
-        monkeypatch.setattr(client._session, "collect", collect_without_new_fields)
 
     def count(limit=100, **filters):
         return threads.count_threads(client, limit=limit, **filters)

@@ -134,7 +134,7 @@ def test_healthy_cluster_has_no_problems():
     assert problems_of() == []
 
 
-def test_what_an_older_node_does_not_report_is_unknown():
+def test_what_a_node_does_not_report_is_unknown():
     response = StatusResponse(name="n1", role=ROLE_LEADER, lifecycle="serving", leader_name="n1")
     old = status_of(response, "host:1")
     assert (old.disk_free_bytes, old.write_rejection, old.failed_verification) == (None,) * 3

@@ -21,9 +21,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic import BaseModel
-from statehouse._calls.text_search import _SearchPosition
 from statehouse.conversations._threads.text_search import TextQuery, search_conversation
-from statehouse.errors import UpgradeNeededError
 from statehouse.integrations.langgraph import StatehouseSaver
 
 NAME = "Zoë Müller"
@@ -182,17 +180,3 @@ def test_thread_search_finds_an_artifact_and_a_timedelta(statehouse, query, upda
     store(statehouse, update)
     assert search_conversation(statehouse, "t", None, TextQuery(query), 1).hits
     assert {outcome(statehouse, word) for word in TextQuery(query).stored_words} == {"found"}
-
-
-def test_a_node_that_misses_forms_cannot_show_that_a_text_is_absent(statehouse, monkeypatch):
-    new_items = _SearchPosition.new_items
-
-    def as_from_the_old_release(position, response):
-        response.ClearField("finds_all_forms")
-        return new_items(position, response)
-
-    monkeypatch.setattr(_SearchPosition, "new_items", as_from_the_old_release)
-    statehouse.put("agent", "key", "id-17")
-    with pytest.raises(UpgradeNeededError, match="Upgrade all members"):
-        list(statehouse.find_text(NAME, ignore_punctuation=True))
-    assert any(page.matches for page in statehouse.find_text("id-17"))
