@@ -22,7 +22,10 @@ def test_interfaces_change_only_by_addition():
     release = frozen.RELEASES[-1]
     lines = (frozen.DIRECTORY / release / "interfaces.txt").read_text("utf-8").splitlines()
     changes = interfaces.breaking_changes(lines, interfaces.describe())
-    assert set(changes) == accepted_changes(release)
+    accepted = accepted_changes(release)
+    # The line for a class that is gone also stands for its members.
+    members = tuple(f"{change}." for change in accepted)
+    assert {change for change in changes if not change.startswith(members)} == accepted
 
 
 @pytest.mark.parametrize("release", frozen.RELEASES)

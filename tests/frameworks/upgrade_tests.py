@@ -30,8 +30,10 @@ from tests.helpers.waiting import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
-OLD_LEVEL = 3
+OLD_LEVEL = 4
 """The feature level of `checkout.RELEASE`."""
+
+OLDER_NODE_WARNING = "which is older than this client"
 
 
 @dataclass(frozen=True)
@@ -185,10 +187,10 @@ class MixedCluster:
         status = "-m", "statehouse.cli", "--url", self.url, "cluster", "status"
         eventually(lambda: release.run(*status).returncode == 0, description="a healthy cluster")
 
-    def forget(self, release, customer, *options, exit_code=0):
+    def forget(self, release, customer, *options):
         selection = f"user_id={customer}", "--memories", f"memories/{customer}"
         arguments = "forget", *selection, "--reason", "asked", "--yes", *options
-        return release.statehousectl(self.url, *arguments, exit_code=exit_code)
+        return release.statehousectl(self.url, *arguments)
 
     def forget_during_a_turn(self, release, customer):
         """Forget a customer while a new bot is answering them."""
@@ -229,7 +231,11 @@ class MixedCluster:
         shutil.rmtree(node.directory)
 
     def try_to_go_back(self, old):
-        """The old release refuses to start after the level has risen, and does no harm."""
+        """The old release refuses to start if the level has risen, and does no harm."""
+        if FEATURE_LEVEL == OLD_LEVEL:
+            self.install(old, 1)
+            self.check_replicas()
+            return
         self.local.stop_node(1)
         with old.for_new_nodes():
             self.local.spawn(1)
@@ -274,9 +280,9 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     url, client = mixed.url, mixed.client
     backup, erasures = tmp_path / "before.backup", tmp_path / "erasures.jsonl"
     bots.start(old, url, "cleo", "dan", "eve", "idle", "ada")
-    bots.start(NEW, url, "ben")
     old.statehousectl(url, "backup", backup)
     mixed.wait_until_healthy(old)
+    assert NEW.statehousectl(url, "agents").count(OLDER_NODE_WARNING) == 1
     mixed.make_leader(3)
 
     # An old leader, with a follower of each release.
@@ -285,19 +291,11 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     mixed.forget_during_a_turn(old, "cleo")
     old.statehousectl(url, "erasures", erasures)
     mixed.send_snapshot(NEW, 4)
-    mixed.make_leader(3)
-    check = "--check", upgrade_bot.email_of("eve")
-    assert "older than this client" in mixed.forget(NEW, "eve", *check, exit_code=1)
-    check_turns(client, "eve", bots.turns_of("eve"))
 
     # A new leader, with a follower of each release.
     mixed.install(NEW, 2)
     mixed.make_leader(1)
-    mixed.forget_during_a_turn(NEW, "dan")
-    # An old member would not let an erasure override a claim, so no member does yet.
-    with client.claim("thread-eve", ttl=600):
-        assert "not erased:\n  thread thread-eve" in mixed.forget(NEW, "eve", exit_code=1)
-    NEW.statehousectl(url, "erasures", erasures)
+    mixed.forget_during_a_turn(old, "dan")
     mixed.send_snapshot(old, 4)
     assert mixed.level() == OLD_LEVEL
 
@@ -312,6 +310,11 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
         mixed.install(NEW, number)
     mixed.wait_until_healthy(NEW)
     eventually(lambda: mixed.level() == FEATURE_LEVEL)
+
+    # The clients are upgraded last.
+    assert OLDER_NODE_WARNING not in NEW.statehousectl(url, "erasures", erasures)
+    bots.start(NEW, url, "ben")
+    check = "--check", upgrade_bot.email_of("eve")
     with pytest.raises(StaleOwnerError), client.claim("thread-eve", ttl=600):
         assert "not found" in mixed.forget(NEW, "eve", *check)
     old.statehousectl(url, "erasures", erasures)
@@ -350,8 +353,12 @@ def test_an_embedded_directory_is_upgraded(old, bots, tmp_path):
     bots.wait_for_turns()
     bots.stop()
     eventually(lambda: not is_open(directory))
-    refusal = old.statehousectl(directory, "get", "any", "key", exit_code=1)
-    assert f"feature level {FEATURE_LEVEL}" in refusal
+    if FEATURE_LEVEL > OLD_LEVEL:
+        refusal = old.statehousectl(directory, "get", "any", "key", exit_code=1)
+        assert f"feature level {FEATURE_LEVEL}" in refusal
+    else:
+        assert "thread-ada" in old.statehousectl(directory, "agents")
+        eventually(lambda: not is_open(directory))
 
     with Statehouse(str(directory)) as client:
         assert client.cluster.status().level == FEATURE_LEVEL
