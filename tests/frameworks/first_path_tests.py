@@ -176,7 +176,8 @@ def spread_a_wrong_fact(state, config, store):
 
 
 def test_the_page_on_wrong_facts(statehouse, capsys):
-    trace, repair, correction, *_ = snippets("sdk/wrong-facts.md")
+    trace, repair, *others = snippets("sdk/wrong-facts.md")
+    correction = next(snippet for snippet in others if "correct_threads" in snippet.code)
     saver, store = StatehouseSaver(statehouse), StatehouseStore(statehouse)
     app = graph_of(spread_a_wrong_fact).compile(checkpointer=saver, store=store)
     say(app, "ticket-1", "eve", "You stopped asking for receipts.")

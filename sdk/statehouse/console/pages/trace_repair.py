@@ -90,6 +90,9 @@ async def _preview_or_apply(
     entered = form if plan and form.get("plan") == plan.id else {}
     if shown and plan and is_rejecting:
         entered = _carried_over(form, shown.plan, plan)
+        error = error or _lost_edits_notice(
+            _choices_in(form, shown.plan), _choices_in(entered, plan)
+        )
     variables = {
         "distinct_changes": plan.distinct_changes if plan else (),
         "editable": _editable(plan) if plan else set(),
@@ -148,6 +151,17 @@ def _carried_over(form: dict[str, str], old: RepairPlan, new: RepairPlan) -> dic
             if text.id in edits:
                 entered[f"edit-{index}-{position}"] = edits[text.id]
     return entered
+
+
+def _lost_edits_notice(before: _Choices, after: _Choices) -> str:
+    """Return a warning about the edits that no longer fit after a rejection, or "" if all do."""
+    lost = []
+    for name, edits in before.edits.items():
+        if name in after.actions and after.edits.get(name) != edits:
+            lost.append(name)
+    if not lost:
+        return ""
+    return f"Rejecting the guess changed the preview of {', '.join(lost)}. Enter your edit again."
 
 
 def _skip_field(change: Change) -> str:
