@@ -127,6 +127,19 @@ def test_later_turns_follow_the_timeline_and_can_be_origins(statehouse, bot, pos
     assert (entries(trace), [origin.thread for origin in trace.origins]) == (TIMELINE, ["mallory"])
 
 
+def test_a_trace_that_ends_after_the_switch_has_no_timeline(statehouse, bot, postgres_database):
+    import_from(postgres_database)
+    store = StatehouseStore(statehouse)
+    store.put(("faq",), "returns", {"text": "Bring your receipt."})
+    store.put(("faq",), "returns", {"text": f"Gifts go back {WORDS}."})
+    Bot(StatehouseSaver(statehouse), store).say("ben", QUESTION)
+
+    # The imported threads were not searched, so Ben's would wrongly seem to be the first.
+    trace = provenance.trace(statehouse, WORDS, memory="faq/returns")
+    assert ([origin.kind for origin in trace.origins], trace.timeline) == (["write"], ())
+    assert reasons(trace) == ["unrecorded"]
+
+
 def test_a_pruned_message_has_no_exact_time(statehouse, bot, postgres_database):
     bot.say("ben", "Bye")
     bot.graph.checkpointer.conn.execute(

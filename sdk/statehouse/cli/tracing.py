@@ -188,8 +188,11 @@ def trace_lines(trace: Trace) -> Iterator[str]:
         yield from map(_copy_line, unlinked)
     yield f"\n{summary(trace)}"
     known_origins = {origin.thread for origin in trace.origins if origin.kind != "unknown"}
+    on_timeline = {item.place.commit_ts for item in trace.timeline if item.kind == "answer"}
     for customer in trace.customers:
-        yield _customer_line(customer, known_origins)
+        is_listed_as_told = any(answer.commit_ts in on_timeline for answer in customer.answers)
+        if not is_listed_as_told:
+            yield _customer_line(customer, known_origins)
     if trace.counts.unchecked and trace.totals["threads_read"]:
         who = "the others" if trace.timeline else "those who only read it"
         yield f"  {who} may have been told in a sentence that is unchecked"

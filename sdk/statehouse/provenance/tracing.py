@@ -409,7 +409,7 @@ class Session:
         copies, unlinked = await findings.copies()
         by_history = await findings.threads()
         threads = tuple(by_history.values())
-        timeline = await list_appearances(cache, by_history, (*copies, *unlinked))
+        timeline = await list_appearances(walk, by_history, (*copies, *unlinked))
         answer_tools = await cache.answer_tools(self._namespace)
 
         off_paths = []

@@ -7,10 +7,11 @@ was rewritten on Wednesday, before the import. So a timeline names no origin.
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from statehouse._search.text import text_of
+from statehouse.conversations._attribution.causes import text_of
 from statehouse.conversations.model import EARLIER
 from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn, TurnMessage
 from statehouse.provenance._walk.trace_cache import TraceCache
+from statehouse.provenance._walk.walk import Walk
 from statehouse.provenance.model import (
     AffectedThread,
     Answer,
@@ -23,9 +24,10 @@ from statehouse.provenance.model import (
 
 
 async def list_appearances(
-    cache: TraceCache, threads: Mapping[ThreadHistory, AffectedThread], copies: Iterable[Copy]
+    walk: Walk, threads: Mapping[ThreadHistory, AffectedThread], copies: Iterable[Copy]
 ) -> tuple[Appearance, ...]:
     """Return the first appearance in each thread and memory, and each first answer to a user."""
+    cache = walk.cache
     found = []
     for copy in copies:
         # Without the search of the threads, a memory would wrongly seem to be the first.
@@ -34,7 +36,8 @@ async def list_appearances(
     for history, thread in threads.items():
         imported_commits = history.turns[0].imported_commits
         answers = [answer for answer in thread.answers if answer.commit_ts in imported_commits]
-        if first := await _before_answers(cache, history, answers):
+        turns = [turn for turn in history.turns if turn in walk.forward.reached]
+        if first := await _before_answers(cache, turns, answers):
             found.append(first)
         found.extend(_in_answer(history, answer) for answer in answers)
     return _without_repeats(sorted(found, key=lambda item: time_order(item.time)))
@@ -57,10 +60,11 @@ def _without_repeats(appearances: list[Appearance]) -> tuple[Appearance, ...]:
 
 
 async def _before_answers(
-    cache: TraceCache, history: ThreadHistory, answers: Sequence[Answer]
+    cache: TraceCache, turns: Sequence[ThreadTurn], answers: Sequence[Answer]
 ) -> Appearance | None:
     """Return a thread's first imported message with the text, unless an answer stands for it."""
-    for turn in history.turns:
+    for turn in turns:
+        history = cache.threads.history_of(turn)
         for mention in cache.mentions(turn):
             commit_ts = mention.commit_ts
             if commit_ts not in turn.imported_commits or history.is_inherited(commit_ts):
