@@ -530,7 +530,7 @@ class Trace(Model):
 
     @property
     def is_only_imported(self) -> bool:
-        """Whether the `timeline` is the whole result, as no later turn or write is involved."""
+        """Whether it has a `timeline`, and no origin, recorded read or copy after the import."""
         if self.origins or not all(copy.is_imported for copy in self.copies):
             return False
         return bool(self.timeline) and not any(thread.read for thread in self.threads)
