@@ -1687,7 +1687,7 @@ export interface components {
          * @description Where the text first appears, with what that turn read, and wrote without the text.
          *
          *     `unchecked` counts the sentences before it that it may have reworded. With `is_guess`, it rests
-         *     on a judge's verdicts, and is `unknown` until a person has decided those.
+         *     on a judge's verdicts or on the words alone, and is `unknown` until a person has decided.
          */
         Origin: {
             actor: string;
