@@ -95,27 +95,30 @@ _UNKNOWN_TYPE: Final = (
     rb'"(?!(?:msgpack|json|null|bytes|bytearray|pickle|lost|statehouse-json|statehouse-list)")'
     rb'(?:[^"\\]|\\.){0,256}+"'
 )
-_UNKNOWN_IN_DESCRIPTOR: Final = re.compile(rb':\[%b,"[0-9a-f]{0,32}",\[[\[\]]' % _UNKNOWN_TYPE)
-_UNKNOWN_IN_METADATA: Final = re.compile(rb'"metadata":\{"serialized":\[%b' % _UNKNOWN_TYPE)
+_UNKNOWN_IN_CHECKPOINT: Final = re.compile(
+    rb'\[(?<=:\[)(?:%b,"[0-9a-f]{0,32}",\[[\[\]]|(?<="metadata":\{"serialized":\[)%b)'
+    % (_UNKNOWN_TYPE, _UNKNOWN_TYPE)
+)
+"""In the descriptor of a channel, or for the metadata. Starting at the rare `[` makes it fast."""
 _UNKNOWN_IN_HEADER: Final = re.compile(rb'\A\{"kind":%b' % _UNKNOWN_TYPE)
 _UNKNOWN_IN_INDEX: Final = re.compile(rb'",%b,[0-9]{1,20}\]' % _UNKNOWN_TYPE)
 
 
-def unknown_type_searches(key: str, data: bytes) -> list[tuple[re.Pattern[bytes], int, int]]:
-    """Returns patterns for a type that may not be plain, each with the range of data to search."""
+def unknown_type_search(key: str, data: bytes) -> tuple[re.Pattern[bytes], int, int] | None:
+    """Returns a pattern for a type that may not be plain, and the range of a record to search."""
     if key.startswith(CHECKPOINTS):
-        return [(_UNKNOWN_IN_DESCRIPTOR, 0, len(data)), (_UNKNOWN_IN_METADATA, 0, len(data))]
+        return _UNKNOWN_IN_CHECKPOINT, 0, len(data)
     if not key.startswith((WRITES, TRANSCRIPTS)):
-        return []
+        return None
     has_one_value = not data.startswith(b'{"path":')
     if has_one_value:
-        return [(_UNKNOWN_IN_HEADER, 0, len(data))]
+        return _UNKNOWN_IN_HEADER, 0, len(data)
     # A record with a task's writes lists them in its second line.
     start = data.find(b"\n") + 1
     if not start or not data.startswith(b"[", start):
-        return []
+        return None
     end = data.find(b"\n", start)
-    return [(_UNKNOWN_IN_INDEX, start, len(data) if end < 0 else end)]
+    return _UNKNOWN_IN_INDEX, start, len(data) if end < 0 else end
 
 
 # -- Numbers, dates and durations

@@ -48,10 +48,11 @@ def names_pickle(data: bytes) -> Steps[bool]:
 
 def has_unknown_type(key: str, data: bytes) -> Steps[bool]:
     """Whether a record of a LangGraph thread names a serializer's type that may not be plain."""
-    for pattern, start, end in langgraph_layout.unknown_type_searches(key, data):
-        if (yield from _occurs(pattern, data, start, end)):
-            return True
-    return False
+    search = langgraph_layout.unknown_type_search(key, data)
+    if search is None:
+        return False
+    pattern, start, end = search
+    return (yield from _occurs(pattern, data, start, end))
 
 
 # -- Fernet tokens
@@ -137,7 +138,8 @@ def hides_nothing(key: str, data: bytes, *, is_binary: bool) -> bool:
 
     This is their common case, without the cost of working in steps.
     """
-    for pattern, start, end in langgraph_layout.unknown_type_searches(key, data):
+    if search := langgraph_layout.unknown_type_search(key, data):
+        pattern, start, end = search
         if pattern.search(data, start, end):
             return False
     if not is_binary:

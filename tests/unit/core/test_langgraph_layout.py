@@ -76,6 +76,13 @@ def test_only_the_type_of_another_serializer_is_unknown(statehouse, prefix, serd
     assert {finish(has_unknown_type(key, stored[key])) for key in keys} == {serde is not None}
 
 
+@pytest.mark.parametrize("kind", ["own", "msgpack"])
+def test_a_type_counts_in_a_channel_or_the_metadata_alone(kind):
+    descriptor = chunks.split(kind, b"value", None)[0].descriptor()
+    for record in ({"values": {"log": descriptor}}, {"metadata": {"serialized": [kind, ""]}}):
+        assert finish(has_unknown_type(node.CHECKPOINTS, as_stored(record))) == (kind == "own")
+
+
 def test_the_sdks_own_types_are_known():
     for kind in (layout.PLAIN_JSON, layout.SERIALIZED_LIST):
         assert not finish(has_unknown_type(node.WRITES, as_stored({"kind": kind})))
