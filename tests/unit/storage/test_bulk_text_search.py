@@ -23,9 +23,9 @@ from statehouse_server.storage import agent_text_search, text_search
 from statehouse_server.storage.state_store import StateStore
 
 from tests.compat.frozen import RELEASES, Frozen
+from tests.helpers.text_encoders import ENCODERS
 from tests.oracle.memory_store import MemoryStore
 from tests.oracle.writing import Writer, delete, entry_body, system_operation, write
-from tests.unit.core.test_text_matching import ENCODERS
 
 WORDS = ["Zoë Müller", "ΟΔΟΣ", "東京", "ゴトウ", "ﬁancé", "a&b@example.com", "5521", "1984-07-23"]
 NOISE = random.Random(1).randbytes(300)
