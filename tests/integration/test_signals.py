@@ -73,6 +73,35 @@ def test_an_interrupted_watch_is_closed_and_the_program_can_exit(cluster, agent_
     assert output.split() == ["closed", "True"]
 
 
+TIME_LIMIT = """
+import signal, sys
+from statehouse import Statehouse
+
+def on_alarm(number, frame):
+    global is_overdue
+    is_overdue = True
+    raise TimeoutError("the task took too long")
+
+signal.signal(signal.SIGALRM, on_alarm)
+with Statehouse(sys.argv[1], timeout=60) as client:
+    for attempt in range(10):
+        client.put(sys.argv[2], "attempt", attempt)
+        is_overdue = False
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.02)
+            while not is_overdue:
+                assert client.get(sys.argv[2], "attempt") == attempt
+        except TimeoutError as error:
+            print(error)
+"""
+
+
+@pytest.mark.parametrize("mode", ["network", "embedded"])
+def test_a_handlers_timeout_error_reaches_the_caller(cluster, agent_id, tmp_path, mode):
+    url = cluster.endpoints if mode == "network" else str(tmp_path / "data")
+    assert output_of("-c", TIME_LIMIT, url, agent_id) == "the task took too long\n" * 10
+
+
 def test_calls_work_when_no_helper_can_be_started(cluster, agent_id, monkeypatch):
     """Python 3.12 starts no thread for an `atexit` function."""
     monkeypatch.setattr("statehouse._transport.signal_safety.try_in_helper", lambda *_: False)

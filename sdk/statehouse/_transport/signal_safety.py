@@ -10,8 +10,10 @@ whose methods are written in C. See docs/design/client.md#signals.
 
 import _thread
 import queue
+import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
@@ -21,6 +23,18 @@ Result = TypeVar("Result")
 
 _POLL_S: Final = 0.1
 """A signal does not end a wait on Windows, or if the system delivers it to another thread."""
+
+
+def reraise_if_from_handler(error: BaseException) -> None:
+    """Raise the error again if a signal handler raised it.
+
+    A time limit built on SIGALRM usually raises TimeoutError, just as a socket does. If the client
+    took that for a slow node, it would retry, and the limit would be lost.
+    """
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    handler_code = {getattr(handler, "__code__", None) for handler in handlers}
+    if any(frame.f_code in handler_code for frame, _ in traceback.walk_tb(error.__traceback__)):
+        raise error
 
 
 def start_thread(function: Callable[[], object], name: str) -> None:
@@ -38,9 +52,7 @@ def try_in_helper(function: Callable[[], object], name: str = "statehouse-call")
     try:
         _thread.start_new_thread(_start_named_thread, (function, name))
     except RuntimeError as error:
-        # A handler's own RuntimeError has the handler's frame, and the thread may be running.
-        if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
-            raise
+        reraise_if_from_handler(error)
         return False  # The interpreter is exiting, or has too many threads.
     return True
 

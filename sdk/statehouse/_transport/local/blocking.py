@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from statehouse_proto import frames
 
+from statehouse._transport import signal_safety
 from statehouse._transport.failure import Certainty, FailedAttempt
 from statehouse._transport.local.transport import Connection, LocalTransport
 
@@ -37,7 +38,8 @@ class _Call:
             self._apply_deadline()
             try:
                 received = self._connection.receive()
-            except TimeoutError:
+            except TimeoutError as error:
+                signal_safety.reraise_if_from_handler(error)
                 self._is_reusable = True
                 raise
             self._is_reusable = True
