@@ -104,6 +104,20 @@ class TestSubscriptions:
                 sent = put(client, agent_id, "inbox/1", "come home")
         assert subscription.ack(event.result()) == sent
 
+    def test_idle_subscriber_survives_the_idle_move_of_its_predecessor(
+        self, client, agent_id, frequent_idle_moves
+    ):
+        old = client.subscribe(agent_id, agent_id, prefix="inbox/")
+        new = client.subscribe(agent_id, agent_id, prefix="inbox/")
+        old.ack(put(client, agent_id, "heartbeat", 1))
+        with ThreadPoolExecutor(1) as pool:
+            event = pool.submit(next_event, new)
+            try:
+                eventually(lambda: event.done() or new.position > old.position)
+            finally:
+                sent = put(client, agent_id, "inbox/1", "come home")
+        assert new.ack(event.result()) == sent
+
     def test_cursor_never_passes_an_unacknowledged_event(
         self, client, agent_id, frequent_idle_moves
     ):

@@ -30,11 +30,7 @@ class AsyncSubscription(SubscriptionReader):
         """Yield the events after the acknowledged position as they are committed, until `close`.
 
         While every event is acknowledged, the cursor also moves past commits outside its scope,
-        about once a minute, so that retention can trim them.
-
-        Raises:
-            CursorMovedError: Another subscriber with the same name moved the cursor, or it was
-                deleted; subscribe again.
+        every ten minutes, so that retention can trim them.
         """
         delivered_ts = 0
         async with aclosing(self._session.iterate(self._follow)) as events:

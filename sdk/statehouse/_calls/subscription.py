@@ -13,8 +13,12 @@ from statehouse._wire import requests
 from statehouse.models.events import CursorChange, ReplayEvent
 from statehouse.models.leases import HeldLease
 
-IDLE_MOVE_INTERVAL_S: Final = 60.0
-"""How often a subscription without events moves its cursor. Each move is a commit."""
+IDLE_MOVE_INTERVAL_S: Final = 600.0
+"""How often a subscription without events moves its cursor.
+
+Each move is a commit, which other idle subscribers then follow. Retention keeps the last hour
+anyway, so more frequent moves would free nothing.
+"""
 FIRST_IDLE_MOVE_S: Final = 10.0
 """The first move comes sooner, so that a subscriber that runs only briefly makes one too."""
 
@@ -101,6 +105,7 @@ class SubscriptionReader:
 
     async def _acknowledge_event(self, session: Session, event: ReplayEvent | int) -> int:
         await self._settle(session, self._last_move)
+        # A repeated acknowledgement may come from another thread while the loop sends an idle move.
         if self._position_for(event) is not None:
             await self._settle_idle_move(session)
         position = self._position_for(event)
@@ -117,13 +122,17 @@ class SubscriptionReader:
         self._idle_move_due_s = time.monotonic() + IDLE_MOVE_INTERVAL_S
         try:
             await self._settle_idle_move(session)
+            # During a deployment, the process that this one replaces may have made an idle move.
+            # That passed no event if it ended within the commits that this one has found empty.
+            cursor = await history.cursor(session, self.namespace, self.name)
+            if cursor.exists and self.position <= cursor.position <= commit_ts:
+                self._check_scope(cursor.agent_id, cursor.prefix)
+                self._set_position(cursor.position, cursor.version)
             self._idle_move = self._transaction_to(max(commit_ts, self.position))
             await self._send(session, self._idle_move)
             self._idle_move = None
-        except errors.CursorMovedError:
-            raise
         except errors.StatehouseError as error:
-            # The application did not ask for this write, so a full disk must not end its loop.
+            # The application did not ask for this write, so its failure must not end its loop.
             _log.warning("could not advance the idle cursor %r, will retry: %s", self.name, error)
 
     async def _settle_idle_move(self, session: Session) -> None:

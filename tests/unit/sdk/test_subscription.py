@@ -43,10 +43,10 @@ def started_reader(session, start=None, **scope):
     return session.run(reader._start(session, start))
 
 
-def existing_subscription(*commits, **script):
+def existing_subscription(*commits, later_cursor=None, **script):
     script |= {
         "Status": INITIAL_STATUS * 9,
-        "GetCursor": [cursor_response()],
+        "GetCursor": [cursor_response(), later_cursor or cursor_response()],
         "Commit": list(commits),
     }
     session = ScriptedSession(**script)
@@ -284,7 +284,12 @@ class TestIdleMove:
         assert first.op_id.sequence == retry.op_id.sequence
         assert cursor_of(last).if_version == 4
 
-    def test_another_subscriber_is_reported(self):
-        session, reader = existing_subscription(CURSOR_CONFLICT)
-        with pytest.raises(CursorMovedError):
-            session.run(reader._follow_progress(session, 20))
+    @pytest.mark.parametrize(
+        "change", [{"position": 21}, {"position": 4}, {"exists": False}], ids=str
+    )
+    def test_cursor_that_is_ahead_rewound_or_deleted_is_left_alone(self, change, caplog):
+        cursor = cursor_response(version=4, **change)
+        session, reader = existing_subscription(CURSOR_CONFLICT, later_cursor=cursor)
+        session.run(reader._follow_progress(session, 20))
+        assert cursor_of(session.requests["Commit"][0]).if_version == 3
+        assert "could not advance the idle cursor" in caplog.text
