@@ -74,7 +74,7 @@ def test_an_interrupted_watch_is_closed_and_the_program_can_exit(cluster, agent_
 
 
 TIME_LIMIT = """
-import signal, sys
+import gc, signal, sys
 from statehouse import Statehouse
 
 def on_alarm(number, frame):
@@ -82,6 +82,7 @@ def on_alarm(number, frame):
     is_overdue = True
     raise TimeoutError("the task took too long")
 
+gc.disable()  # Python drops an exception that a handler raises inside a finalizer.
 signal.signal(signal.SIGALRM, on_alarm)
 with Statehouse(sys.argv[1], timeout=60) as client:
     for attempt in range(10):
