@@ -17,6 +17,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
 from statehouse.cli.main import run as statehousectl
+from statehouse.integrations._base.database import open_writable
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.layout import CHANNELS, TRANSCRIPTS, GraphKeys
 from statehouse.integrations.langgraph._transfer.exporter import procedure, savers
@@ -613,3 +614,9 @@ def test_langgraph_js_continues_in_its_postgres_saver(statehouse, url, postgres_
     texts = ["Refund the lamp", "paid: yes", "No, the shoes", "paid: ok", "Thanks"]
     theirs = in_javascript("continue", postgres_database)
     assert theirs == ours | {"texts": texts}
+
+
+def test_the_connection_prepares_no_statement_that_a_pooler_would_lose(postgres):
+    with open_writable(postgres) as database:
+        for _ in range(10):
+            assert list(database.query("SELECT name FROM pg_prepared_statements")) == []
