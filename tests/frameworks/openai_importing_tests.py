@@ -16,7 +16,7 @@ from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse.integrations.openai_agents.migration import _copy_sessions
 
-from statehouse import AsyncStatehouse
+from statehouse import AsyncStatehouse, conversations
 from tests.frameworks.importing_support import agent, fill, run, thread
 from tests.frameworks.langgraph_support import with_deltas
 
@@ -133,6 +133,6 @@ def test_the_url_option_names_the_cluster(statehouse, url, tmp_path, monkeypatch
     session.close()
     monkeypatch.setenv("STATEHOUSE_URL", "127.0.0.1:1")
     result = CliRunner().invoke(main, [str(file), "--url", url])
-    assert (result.exit_code, len(statehouse.list_agents(live=True))) == (0, 2)
+    assert (result.exit_code, len(conversations.find_threads(statehouse))) == (0, 2)
     for noun in ("thread", "session"):
         assert f"warning: 1 {noun} ids look like email addresses or phone" in result.output
