@@ -188,6 +188,10 @@ def test_a_trace_finds_the_message_that_brought_a_text_in(application):
         text = " ".join(title_of(thread).split()[:12])
         with application.client() as client:
             trace = confirmed_trace(client, text, thread=thread.agent_id)
+        if trace.is_only_imported:
+            entries = [(row.kind, row.place.agent_id, row.user) for row in trace.timeline]
+            assert ("message", thread.agent_id, thread.user or "") in entries
+            continue
         (origin,) = trace.origins
         users = (thread.user,) if thread.user else ()
         assert (origin.kind, origin.thread, origin.users) == ("message", thread.agent_id, users)
