@@ -192,7 +192,9 @@ def test_a_trace_finds_the_message_that_brought_a_text_in(application):
             entries = [(row.kind, row.place.agent_id, row.user) for row in trace.timeline]
             assert ("message", thread.agent_id, thread.user or "") in entries
             continue
-        (origin,) = trace.origins
+        # The yes also confirms a copy that plain code saved, such as an OpenAI run state.
+        origin, *others = trace.origins
+        assert {(other.kind, other.thread) for other in others} <= {("unknown", "")}
         users = (thread.user,) if thread.user else ()
         assert (origin.kind, origin.thread, origin.users) == ("message", thread.agent_id, users)
         assert {gap.reason for gap in trace.gaps} <= {"unrecorded"}
