@@ -115,6 +115,7 @@ class HistoryCache:
             self._wording.texts,
             history=True,
             commits=False,
+            plain_only=True,
             ignore_punctuation=self._wording.ignores_punctuation,
         )
         async with aclosing(each(search)) as pages:
@@ -160,6 +161,7 @@ class HistoryCache:
             history=True,
             prefix=layout.AGENTS,
             commits=False,
+            plain_only=True,
             ignore_punctuation=self._wording.ignores_punctuation,
         )
         async with aclosing(each(search)) as pages:
