@@ -32,6 +32,13 @@ _NOES_BEFORE_FOLLOWING: Final = 5
 """After so many in a row, the good questions are probably behind the memories not yet followed."""
 
 
+def claim_lines(trace: Trace) -> Iterator[str]:
+    """Yield the claim and what it answers, as "That costs nothing" alone names no subject."""
+    yield one_line(f"The claim: {trace.claim}")
+    if trace.claim_replies_to:
+        yield f"  in reply to: {one_line(' '.join(trace.claim_replies_to.split()))}"
+
+
 def question_lines(question: Question) -> Iterator[str]:
     """Yield a text's id and place, what it replies to, and its sentences.
 
@@ -205,8 +212,7 @@ class Decisions:
         noes_in_a_row = 0
         has_said_to_stop = False
         if self.trace.questions:
-            output.note(one_line(f"The claim: {self.trace.claim}"))
-            output.note(self.trace.stop_notice)
+            output.note("\n".join([*claim_lines(self.trace), self.trace.stop_notice]))
         while True:
             remaining = [item for item in self.trace.questions if item.id not in skipped]
             if self.trace.pending and (not remaining or noes_in_a_row >= _NOES_BEFORE_FOLLOWING):
@@ -218,6 +224,7 @@ class Decisions:
             question = remaining[0]
             has_only_guesses = self.trace.counts.guessed and not self.trace.counts.unchecked
             if noes_in_a_row >= NOES_TO_STOP or has_only_guesses:
+                # From here on, only the questions about the origin are worth the person's time.
                 question = next((item for item in remaining if item.may_be_source), question)
                 if not question.may_be_source and not has_said_to_stop:
                     output.note(f"\nYou can quit here. {self.trace.stop_notice}")

@@ -71,9 +71,9 @@ class Preview:
         sections: dict[str, list[provenance.DistinctChange]] = {group: [] for group in _GROUPS}
         for distinct in self.plan.distinct_changes:
             group = distinct.first.group
-            sections["copy" if group == "guessed" and self._with_guesses else group].append(
-                distinct
-            )
+            if group == "guessed" and self._with_guesses:
+                group = "copy"  # They share a section, so that the riskiest of both come first.
+            sections[group].append(distinct)
         for name, section in sections.items():
             if section:
                 yield _GROUPS[name]

@@ -229,14 +229,13 @@ def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
     limit = _QUESTIONS_SHOWN_MAX if sys.stdout.isatty() else _QUESTIONS_FOR_A_PROGRAM_MAX
     shown = trace.questions if lists_all else trace.questions[:limit]
     if shown:
-        yield one_line(f"The claim: {trace.claim}")
+        yield from questions.claim_lines(trace)
         yield "Do the texts below state it, or rely on it? Run this again with --ask, or with"
         yield "one option for each answer. A yes leads to new questions."
         yield "  --verdict ID=no    the text does not"
         yield "  --verdict ID=yes   its >>marked<< sentences do"
         yield "  --verdict ID=1,3   these sentences do"
         yield trace.stop_notice
-        yield "Then run `memory repair` with --dry-run, and let a person check origin and preview."
         yield f"questions: {len(shown):,} of {len(trace.questions):,}"
     for question in shown:
         yield from (f"  {line}" for line in questions.question_lines(question))
@@ -248,6 +247,10 @@ def _sentence_lines(trace: Trace, *, lists_all: bool) -> Iterator[str]:
             yield from (f"  {line}" for line in questions.sentence_lines(sentence))
     elif trace.decided or len(shown) < len(trace.questions):
         yield "to list all questions and verdicts, add --all"
+    if trace.totals["memories"] or trace.totals["unlinked_memories"]:
+        yield "When you have finished, preview the repair, with the same START and --text:"
+        yield '  statehousectl memory repair START --text WORDS --statement "RIGHT FACT" --dry-run'
+        yield "An assistant should stop there, and show the origin and the preview to a person."
 
 
 def _doubtful_rejection_lines(trace: Trace) -> Iterator[str]:
@@ -319,7 +322,7 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     if origin.actor:
         parts.append(f"actor={origin.actor}")
     if origin.is_guess:
-        yield 'origin: unknown; perhaps here. To settle it, answer what "may be the source"'
+        yield 'origin: unknown; perhaps here. Answer the questions marked "may be the source"'
     elif origin.kind == "model" and origin.reads:
         yield "origin: a model, or the application's code, made it up; it may have misread a memory"
     elif origin.unchecked:

@@ -477,6 +477,7 @@ class Trace(Model):
     Attributes:
         text: The words that were traced.
         claim: The sentence in which the trace's start has them.
+        claim_replies_to: The message that it answers, if any, which tells what it is about.
         origins: Where it came from, oldest first. There may be several, but none is imported.
         timeline: Where imported history has it, oldest first by the source's times: its first
             appearance in each thread and memory, and a thread's first answer to each user.
@@ -501,6 +502,7 @@ class Trace(Model):
 
     text: str
     claim: str
+    claim_replies_to: str
     origins: tuple[TextOrigin, ...]
     timeline: tuple[Appearance, ...]
     unread_threads: int

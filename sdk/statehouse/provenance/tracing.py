@@ -317,15 +317,12 @@ class Session:
             return matcher
         return Matcher(self._splitter, matcher.verdicts, start_ids=start_ids)
 
-    def _claim(self, matcher: Matcher) -> str:
+    def _claim(self, matcher: Matcher) -> JudgedText:
         sentences = sentences_with_words(matcher, self.start.value)
-        return next(sentence.text for sentence in sentences if sentence.states)
-
-    def _claim_in_context(self, matcher: Matcher) -> JudgedText:
-        claim = self._claim(matcher)
+        claim = next(sentence for sentence in sentences if sentence.states)
         strings = self._splitter.strings_in_context(self.start.value)
-        replies_to = next(context for string, context in strings if claim in string)
-        return JudgedText(claim, shortened_message(replies_to))
+        replies_to = next(context for string, context in strings if string == claim.string)
+        return JudgedText(claim.text, shortened_message(replies_to))
 
     # -- Walking
 
@@ -343,7 +340,7 @@ class Session:
             texts = await self._next_texts_to_judge(walk)
             if not texts:
                 break
-            claim = self._claim_in_context(walk.cache.matcher)
+            claim = self._claim(walk.cache.matcher)
             self._add_guesses(await ask_judge(judge, claim, texts, self._splitter))
             self._asked.update(texts)
             walk = await self._walk(self._matcher(), may_scan=may_scan)
@@ -435,7 +432,8 @@ class Session:
             cache.gaps.add("permissions", SETTINGS_AGENT)
         return Trace(
             text=self._splitter.words,
-            claim=claim,
+            claim=str(claim),
+            claim_replies_to=claim.replies_to,
             origins=origins,
             timeline=timeline,
             unread_threads=len(walk.forward.unread),

@@ -1567,6 +1567,7 @@ export interface components {
         Trace: {
             answer_tools: string[] | null;
             claim: string;
+            claim_replies_to: string;
             commit_ts: number;
             copies: components["schemas"]["Copy"][];
             counts: components["schemas"]["Counts"];

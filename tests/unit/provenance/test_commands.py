@@ -190,3 +190,14 @@ def test_the_output_says_how_to_answer_and_when_to_stop(app, ctl, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n" * 20 + "q\n"))
     before, _ = ctl("trace", "ada", *TEXT, "--ask").err.split("You can quit here")
     assert before.count("[q]uit") == 20
+
+
+def test_the_output_has_the_claims_subject_and_the_step_after_the_last_question(app, ctl):
+    app.put("faq/limit", "The limit is 1000 dollars.")
+    app.turn("ada", "What is my limit?", read=["faq/limit"], say="It is 1000 dollars.")
+    out = ctl("trace", "ada", *TEXT).out
+    assert "The claim: It is 1000 dollars.\n  in reply to: What is my limit?\n" in out
+    source = id_before("(has the words)  (may be the source)", out)
+    out = ctl("trace", "ada", *TEXT, f"--verdict={source}=yes").out
+    assert "questions:" not in out
+    assert "--dry-run" in out
