@@ -127,6 +127,27 @@ def test_later_turns_follow_the_timeline_and_can_be_origins(statehouse, bot, pos
     assert (entries(trace), [origin.thread for origin in trace.origins]) == (TIMELINE, ["mallory"])
 
 
+def test_those_told_after_the_switch_without_a_read_are_not_hidden(statehouse, postgres_database):
+    def tell(saver, thread, user):
+        builder = StateGraph(MessagesState).add_edge(START, "reply")
+        builder.add_node("reply", lambda _: {"messages": [("ai", f"Returns work {WORDS}.")]})
+        config = {"configurable": {"thread_id": thread, "user_id": user}}
+        builder.compile(saver).invoke({"messages": [QUESTION]}, config)
+
+    with PostgresSaver.from_conn_string(postgres_database) as saver:
+        saver.setup()
+        tell(saver, "old", "ada")
+    import_from(postgres_database)
+    tell(StatehouseSaver(statehouse), "old", "ben")
+    tell(StatehouseSaver(statehouse), "new", "zoe")
+
+    trace = provenance.trace(statehouse, WORDS, thread="old")
+    assert {gap.reason: gap.names for gap in trace.gaps} == {"imported": (), "unlinked": ("new",)}
+    # Ben is not on the timeline, so the console must not fold the customers away.
+    assert [customer.user for customer in trace.customers] == ["ada", "ben"]
+    assert not trace.is_only_imported
+
+
 def test_a_trace_that_ends_after_the_switch_has_no_timeline(statehouse, bot, postgres_database):
     import_from(postgres_database)
     store = StatehouseStore(statehouse)

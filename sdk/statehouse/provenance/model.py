@@ -25,6 +25,7 @@ GapReason = Literal[
     "encryption",
     "unrecorded",
     "imported",
+    "unlinked",
     "partial",
     "pending",
 ]
@@ -269,7 +270,7 @@ class Gap(Model):
 
     Attributes:
         reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded`, `imported`,
-            `partial` or `pending`.
+            `unlinked`, `partial` or `pending`.
         message: A sentence for a person.
         names: The threads or memories concerned, if they are known.
     """
@@ -532,10 +533,15 @@ class Trace(Model):
 
     @property
     def is_only_imported(self) -> bool:
-        """Whether it has a `timeline`, and no origin, recorded read or copy after the import."""
+        """Whether the `timeline` shows all: no origin, read, copy or told customer came later."""
         if self.origins or not all(copy.is_imported for copy in self.copies):
             return False
-        return bool(self.timeline) and not any(thread.read for thread in self.threads)
+        told = {(item.place.agent_id, item.user) for item in self.timeline if item.kind == "answer"}
+        for thread in self.threads:
+            told_later = any((thread.agent_id, item.user) not in told for item in thread.answers)
+            if thread.read or told_later:
+                return False
+        return bool(self.timeline)
 
     @property
     def stop_notice(self) -> str:

@@ -426,6 +426,10 @@ class Session:
         questions = list_questions(cache.matcher, texts, sentences, ranking, settled_ids)
 
         cache.gaps.update(self.history.gaps.result())
+        if timeline:
+            # Without this gap, the timeline would suggest that the text stopped at the import.
+            for agent in walk.forward.unlinked_threads():
+                cache.gaps.add("unlinked", agent.agent_id)
         if walk.forward.unread:
             cache.gaps.add("partial")
         if not self._may_read_stored:

@@ -1681,7 +1681,7 @@ export interface components {
             message: string;
             names: string[];
             /** @enum {unknown} */
-            reason: "encryption" | "erasure" | "imported" | "partial" | "pending" | "permissions" | "retention" | "unrecorded";
+            reason: "encryption" | "erasure" | "imported" | "partial" | "pending" | "permissions" | "retention" | "unlinked" | "unrecorded";
         };
         /**
          * Origin

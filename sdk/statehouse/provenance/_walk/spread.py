@@ -23,7 +23,7 @@ from statehouse.conversations._attribution.causes import has_unknown_sources
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
-from statehouse.provenance._history.turns import Agent, ThreadTurn
+from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn
 from statehouse.provenance._history.versions import versions_written_by
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
 
@@ -64,6 +64,7 @@ class SpreadSearch:
         self.written: list[Read] = []
         self.writers: dict[tuple[str, int], ThreadTurn] = {}
         self.unread: set[Agent] = set()
+        self._found_by_search: list[ThreadHistory] = []
         self._pending_versions: deque[MatchingVersion] = deque()
         self._pending_turns: deque[_PendingTurn] = deque()
         self._examined_for_forks: set[tuple[Agent, int]] = set()
@@ -128,6 +129,17 @@ class SpreadSearch:
                     self._queue_first_unrecorded_mention(history.turns)
             await self.run()
 
+    def unlinked_threads(self) -> list[Agent]:
+        """Return the threads in which the search found the text, in a turn that was not reached.
+
+        For example, a tool that gave imported threads the wrong limit still gives it to new ones.
+        """
+        return [
+            history.agent
+            for history in self._found_by_search
+            if any(self._cache.mentions(turn) for turn in history.turns if turn not in self.reached)
+        ]
+
     async def _search(self, namespace: str) -> None:
         cache = self._cache
         # Only their readers are followed. They stay unlinked, as no read leads to them.
@@ -143,6 +155,7 @@ class SpreadSearch:
         cache.threads.expect(agents)
         for agent in agents:
             generations = await cache.threads.generations(agent)
+            self._found_by_search.extend(generations)
             for history in generations:
                 self._queue_first_unrecorded_mention(history.turns)
             if not generations:  # It may be another kind of memory, such as that of ADK.
