@@ -322,6 +322,7 @@ def test_bad_input_writes_nothing(poisoned):
     [
         ({"kind": "Memory", "content": {"content": "Prefers Vim."}}, []),
         ({"text": "Prefers Vim.", "age": 41}, [{"text": "", "age": 41}]),
+        ({"text": "Prefers Vim.", "plan_type": "gold"}, [{"text": "", "plan_type": "gold"}]),
         ({"topics": ["Vim", "cooking"]}, [{"topics": ["", "cooking"]}]),
     ],
 )

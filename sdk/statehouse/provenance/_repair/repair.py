@@ -564,7 +564,10 @@ def _has_content(value: Any, before: Any) -> bool:
     if isinstance(value, dict):
         for name, part in value.items():
             # Labels that held the wrong fact are content, as in {"topics": ["Vim", "cooking"]}.
-            is_mere_label = holds_labels(name, part) and part == before[name]
+            is_unchanged_label = holds_labels(name, part) and part == before[name]
+            # A compound name, such as `plan_type` or `account_id`, often holds a fact of a profile.
+            may_be_a_fact = "_" in name and not name.endswith("_at")
+            is_mere_label = is_unchanged_label and not may_be_a_fact
             if not is_mere_label and _has_content(part, before[name]):
                 return True
         return False
