@@ -482,6 +482,12 @@ def test_the_threads_and_the_items_may_have_different_databases(new_source, ours
     assert ours.contents() == (with_threads.contents()[0], with_items.contents()[1])
     assert_refused(new_source(), ours, ANOTHER_DATABASE)
 
+    upgraded = new_source()
+    upgraded.remember("ada", "after the upgrade")
+    assert_refused(upgraded, ours, f"store items {ANOTHER_DATABASE}")
+    upgraded.import_("--force")
+    assert ours.contents() == (with_threads.contents()[0], upgraded.contents()[1])
+
     with_threads.meet("ben")
     assert_refused(with_threads, ours, f"store items {ANOTHER_DATABASE}")
 
@@ -508,6 +514,14 @@ def test_working_on_a_copy_needs_no_force_and_is_not_undone(source, ours, stateh
     assert ours.texts("ben") == source.texts("ben")
     assert ours.texts("ada")[-1] == "Noted: Returns take 30 days."
     assert ours.store.get(("memories", "ada"), "note").value == {"text": "Returns take 30 days."}
+
+    # The guide's way out, if the old bot goes on with what was repaired.
+    source.meet("ada")
+    source.import_(code=1)
+    statehouse.remove_agent("ada")
+    assert statehousectl(["memory", "delete", "memories/ada/note", "--reason=stale"]) == 0
+    source.import_()
+    assert ours.contents() == source.contents()
 
 
 @on_postgres

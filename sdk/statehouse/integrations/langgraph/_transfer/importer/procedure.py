@@ -68,7 +68,11 @@ class Importer(ABC):
         self._kept_names: list[str] = []
 
     async def check_source(self) -> str | None:
-        """Return the reason to refuse this source, if there is one. Call this before `run`."""
+        """Return the reason to refuse this source, if there is one.
+
+        Call this before `run`. It also decides whether the stored fingerprints are still valid: if
+        `--force` overrides the refusal, `run` compares every entry in full.
+        """
         earlier = self._record.sources.get(self.table)
         if earlier is None:
             earlier = await Source.of_stamps(stamp async for _, stamp in self._list_copies())
@@ -184,7 +188,8 @@ class Importer(ABC):
             await self._for_each(entries, self._delete)
         with progress(inventory.entries("changed"), changed, f"Copying {self.noun}") as entries:
             await self._copy_all(entries)
-        # Check this import's own commits now, because the next one may be the bot's downtime.
+        # Move `checked_through` past this import's own commits. Otherwise the next import would
+        # have to read them, perhaps while the bot is stopped.
         await self._record.find_application_thread(progress)
         # The copy may include whatever the source has committed meanwhile.
         position = Source.of_table(self._database, self.table).position
@@ -233,18 +238,18 @@ async def import_all(
         RefusedError: The namespace is not, or is no longer, a copy of this database.
     """
     record = await ImportRecord.read(client)
-    importers = [kind(client, migration, record) for kind in kinds]
-    objections = {importer: await importer.check_source() for importer in importers}
-    reasons = []
-    for importer, objection in objections.items():
-        if objection is None:
-            continue
+    candidates = [kind(client, migration, record) for kind in kinds]
+    has_data = not all(importer.is_source_empty() for importer in candidates)
+    importers, reasons = [], []
+    for importer in candidates:
+        objection = await importer.check_source()
         # An application with two databases may have created all of LangGraph's tables in both.
-        others = [other for other in importers if objections[other] is None]
-        if importer.is_source_empty() and not all(other.is_source_empty() for other in others):
+        # Even with --force, the unused tables of one must not empty the copy of the other.
+        if objection and has_data and importer.is_source_empty():
             migration.note(f"this database has no {importer.noun}; those of another one were kept")
-            importers.remove(importer)
-        else:
+            continue
+        importers.append(importer)
+        if objection:
             reasons.append(objection)
 
     if migration.force:

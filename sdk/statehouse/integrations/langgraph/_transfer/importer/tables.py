@@ -83,12 +83,14 @@ class Outline:
     def changed_since(self, copied: set[str]) -> CheckpointIds:
         """Return the checkpoints to read, given the digests of those that were copied."""
         changed: CheckpointIds = []
-        graph_of_change = None
+        previous_graph, has_previous_changed = None, False
         for (graph, checkpoint_id), digest in self.digests.items():
+            has_changed = digest not in copied
             # Before format 4, a checkpoint's pending sends are among the writes of the one before.
-            if digest not in copied or graph == graph_of_change:
+            follows_change = has_previous_changed and graph == previous_graph
+            if has_changed or follows_change:
                 changed.append((graph, checkpoint_id))
-            graph_of_change = None if digest in copied else graph
+            previous_graph, has_previous_changed = graph, has_changed
         return changed
 
     def resumable(self) -> CheckpointIds:
