@@ -22,7 +22,7 @@ from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, interrupt
 from statehouse.cli.main import run as statehousectl
-from statehouse.integrations._base.database import Database, open_writable
+from statehouse.integrations._base.database import Database, open_postgres, open_writable
 from statehouse.integrations.importers.cli import main
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, correct_threads
 from statehouse.integrations.langgraph._format.layout import Serialized
@@ -585,6 +585,32 @@ def test_one_more_turn_reads_only_that_turn(source, ours, monkeypatch):
     assert "3 checkpoints imported, 9 already present" in source.import_()
     assert [name for _, name in read] == sorted(source.contents()[0].keys() - old_ids)
     assert ours.contents() == source.contents()
+
+
+@on_postgres
+def test_listing_a_long_thread_among_short_ones_takes_linear_work(source):
+    execute = source.saver.conn.execute
+
+    def insert(thread_id, count):
+        execute(
+            "INSERT INTO checkpoints (thread_id, checkpoint_id, checkpoint)"
+            f" SELECT {thread_id}, i, jsonb_build_object('channel_versions',"
+            f" jsonb_build_object('messages', i::text)) FROM generate_series(1, {count}) i"
+        )
+        execute(
+            "INSERT INTO checkpoint_blobs (thread_id, channel, version, type)"
+            f" SELECT {thread_id}, 'messages', i, 'empty' FROM generate_series(1, {count}) i"
+        )
+
+    insert("md5((i / 10)::text)", 10_000)
+    execute("ANALYZE checkpoints, checkpoint_blobs")  # The planner now expects short threads.
+    insert("'long'", 200)
+    with open_postgres(source.location) as database:
+        assert len(tables.SaverTables(database).outline("long", epoch=0).ids) == 200
+        ((rows_read,),) = database.query(
+            "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
+        )
+    assert 200 <= rows_read <= 2000
 
 
 @on_postgres

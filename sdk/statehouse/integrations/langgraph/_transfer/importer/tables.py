@@ -188,11 +188,11 @@ class SaverTables:
 
     def outline(self, thread_id: str, epoch: int) -> Outline:
         """Return the outline of one thread. Its digests are valid for one `Source.epoch`."""
-        queries = self._row_version_queries()
+        row_versions = " UNION ALL ".join(self._row_version_queries())
         rows = self.database.query(
             f"SELECT checkpoint_ns, id, {self._concatenate}(version, ',')"
-            f" FROM ({' UNION ALL '.join(queries)}) AS versions GROUP BY checkpoint_ns, id",
-            *[thread_id] * len(queries),
+            f" FROM ({row_versions}) AS versions GROUP BY checkpoint_ns, id",
+            *[thread_id] * row_versions.count("?"),
         )
         digests = {}
         for ns, checkpoint_id, versions in sorted(rows):
@@ -239,12 +239,19 @@ class SaverTables:
             for table, id_column in id_columns.items()
         ]
         if self._has_blobs:
-            has_version = "" if self._is_shallow else "AND b.version = used.value"
+            # A join would take quadratic time: the planner expects a thread of average length, and
+            # reads its blobs again for each checkpoint. So look them up in one JSON object.
+            blob_key, used_key = "checkpoint_ns, channel", "checkpoint_ns, used.key"
+            if not self._is_shallow:
+                blob_key, used_key = f"{blob_key}, version", f"{used_key}, used.value"
+            blobs = (
+                f"SELECT jsonb_object_agg(ARRAY[{blob_key}]::text, xmin::text)"
+                " FROM checkpoint_blobs WHERE thread_id = ?"
+            )
             queries.append(
-                f"SELECT c.checkpoint_ns, {self._id_column}, b.xmin::text FROM checkpoints c,"
-                " jsonb_each_text(checkpoint -> 'channel_versions') used, checkpoint_blobs b"
-                " WHERE c.thread_id = ? AND b.thread_id = c.thread_id"
-                f" AND b.checkpoint_ns = c.checkpoint_ns AND b.channel = used.key {has_version}"
+                f"SELECT checkpoint_ns, {self._id_column}, ({blobs}) ->> ARRAY[{used_key}]::text"
+                " FROM checkpoints, jsonb_each_text(checkpoint -> 'channel_versions') used"
+                " WHERE thread_id = ?"
             )
         return queries
 
