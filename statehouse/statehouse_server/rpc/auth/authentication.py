@@ -46,7 +46,7 @@ class AccessController:
         clients: str,
         now_us: Callable[[], int],
         last_commit_ts: Callable[[], Awaitable[int]],
-        max_stale_read_time_s: float = 0,
+        max_stale_read_time_s: float,
         owner_of: OwnerOf | None = None,
         bootstrap: BootstrapAdmin | None = None,
     ) -> None:

@@ -9,7 +9,7 @@ import pytest
 from statehouse_cluster.disk.files import RealFiles
 from statehouse_cluster.interfaces import Position
 from statehouse_cluster.snapshots import transfer
-from statehouse_cluster.snapshots.connections import SnapshotConnections
+from statehouse_cluster.snapshots.connections import SERVED_MAX, SnapshotConnections
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
 
 from tests.helpers.waiting import eventually
@@ -82,6 +82,12 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pair:
 def test_snapshot_is_downloaded(pair: Pair) -> None:
     assert pair.fetched() == CONTENT
     assert len(pair.connections) == 1
+
+
+def test_a_closed_connection_makes_room_for_another(pair: Pair) -> None:
+    for _ in range(SERVED_MAX):
+        pair._connect("n1", "42-3-00000001").close()
+    assert pair.fetched() == CONTENT
 
 
 def test_broken_connection_is_retried(pair: Pair) -> None:

@@ -1,15 +1,17 @@
 """A token hash in a node's certificate directory creates an admin, once per hash."""
 
+import asyncio
 import os
+from unittest.mock import AsyncMock
 
 import pytest
-from statehouse_server.core.errors import RequestError
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.bootstrap_admin import FILE, BootstrapAdmin
 from statehouse_server.rpc.auth.permissions import digest_of
 
 from tests.helpers.served_node import run, serving
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 
 def admins(server):
@@ -84,3 +86,26 @@ def test_admin_without_its_role_is_not_restored_while_certificates_count(tmp_pat
             assert admins(server) == []
 
     run(scenario)
+
+
+def test_only_the_unused_hash_in_the_file_is_pending(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as server:
+            digest = digest_of("first").hex()
+            (tmp_path / FILE).write_text(digest)
+            bootstrap_admin = BootstrapAdmin(server.node, tmp_path / FILE, lambda: os.urandom(16))
+            assert await bootstrap_admin.is_pending(digest)
+            assert not await bootstrap_admin.is_pending(digest_of("other").hex())
+            await bootstrap_admin.poll()
+            assert not await bootstrap_admin.is_pending(digest)
+
+    run(scenario)
+
+
+def test_polling_continues_after_a_loss_of_leadership(tmp_path):
+    bootstrap_admin = BootstrapAdmin(None, tmp_path / FILE, bytes)
+    outcomes = [RequestError(Reason.NOT_LEADER, "deposed"), asyncio.CancelledError]
+    bootstrap_admin.poll = AsyncMock(side_effect=outcomes)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(bootstrap_admin.run())
+    assert bootstrap_admin.poll.await_count == 2

@@ -9,6 +9,7 @@ from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc import handlers
 from statehouse_server.rpc.auth.authorization import Caller
+from statehouse_server.rpc.auth.filtering import redact
 from statehouse_server.rpc.backpressure.response_budget import ResponseBudget
 from statehouse_server.rpc.backpressure.scheduler import Pacer
 from statehouse_server.rpc.services.activity import RecentActivity
@@ -20,7 +21,7 @@ from statehouse_server.storage.views import StateView
 
 from tests.helpers.served_node import SERVICES, cursor, methods, run, serving
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 EXCHANGE = methods(SERVICES["state"])["Exchange"]
 
@@ -125,6 +126,37 @@ def test_merge_label_does_not_reveal_an_agent(tmp_path):
 
             assert await explain(Caller()) == [(2, 1), (1, 0)]
             assert await explain(RestrictedCaller()) == [(2, 0)]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("agents", "author"), [(["secret"], ""), (["secret", "a"], "ada")])
+def test_the_author_is_shown_only_if_a_write_is_readable(agents, author):
+    operations = [{"namespace": "ns", "agent_id": agent} for agent in agents]
+    event = {"user": "ada", "metadata": {"actor": "ada"}, "operations": operations}
+    commit = history_pb2.ExplainedCommit(event=event)
+    redact(commit, RestrictedCaller())
+    assert commit.event.user == commit.event.metadata.actor == author
+
+
+def test_replay_shows_no_scans_of_other_agents(tmp_path):
+    async def scenario():
+        async with node_and_reads(tmp_path) as (node, reads):
+            await node.commit(("secret", "k", "1"))
+            scans = [
+                {"namespace": "ns", "agent_id": name, "commit_ts": 1} for name in ("a", "secret")
+            ]
+            await node.commit(("a", "k", "1"), ranges=scans)
+            replays = Replays(reads, WatchHub(node.node, reads.pacer))
+            request = state_pb2.ReplayRequest(namespace="ns", agent_id="a", with_reads=True)
+
+            async def scanned_agents(caller):
+                pages = [page async for page in replays.replay(request, caller)]
+                (event,) = state_pb2.ReplayResponse.FromString(b"".join(pages)).events
+                return [scan.agent_id for scan in event.ranges]
+
+            assert await scanned_agents(Caller()) == ["a", "secret"]
+            assert await scanned_agents(RestrictedCaller()) == ["a"]
 
     run(scenario)
 

@@ -1,12 +1,17 @@
 """The permissions that each method and each operation requires."""
 
 import pytest
-from statehouse_proto.v2 import state_pb2
+from statehouse_proto.v2 import history_pb2, state_pb2
 from statehouse_server.core.access import User
 from statehouse_server.core.model import Expectation
 from statehouse_server.core.system_records import Cursor, Erasure, Fork, Label, Lease, Removal, Rule
 from statehouse_server.rpc.auth.permissions import Requirement
-from statehouse_server.rpc.auth.requirements import read_events, read_keys, requirements_of
+from statehouse_server.rpc.auth.requirements import (
+    read_both_agents,
+    read_events,
+    read_keys,
+    requirements_of,
+)
 
 from tests.oracle.writing import (
     append,
@@ -76,3 +81,8 @@ def test_read_without_keys_requires_permission_if_it_reveals_an_agent():
         == requirements(verified={})
         == ["read ns/a"]
     )
+
+
+def test_a_diff_requires_permission_to_read_both_agents():
+    request = history_pb2.DiffRequest(namespace="ns", agent_id="a", other_agent_id="secret")
+    assert list(map(str, read_both_agents(request))) == ["read ns/a", "read ns/secret"]
