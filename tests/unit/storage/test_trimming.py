@@ -158,6 +158,28 @@ def test_needed_history_is_kept_until_it_is_no_longer_needed(history, need):
         assert history.rows(Table.PINS) == 0
 
 
+def test_a_version_that_is_trimmed_later_leaves_no_second_marker(history):
+    history.commit(system_operation(Rule("", "", versions=1)))
+    points = [history.commit(write("k")) for _ in range(6)]
+    history.commit(system_operation(Label("l", points[2])))
+    history.trim()
+    history.commit(system_operation(Label("l", 0)))
+    history.trim()
+    with history.view() as view:
+        assert [row.record.version for row in view.versions("default", "a", "k")] == [1, 6]
+
+
+def test_a_preview_counts_the_versions_and_their_bytes(history):
+    history.commit(write("first"))
+    for _ in range(4):
+        history.commit(write("k", b"1" * 1000))
+    with history.view() as view:
+        rule = Rule("", "", versions=1)
+        *_, preview = view.retention.preview("default", rule, history.now_us + HOUR_US)
+    assert (preview.versions, preview.events) == (3, 3)
+    assert 3000 < preview.size_bytes < 3500
+
+
 def test_a_label_keeps_its_point_for_the_forks_that_inherited_it(history):
     history.commit(system_operation(Rule("", "", versions=1)))
     for number in range(6):

@@ -36,9 +36,14 @@ class History:
         self.now_us += after_us
         self.commit(write("now", agent="other"))
         for _ in range(2):
+            self._finish_sweep()
+
+    def _finish_sweep(self):
+        for _ in range(500):
             self.store.apply(entry_body(at_us=self.now_us, trims=True))
-            while sweep_of(self.store.rows).through:
-                self.store.apply(entry_body(at_us=self.now_us, trims=True))
+            if not sweep_of(self.store.rows).through:
+                return
+        raise AssertionError("the sweep does not end")
 
     def rows(self, table):
         return len(self.store.tables()[table])

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 from statehouse_cluster.disk.identity import DataDirectory, Identity
-from statehouse_cluster.interfaces import Member
+from statehouse_cluster.interfaces import Member, MembershipRejectedError
 from statehouse_cluster.membership.bootstrap import (
     BootstrapStoppedError,
     InitRequests,
@@ -330,3 +330,14 @@ def test_list_without_this_node_is_rejected(make_nodes):
     nodes = make_nodes()
     with pytest.raises(BootstrapError, match="not in its own list"):
         result(nodes.start("n1", listed={"n2": nodes.listed["n2"]}))
+
+
+def test_a_request_after_the_bootstrap_is_rejected_and_does_not_wait():
+    requests = InitRequests()
+    requests.close()
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            with pytest.raises(MembershipRejectedError, match="already belongs"):
+                pool.submit(requests.submit).result(DEADLINE_S)
+        finally:
+            requests.close()  # Releases the thread if it is still waiting.

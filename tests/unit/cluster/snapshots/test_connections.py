@@ -43,7 +43,7 @@ class Pair:
 
     def _node(self, directory: Path) -> SnapshotTransfer:
         for name in ("outgoing", "incoming"):
-            (directory / name).mkdir(parents=True)
+            (directory / name).mkdir(parents=True, exist_ok=True)
         return SnapshotTransfer(
             outgoing=directory / "outgoing",
             incoming=directory / "incoming",
@@ -82,6 +82,13 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pair:
 def test_snapshot_is_downloaded(pair: Pair) -> None:
     assert pair.fetched() == CONTENT
     assert len(pair.connections) == 1
+
+
+def test_a_restart_removes_the_snapshots_left_on_disk(pair: Pair, tmp_path: Path) -> None:
+    pair.fetched()
+    assert len(list(tmp_path.rglob("*.sst"))) == 2
+    Pair(tmp_path)
+    assert list(tmp_path.rglob("*.sst")) == []
 
 
 def test_a_closed_connection_makes_room_for_another(pair: Pair) -> None:
