@@ -1,0 +1,243 @@
+#!/usr/bin/env python3
+"""Break random lines of the server, one at a time, and report which changes no test notices.
+
+Cosmic Ray makes the mutants, in a temporary copy of the checkout. Each one runs against those
+unit tests of its layer that execute the changed statement. It counts as killed only if a test that
+passed without it fails twice in a row. A timeout is reported as such, and is not a kill.
+"""
+
+import argparse
+import ast
+import difflib
+import multiprocessing
+import os
+import random
+import re
+import shutil
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT))
+
+from scripts.environment import install_tool, use_project_environment  # noqa: E402
+
+COSMIC_RAY = "cosmic-ray==8.7.0"
+COVERAGE = ("coverage==7.10.7", "pytest-cov==7.0.0")
+TEST_TIMEOUT_S = 45
+PYTEST_OUTPUT = Path("pytest.log")
+
+
+@dataclass(frozen=True)
+class Layer:
+    """Glob patterns for the code to mutate and for its tests, the most relevant tests first."""
+
+    sources: tuple[str, ...]
+    tests: tuple[str, ...]
+
+
+LAYERS = {
+    "lifecycle": Layer(
+        sources=(
+            "statehouse/statehouse_server/core/apply/eras*.py",
+            "statehouse/statehouse_server/core/apply/retention/*.py",
+        ),
+        tests=(
+            "tests/unit/storage/test_trimming.py",
+            "tests/unit/storage/test_freeing.py",
+            "tests/unit/core/apply/retention/test_*.py",
+            "tests/unit/**/test_eras*.py",
+            "tests/unit/node/test_retention.py",
+        ),
+    ),
+    "cluster": Layer(
+        sources=(
+            "cluster/statehouse_cluster/snapshots/*.py",
+            "cluster/statehouse_cluster/membership/*.py",
+        ),
+        tests=(
+            "tests/unit/cluster/snapshots/test_*.py",
+            "tests/unit/cluster/membership/test_*.py",
+            "tests/unit/cluster/network/test_handshake.py",
+            "tests/unit/cluster/network/test_links.py",
+        ),
+    ),
+    "auth": Layer(
+        sources=("statehouse/statehouse_server/rpc/auth/*.py",),
+        tests=("tests/unit/rpc/auth/test_*.py",),
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Mutant:
+    """A source file with one change."""
+
+    path: Path
+    line: int
+    original: str
+    mutated: str
+
+    def diff(self) -> str:
+        lines = difflib.unified_diff(self.original.splitlines(), self.mutated.splitlines(), n=0)
+        return "\n".join(list(lines)[3:])
+
+
+def expand(patterns: tuple[str, ...]) -> list[Path]:
+    return [path for pattern in patterns for path in sorted(Path().glob(pattern))]
+
+
+def draw_mutants(layer: Layer, rng: random.Random) -> Iterator[Mutant]:
+    """Draw a place, and then an operator, so that the many replacements of `+` do not dominate."""
+    from cosmic_ray.ast import ast_nodes, get_ast
+    from cosmic_ray.mutating import mutate_code
+    from cosmic_ray.plugins import get_operator, operator_names
+
+    classes = map(get_operator, sorted(operator_names()))
+    operators = [operator() for operator in classes if not operator.arguments()]
+    sources = {path: path.read_text() for path in expand(layer.sources)}
+    nodes = {path: list(ast_nodes(get_ast(source))) for path, source in sources.items()}
+    places = [(path, index) for path in nodes for index in range(len(nodes[path]))]
+    rng.shuffle(places)
+    for path, index in places:
+        choices: list[tuple[Any, int, tuple[int, int]]] = [
+            (operator, number, start)
+            for operator in operators
+            for number, (start, _) in enumerate(operator.mutation_positions(nodes[path][index]))
+        ]
+        if not choices:
+            continue
+        operator, number, start = rng.choice(choices)
+        if is_in_annotation(sources[path], start):
+            continue
+        earlier = sum(len(list(operator.mutation_positions(node))) for node in nodes[path][:index])
+        mutated = mutate_code(sources[path], operator, earlier + number)
+        yield Mutant(path, start[0], sources[path], mutated)
+
+
+def is_in_annotation(source: str, position: tuple[int, int]) -> bool:
+    for node in ast.walk(ast.parse(source)):
+        hint = getattr(node, "annotation", None) or getattr(node, "returns", None)
+        if hint is None:
+            continue
+        if (hint.lineno, hint.col_offset) <= position < (hint.end_lineno, hint.end_col_offset):
+            return True
+    return False
+
+
+def run_pytest(*arguments: str) -> tuple[bool, str]:
+    """Return whether the tests passed, and pytest's output."""
+    # Importing these takes longer than most runs, so they are imported once, in a fork server.
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["pytest", "hypothesis", "grpc", "statehouse._async.client"])
+    process = context.Process(target=pytest_main, args=arguments)
+    process.start()
+    process.join()
+    return process.exitcode == 0, PYTEST_OUTPUT.read_text()
+
+
+def pytest_main(*arguments: str) -> None:
+    import pytest
+
+    with PYTEST_OUTPUT.open("w") as output:
+        os.dup2(output.fileno(), sys.stdout.fileno())
+    options = ["-xq", "--tb=line", "--assert=plain", "--hypothesis-profile=quick"]
+    sys.exit(pytest.main([*options, f"--timeout={TEST_TIMEOUT_S}", *arguments]))
+
+
+def record_coverage(layer: Layer) -> None:
+    """Check that the tests pass without a mutant, and record which of them execute each line."""
+    directories = {f"--cov={path.parent}" for path in expand(layer.sources)}
+    tests = map(str, expand(layer.tests))
+    passed, output = run_pytest(
+        *directories, "--cov-context=test", "--cov-report=", "--timeout=0", *tests
+    )
+    if not passed:
+        sys.exit(f"the tests fail without a mutant:\n{output}")
+
+
+def tests_that_execute(mutant: Mutant, layer: Layer) -> list[str]:
+    from coverage import CoverageData
+
+    coverage = CoverageData()
+    coverage.read()
+    by_line = coverage.contexts_by_lineno(str(mutant.path.resolve()))
+    statements = [n for n in ast.walk(ast.parse(mutant.original)) if isinstance(n, ast.stmt)]
+    first_line = max(node.lineno for node in statements if node.lineno <= mutant.line)
+    contexts = {c for line in range(first_line, mutant.line + 1) for c in by_line.get(line, ())}
+    # The empty context is the import. A constant or a decorator can affect the whole module.
+    if "" in contexts:
+        contexts = set().union(*by_line.values())
+    tests = {re.split(r"[\[|]", context)[0] for context in contexts}
+    files = sorted(expand(layer.tests), key=lambda path: mutant.path.stem not in path.stem)
+    return [test for path in files for test in sorted(tests) if test.startswith(f"{path}::")]
+
+
+def try_mutant(mutant: Mutant, layer: Layer) -> tuple[str, str]:
+    """Return the outcome, and pytest's line about the test that failed, if any."""
+    tests = tests_that_execute(mutant, layer)
+    if not tests:
+        return "survived", "no test executes it"
+    mutant.path.write_text(mutant.mutated)
+    try:
+        passed, output = run_pytest(*tests)
+        if passed:
+            return "survived", ""
+        failure = re.search(r"^(?:FAILED|ERROR) ([^\s\[]+).*", output, re.MULTILINE)
+        if failure is None:
+            return "error", output
+        if "from pytest-timeout" in output:
+            return "timeout", failure[0]
+        passed, _ = run_pytest(failure[1])
+        return "flaky" if passed else "killed", failure[0]
+    finally:
+        mutant.path.write_text(mutant.original)
+
+
+def enter_copy(directory: Path) -> None:
+    """Copy the checkout, and make the tests and the nodes that they start import the copy."""
+    packages = ("sdk", "cluster", "statehouse")
+    ignore = shutil.ignore_patterns("typescript", "__pycache__")
+    for name in (*packages, "docs", "scripts", "tests"):
+        shutil.copytree(ROOT / name, directory / name, ignore=ignore)
+    shutil.copy(ROOT / "pyproject.toml", directory)
+    coverage = [str(install_tool(requirement, "--no-deps")) for requirement in COVERAGE]
+    sys.path += [*coverage, str(install_tool(COSMIC_RAY))]
+    paths = [str(directory / name) for name in packages]
+    sys.path[:0] = paths
+    os.environ["PYTHONPATH"] = os.pathsep.join(paths)
+    os.environ["COLUMNS"] = "300"  # pytest cuts the reason for a failure to this width.
+    os.chdir(directory)
+
+
+def main() -> None:
+    use_project_environment()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--layers", nargs="+", choices=LAYERS, default=list(LAYERS))
+    parser.add_argument("--mutants", type=int, default=30, help="per layer (default: 30)")
+    parser.add_argument("--seed", type=int, default=1, help="chooses the mutants (default: 1)")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="mutants-") as directory:
+        enter_copy(Path(directory))
+        for name in arguments.layers:
+            layer = LAYERS[name]
+            print(f"{name}: running the tests without a mutant", flush=True)
+            record_coverage(layer)
+            outcomes: Counter[str] = Counter()
+            mutants = draw_mutants(layer, random.Random(arguments.seed))
+            for mutant in islice(mutants, arguments.mutants):
+                outcome, detail = try_mutant(mutant, layer)
+                outcomes[outcome] += 1
+                print(f"{outcome} {mutant.path}:{mutant.line} {detail}")
+                print(mutant.diff(), flush=True)
+            print(f"{name}:", ", ".join(f"{n} {outcome}" for outcome, n in outcomes.items()))
+
+
+if __name__ == "__main__":
+    main()
