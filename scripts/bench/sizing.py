@@ -65,8 +65,8 @@ def _capacity(report: Report) -> str:
     rate = min(by_rate, key=lambda rate: abs(rate - capacity * _PLANNED_FRACTION))
     caveat = f" These results are {report.caveat}." if report.caveat else ""
     return (
-        f"Three nodes served the calls of up to **{capacity:.0f} turns per second** of "
-        "`create_agent` with a tool, summaries and memories. "
+        f"Three nodes served up to **{capacity:.0f} turns per second** of a bot with a tool, "
+        "summaries and memories, counting only its database calls. "
         f"{_limit(report, 'Recorded turns, saturated')} "
         f"At {rate} turns per second, which leaves room for peaks, a turn's calls took "
         f"{by_rate[rate]:.0f} ms. That is **{_rounded(rate * _TURN_INTERVAL_S)} active "
