@@ -200,3 +200,10 @@ def test_deeply_nested_credentials_are_rejected(tmp_path):
     file.write_text("url = " + "[" * 5000)
     with pytest.raises(InvalidRequestError, match="credentials"):
         resolve(None, None, None, {}, credentials=file)
+
+
+def test_credentials_in_place_of_their_path_are_not_quoted():
+    environment = {"STATEHOUSE_CREDENTIALS": 'url = "one:1"\ntoken = "hunter2"'}
+    with pytest.raises(InvalidRequestError, match="path of a file") as raised:
+        resolve(None, None, None, environment)
+    assert "hunter2" not in str(raised.value)
