@@ -254,6 +254,21 @@ def test_the_items_of_a_database_are_read_across_pages(source):
         assert sorted((row.prefix, row.key) for row in rows) == sorted(names)
 
 
+def test_a_thread_is_gone_once_its_checkpoints_are_even_if_its_writes_remain(
+    source, ours, statehouse
+):
+    source.meet("idle", "cleared", "reused")
+    source.import_()
+    source.say("unseen", "cleared before any import")
+    source.saver.conn.execute("DELETE FROM checkpoints WHERE thread_id != 'idle'")
+    source.say("reused", "a new start")
+
+    assert "1 of the 3 imported threads" in source.import_("--max-deletions", "0", code=1)
+    assert "1 threads deleted, 1 threads replaced" in source.import_()
+    assert ours.contents() == source.contents()
+    assert not {"cleared", "unseen"}.intersection(statehouse.list_agents())
+
+
 def test_what_is_gone_is_deleted_unless_it_was_written_in_statehouse(source, ours, statehouse):
     source.meet("idle", "cleared", "reused", "continued", "noted")
     source.import_()

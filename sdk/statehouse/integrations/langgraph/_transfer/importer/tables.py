@@ -167,8 +167,7 @@ class SaverTables:
         condition, bounds = "1 = 1", list[str]()
         while True:
             with self.database.snapshot():
-                # Find the page's last id, to read the same range of each table. The final page has
-                # no upper bound, so it includes the threads that have only pending writes.
+                # Find the page's last id, to read the same range of each table.
                 query = (
                     f"SELECT DISTINCT thread_id FROM checkpoints WHERE {condition}"
                     f" ORDER BY thread_id LIMIT 1 OFFSET {page_size - 1}"
@@ -183,7 +182,7 @@ class SaverTables:
             condition, bounds = "thread_id > ?", last
 
     def summary(self, thread_id: str) -> Summary:
-        """Return the summary of one thread. Its fingerprint is empty if it has no rows."""
+        """Return the summary of one thread. Its fingerprint is empty if it has no checkpoints."""
         return self._summaries("thread_id = ?", thread_id).get(thread_id, Summary("", 0, 0))
 
     def outline(self, thread_id: str, epoch: int) -> Outline:
@@ -221,10 +220,12 @@ class SaverTables:
             tables_by_thread[thread_id][table] = Summary(digest, count, size or 0)
         summaries = {}
         for thread_id, tables in tables_by_thread.items():
-            if tables.keys() != {"checkpoint_blobs"}:
+            # Some applications clear a chat with only `DELETE FROM checkpoints`. The rows left in
+            # the other tables still have its messages, but no saver reads them.
+            if "checkpoints" in tables:
                 summaries[thread_id] = Summary(
                     digest_of(sorted(tables.items())),
-                    tables["checkpoints"].checkpoints if "checkpoints" in tables else 0,
+                    tables["checkpoints"].checkpoints,
                     max(part.largest_value_bytes for part in tables.values()),
                 )
         return summaries

@@ -142,7 +142,7 @@ class ThreadImporter(Importer):
         # The source is read second, so it is no older than what a concurrent import has copied.
         with self._database.snapshot():
             outline = self._tables.outline(entry.name, self._source.epoch)
-        if not outline.ids:
+        if not outline.summary.checkpoints:
             await self._delete(entry)  # It was deleted after the listing.
             return
         removals = await self._removals(entry.agent_id, stored)
