@@ -55,4 +55,7 @@ def load_vote(files: Files, directory: Path) -> Vote:
     body, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     if crc32(body).to_bytes(4, "little") != checksum:
         raise JournalCorruptError(path, 0, "the term and vote do not match their checksum")
-    return Vote(term, body[_FIELDS.size :].decode() if voted else None)
+    try:
+        return Vote(term, body[_FIELDS.size :].decode() if voted else None)
+    except UnicodeDecodeError:
+        raise JournalCorruptError(path, _FIELDS.size, "the candidate's name is not UTF-8") from None

@@ -4,12 +4,14 @@ import struct
 from itertools import product
 from pathlib import Path
 from random import Random
+from zlib import crc32
 
 import pytest
 from statehouse_cluster.disk.entries import LogEntry
 from statehouse_cluster.disk.journal import Journal
 from statehouse_cluster.disk.record import JournalCorruptError, JournalFailedError, encode_record
 from statehouse_cluster.disk.segment import parse_segment_name
+from statehouse_cluster.disk.vote import Vote, store_vote
 
 from tests.simulation.files import SECTOR_BYTES, SimulatedFiles
 
@@ -305,6 +307,15 @@ def test_trailing_bytes_in_vote_file_are_corruption():
     path = DIRECTORY / "vote"
     disk.files.corrupt(path, disk.files.content(path) + b"\0")
     disk.assert_corrupt("do not match their checksum")
+
+
+def test_a_vote_for_an_invalid_name_is_corruption_despite_its_checksum():
+    disk = Disk(b"last")
+    path = DIRECTORY / "vote"
+    store_vote(disk.files, DIRECTORY, Vote(1, "n1"))
+    body = disk.files.content(path)[:-4].replace(b"n1", b"n\xff")
+    disk.files.corrupt(path, body + crc32(body).to_bytes(4, "little"))
+    disk.assert_corrupt("is not UTF-8")
 
 
 def test_corruption_while_open_is_detected_on_read():
