@@ -9,7 +9,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from statehouse_platform import tcp
 from statehouse_proto import fast_path
@@ -82,17 +82,29 @@ class FastPathServer:
 
     async def serve(self, exchange: Serve, counts: Counts) -> None:
         """Accept connections until cancelled. `exchange` serves the stream of each."""
-        loop = asyncio.get_running_loop()
         self._counts = counts
         while True:
             # The client may have left, or no file descriptor may be free.
             with suppress(OSError):
-                accepted, address = await loop.sock_accept(self._listener)
+                accepted, address = await self._accept()
                 try:
                     await self._admit(accepted, f"fast:{sockets.name_of(*address)}", exchange)
                 except OSError:
                     accepted.close()
             await asyncio.sleep(_ACCEPT_INTERVAL_S)
+
+    async def _accept(self) -> tuple[socket.socket, Any]:
+        """Like `loop.sock_accept`, which leaks the socket if it is cancelled just as it accepts."""
+        loop, descriptor = asyncio.get_running_loop(), self._listener.fileno()
+        has_client = asyncio.Event()
+        loop.add_reader(descriptor, has_client.set)
+        try:
+            await has_client.wait()
+        finally:
+            loop.remove_reader(descriptor)
+        accepted, address = self._listener.accept()
+        accepted.setblocking(False)
+        return accepted, address
 
     async def _admit(self, accepted: socket.socket, name: str, exchange: Serve) -> None:
         # The system allocates the lowest free descriptor.

@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import errno
+import gc
 import socket
+import warnings
 
 import grpc
 import pytest
@@ -11,6 +13,7 @@ from statehouse.config import Credentials
 from statehouse_proto import fast_path, frames
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
+from statehouse_server.rpc.auth.identity import TOKENS
 from statehouse_server.rpc.backpressure import request_budget, response_budget
 from statehouse_server.rpc.fast_path import server as server_module
 from statehouse_server.rpc.server import BindError, RpcServer
@@ -172,3 +175,25 @@ def test_client_that_reads_nothing_is_not_read_and_is_disconnected_for_others(
             await asyncio.gather(flooding, return_exceptions=True)
 
     run(scenario)
+
+
+@pytest.mark.parametrize("iterations", range(8))
+def test_a_stop_closes_a_connection_that_is_just_being_accepted(iterations):
+    async def stop_while_accepting():
+        server = server_module.FastPathServer(
+            "127.0.0.1", 0, 1, None, lambda: 1 << 20, clients=TOKENS
+        )
+        accepting = asyncio.create_task(server.serve(exchange=None, counts=None))
+        await asyncio.sleep(0)
+        with socket.create_connection(("127.0.0.1", server.offer.port)):
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            accepting.cancel()
+            await asyncio.wait([accepting])
+            await server.stop(0)
+
+    with warnings.catch_warnings(record=True) as unclosed:
+        warnings.simplefilter("always", ResourceWarning)
+        asyncio.run(stop_while_accepting())
+        gc.collect()
+    assert [str(warning.message) for warning in unclosed] == []
