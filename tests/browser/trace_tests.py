@@ -348,8 +348,10 @@ def test_pages_fit_the_window_and_have_enough_contrast(open_console, truth):
     check_page(page, "rejected")
     page.get_by_label("The right sentence").fill(RIGHT_SENTENCE)
     page.keyboard.press("Enter")
-    for row, action in enumerate(("Drop", "Skip", "Delete"), start=1):
-        page.get_by_role("radiogroup").nth(row).get_by_text(action).click()
+    expect(page.get_by_role("radiogroup", name="faq/")).to_be_visible()
+    check_page(page, "replacements")
+    for name, action in {"faq/": "Drop", "notes/mallory/": "Skip", "notes/ada/": "Delete"}.items():
+        page.get_by_role("radiogroup", name=name).get_by_text(action).click()
     check_page(page, "preview")
     page.get_by_label("Reason").fill("ticket 4711")
     page.keyboard.press("Enter")
