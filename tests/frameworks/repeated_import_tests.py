@@ -861,3 +861,15 @@ def test_an_embedded_copy_of_0_6_0_goes_on_with_its_own_source(new_source, sourc
         assert client.get_state("store/memories", "idle/:note").version == 1
         ours.say("idle", "after the switch")
         assert SWITCHED in source.import_(*options, code=1)
+
+
+def test_a_scheduled_import_does_not_repeat_the_warning_about_personal_ids(source, ours):
+    warning = "look like email addresses or phone numbers"
+    source.meet("ada")
+    assert warning not in source.import_()
+    source.meet("4915112345678")
+    assert warning in source.import_()
+    assert warning not in source.import_()
+    source.meet("4915187654321")
+    assert warning not in source.import_()
+    assert ours.contents() == source.contents()

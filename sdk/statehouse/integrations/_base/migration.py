@@ -128,9 +128,13 @@ class Migration:
         self.results.append(counts)
         self._show(noun, counts)
 
-    def warn_of_personal_ids(self, noun: str, ids: Iterable[str]) -> None:
-        """Warn about ids that look like personal data, because names cannot be erased."""
-        if count := sum(map(_looks_personal, ids)):
+    def warn_of_personal_ids(self, noun: str, ids: Iterable[str], known: Iterable[str] = ()) -> None:
+        """Warn about ids that look like personal data, because names cannot be erased.
+
+        If one of the `known` ids looks like that too, the import that copied it has already warned.
+        """
+        count = sum(map(_looks_personal, ids))
+        if count and not any(map(_looks_personal, known)):
             self.note(
                 f"warning: {count} {noun} look like email addresses or phone numbers. Ids stay in"
                 " Statehouse's history even after `forget`. If you must be able to erase them,"

@@ -95,9 +95,10 @@ class ThreadImporter(Importer):
             )
 
     async def _compare(self, inventory: Inventory) -> None:
-        names = (entry.name for entry in inventory.entries("changed"))
-        self._migration.warn_of_personal_ids("thread ids", names)
         await super()._compare(inventory)
+        changed = (entry.name for entry in inventory.entries("changed"))
+        unchanged = (entry.name for entry in inventory.entries("unchanged"))
+        self._migration.warn_of_personal_ids("thread ids", changed, known=unchanged)
 
     async def _list_copies(self) -> AsyncIterator[tuple[Entry, Any]]:
         async for page in self._agent_pages():
