@@ -186,6 +186,7 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     click(page.get_by_role("button", name="Trace"))
 
     expect(page.locator(".source header")).to_have_text("Unknown, perhaps reworded")
+    expect(page.locator(".questions > header .replies-to")).to_contain_text("return window")
     assert decide(page) <= DECISIONS_MAX
     told = set(truth.told.values())
     page.reload()

@@ -547,10 +547,12 @@ class Trace(Model):
     def stop_notice(self) -> str:
         """When to stop answering the questions. Show it with them."""
         marked = sum(question.may_be_source for question in self.questions)
-        rule = f"Stop after about {NOES_TO_STOP} noes in a row, once no question is marked"
+        rule = f"Stop after about {NOES_TO_STOP} noes in a row"
         if self.counts.guessed and not self.counts.unchecked:
-            rule = "You confirm guesses in the repair's preview, so stop once no question is marked"
-        return f'{rule} "may be the source" (now: {marked:,}).'
+            rule = "You confirm guesses in the repair's preview, so you can stop"
+        if self.is_only_imported:  # It has no origin, so no question is marked.
+            return f"{rule}."
+        return f'{rule}, once no question is marked "may be the source" (now: {marked:,}).'
 
     @property
     def tools_notice(self) -> str:
