@@ -24,7 +24,7 @@ _QUANTUM_S: Final = 0.05
 """How long a read runs, over several turns, before it goes to the back of the queue. Shorter
 reads thus finish one after another, rather than all finishing late."""
 THROTTLE_AFTER_S: Final = 0.2
-"""CPU time after which a read is throttled."""
+"""CPU time after which a read is throttled, by default."""
 THROTTLE_FACTOR: Final = 9.0
 THROTTLE_S_MAX: Final = 1.0
 KEEPALIVE_INTERVAL_S: Final = 0.5
@@ -65,9 +65,9 @@ class Pacer:
         self._commit_credit_s = 0.0
         self._unscheduled_s = 0.0
 
-    def start(self, *, throttled: bool = False) -> LongRead:
-        """Start a read, throttled from the outset if `throttled`. Call `resume` before using it."""
-        return LongRead(self, THROTTLE_AFTER_S if throttled else 0.0)
+    def start(self, *, throttle_after_s: float = THROTTLE_AFTER_S) -> LongRead:
+        """Start a read that is throttled after this much CPU time. Call `resume` before its use."""
+        return LongRead(self, throttle_after_s)
 
     async def run_short(self, read: Callable[[], _Result]) -> _Result | None:
         """Run a read that cannot pause. Returns None if it has waited too long for a turn.
@@ -179,11 +179,12 @@ class Pacer:
 class LongRead:
     """The scheduling state of one read, which may run only between `resume` and `pause`."""
 
-    def __init__(self, pacer: Pacer, cpu_used_s: float) -> None:
+    def __init__(self, pacer: Pacer, throttle_after_s: float) -> None:
         self._pacer = pacer
         self._position = pacer.position()
         self._started_s: float | None = None
-        self._cpu_used_s = cpu_used_s
+        self._throttle_after_s = throttle_after_s
+        self._cpu_used_s = 0.0
         self._quantum_used_s = 0.0
         self._throttle_until_s = 0.0
         self.pause_at_s = 0.0
@@ -217,7 +218,7 @@ class LongRead:
         self._started_s = None
         self._cpu_used_s += cpu_used_s
         self._pacer.record_turn(cpu_used_s)
-        if self._cpu_used_s > THROTTLE_AFTER_S:
+        if self._cpu_used_s > self._throttle_after_s:
             self._throttle_until_s = self._pacer.throttle_until_s(cpu_used_s)
         self._quantum_used_s += cpu_used_s
         if self._quantum_used_s > _QUANTUM_S:

@@ -7,7 +7,11 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from statehouse_server.core import limits
-from statehouse_server.rpc.backpressure.scheduler import KEEPALIVE_INTERVAL_S, Pacer
+from statehouse_server.rpc.backpressure.scheduler import (
+    KEEPALIVE_INTERVAL_S,
+    THROTTLE_AFTER_S,
+    Pacer,
+)
 
 Row = TypeVar("Row")
 
@@ -21,6 +25,8 @@ async def messages(
     rows: Iterable[Row | None],
     size: Callable[[Row], int],
     build: Callable[[list[Row]], Message],
+    *,
+    throttle_after_s: float = THROTTLE_AFTER_S,
 ) -> AsyncGenerator[bytes, None]:
     """Yield encoded messages, at least one; `build` makes one from a list of rows.
 
@@ -29,7 +35,7 @@ async def messages(
     None to let other calls run. While it produces no rows, or the read waits to be scheduled, an
     empty keepalive is sent every half second.
     """
-    read, now_s = pacer.start(), pacer.now_s
+    read, now_s = pacer.start(throttle_after_s=throttle_after_s), pacer.now_s
     bytes_max, rows_max = limits.CHUNK_BYTES_MAX, limits.CHUNK_ROWS_MAX
     chunk: list[Row] = []
     size_bytes = 0

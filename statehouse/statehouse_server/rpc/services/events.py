@@ -79,7 +79,7 @@ class EventReader:
     def __init__(self, scope: EventScope, pacer: Pacer, *, throttled: bool = False) -> None:
         self._scope = scope
         self._pacer = pacer
-        self._turns = pacer.start(throttled=throttled)
+        self._turns = pacer.start(throttle_after_s=0) if throttled else pacer.start()
         self.through = 0
         """The batch included every event up to this commit_ts."""
         self.count = 0

@@ -98,7 +98,7 @@ def test_no_throttling_without_commits(clock):
 def test_throttling_pauses_add_up_to_a_maximum(clock):
     async def scenario():
         pacer = pacer_of(clock, busy=True)
-        reads = [pacer.start(throttled=True) for _ in range(50)]
+        reads = [pacer.start(throttle_after_s=0) for _ in range(50)]
         for long_read in reads:
             assert await long_read.resume()
             clock.now_s += 0.01
@@ -115,7 +115,7 @@ def test_waiting_read_times_out_so_that_it_can_send_a_keepalive(clock):
     pacer = pacer_of(clock, busy=True)
 
     async def scenario():
-        long_read = pacer.start(throttled=True)
+        long_read = pacer.start(throttle_after_s=0)
         assert await long_read.resume()
         clock.now_s += 1
         long_read.pause()
