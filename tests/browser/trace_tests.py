@@ -186,7 +186,6 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     click(page.get_by_role("button", name="Trace"))
 
     expect(page.locator(".source header")).to_have_text("Unknown, perhaps reworded")
-    expect(page.locator(".questions > header .replies-to")).to_contain_text("return window")
     assert decide(page) <= DECISIONS_MAX
     told = set(truth.told.values())
     page.reload()
@@ -319,6 +318,7 @@ def test_a_yes_shows_the_sentences_to_mark(open_console, truth):
     boxes = first_question(page).get_by_role("checkbox")
     expect(boxes).to_have_count(0)
     expect(page.locator("[aria-current] .replies-to")).to_contain_text("Quick question")
+    expect(page.locator(".questions > header .replies-to")).to_contain_text("return window")
     page.keyboard.press("y")
     check_page(page, "marking")
     page.keyboard.press("Escape")
