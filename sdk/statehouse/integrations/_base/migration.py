@@ -128,7 +128,9 @@ class Migration:
         self.results.append(counts)
         self._show(noun, counts)
 
-    def warn_of_personal_ids(self, noun: str, ids: Iterable[str], known: Iterable[str] = ()) -> None:
+    def warn_of_personal_ids(
+        self, noun: str, ids: Iterable[str], known: Iterable[str] = ()
+    ) -> None:
         """Warn about ids that look like personal data, because names cannot be erased.
 
         If one of the `known` ids looks like that too, the import that copied it has already warned.
