@@ -9,7 +9,7 @@ from typing import Any, Final
 import grpc
 from statehouse_proto.services import Method
 
-from statehouse._transport import forked_process, signal_safety
+from statehouse._transport import forked_process, framing, signal_safety
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse._transport.blocking_stream import Stream
 from statehouse._transport.channel import ChannelPool, NodeChannel, open_channel
@@ -43,9 +43,17 @@ class _NodeChannel(NodeChannel):
     ) -> Any:
         # Each thread has one call in flight, so no long queue forms that would need `limit_s`.
         exchange = self.preferred_exchange()
-        if exchange is None or exchange.ended:
-            exchange = signal_safety.call(self.exchange)
-        return exchange.call(field, request, timeout_s)
+        if exchange is not None and not exchange.ended:
+            return exchange.call(field, request, timeout_s)
+        exchange = signal_safety.call(self.exchange)
+        try:
+            return exchange.call(field, request, timeout_s)
+        except framing.ExchangeClosed:
+            if exchange.error is None:
+                raise
+            # A stream to a dead node can fail before this thread runs again. So could every
+            # further one, and the call would use up its time here instead of failing over.
+            raise framing.ReplyLost(exchange.error) from None
 
     async def call_unary(self, method: Method, request: Any, timeout_s: float) -> Any:
         rpc = self.callable_of(method)

@@ -40,7 +40,7 @@ class Exchange:
         self.ended = False
         self.is_stalled = False
         """Whether a call has timed out, and no reply has arrived since."""
-        self._error: grpc.RpcError | None = None
+        self.error: grpc.RpcError | None = None
         self._owner: weakref.ref[object] | None = None
         forked_process.opened(self)
         self._call = self._start(channel, metadata)
@@ -73,7 +73,7 @@ class Exchange:
         if pending.reply is not None:
             return pending.reply
         if is_done:
-            raise framing.ReplyLost(self._error)
+            raise framing.ReplyLost(self.error)
         self.is_stalled = True
         raise TimeoutError
 
@@ -156,7 +156,7 @@ class Exchange:
     def _end(self, error: grpc.RpcError | None) -> None:
         with self._lock:
             self.ended = True
-            self._error = self._error or error
+            self.error = self.error or error
             in_flight = list(self._pending.values())
             self._pending.clear()
         self._outgoing.put(None)

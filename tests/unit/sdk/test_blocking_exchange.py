@@ -16,7 +16,8 @@ from statehouse.limits import EXCHANGE_CALLS_MAX, MESSAGE_BYTES_MAX
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2 as state
 
-from tests.fakes.fake_cluster import Reject, Stall
+from tests.fakes.fake_cluster import FakeCluster, Reject, Stall
+from tests.helpers.waiting import eventually
 
 
 class StreamError(grpc.RpcError, grpc.Call):
@@ -336,3 +337,32 @@ def test_client_and_server_limits_match():
     from statehouse_server.core import limits
 
     assert limits.EXCHANGE_CALLS_MAX == EXCHANGE_CALLS_MAX
+
+
+def test_client_fails_over_if_a_new_stream_fails_before_its_first_call(monkeypatch):
+    monkeypatch.setattr("statehouse._transport.channel.CONNECTED_S", 1000.0)
+    fake = FakeCluster(3)
+    old_leader, new_leader, _ = fake.nodes
+    try:
+        with Statehouse(fake.url) as client:
+            client.put("a", "k", 1)
+            node_channel = client._session._channels.channel(old_leader.address)
+            open_exchange = node_channel.exchange
+            first_exchange = open_exchange()
+            old_leader.stop()
+            fake.elect(new_leader)
+            eventually(lambda: first_exchange.ended)
+            reopened = []
+
+            def open_and_wait_for_failure():
+                assert not reopened, "the client keeps opening streams to a dead node"
+                reopened.append(open_exchange())
+                eventually(lambda: reopened[0].ended)
+                return reopened[0]
+
+            monkeypatch.setattr(node_channel, "exchange", open_and_wait_for_failure)
+            assert client.put("a", "k", 2) == 2
+            assert reopened
+    finally:
+        for node in fake.nodes[1:]:
+            node.stop()
