@@ -53,6 +53,17 @@ def test_quickstart_succeeds_on_a_fresh_checkout_and_cleans_up(tmp_path):
     # A second run installs nothing.
     install = [sys.executable, checkout / "scripts" / "environment.py"]
     assert subprocess.run(install, capture_output=True, check=True).stdout == b""
+    # It also cleans up when its output is closed early, as by `scripts/quickstart | head`.
+    with subprocess.Popen([quickstart], env=environment, stdout=subprocess.PIPE) as piped:
+        assert any(b"Asking the agent" in line for line in piped.stdout)
+    assert _processes_using(scratch) == []
+    assert list(scratch.iterdir()) == []
+
+
+def test_help_runs_no_step():
+    output = subprocess.check_output([ROOT / "scripts" / "quickstart", "--help"], text=True)
+    assert output.startswith("usage: quickstart")
+    assert "Starting three nodes" not in output
 
 
 def test_a_slow_installation_is_not_cut_short(monkeypatch):
