@@ -1,9 +1,9 @@
 """Every format shows the same calls and results, and no JSON value makes the decoder raise."""
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
-from statehouse.conversations import Step
+from statehouse.conversations import Message, Step
 from statehouse.conversations._formats.formats import messages_of
 from statehouse.integrations.chat.decoder import ChatDecoder
 
@@ -88,6 +88,11 @@ def replaced(value, data):
 
 def check_decodes(item):
     step = ChatDecoder().step(item, Step("item/1", 1))
+    if step is None:
+        # An empty tool message is how the TypeScript package stores a mark, so it is not shown.
+        assert messages_of(item) == [Message("tool")]
+        assert isinstance(item["content"], list)
+        return
     assert step.lines()
     for message in step.messages:
         texts = message.text, message.name, message.id, message.tool_call_id, message.reasoning
@@ -96,6 +101,7 @@ def check_decodes(item):
 
 
 @given(st.dictionaries(WORDS, VALUES, max_size=5))
+@example({"role": "tool", "content": []})
 def test_arbitrary_json_is_decoded(item):
     check_decodes(item)
 
