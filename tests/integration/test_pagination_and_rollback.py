@@ -144,3 +144,15 @@ def test_revert_of_a_removed_generation_leaves_an_inherited_value_alone(cluster,
         with pytest.raises(ConflictError):
             client.revert("copy", old)
         assert client.get("copy", "goal") == "inherited, also as version 1"
+
+
+def test_revert_detects_a_removal_if_the_same_commit_wrote_the_inherited_value(cluster, agent_id):
+    with cluster.client(namespace=agent_id) as client:
+        with client.begin_transaction() as both:
+            both.write("copy", "goal", "of the removed generation")
+            both.write("parent", "goal", "inherited, with the same version and commit_ts")
+        client.remove_agent("copy")
+        client.fork("parent", "copy")
+        with pytest.raises(ConflictError):
+            client.revert("copy", both.commit_ts)
+        assert client.get("copy", "goal") == "inherited, with the same version and commit_ts"

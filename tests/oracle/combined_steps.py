@@ -466,6 +466,9 @@ class Steps:
         keys = [v.name[2] for v in writes if (v.name[1], v.commit_ts) == (agent, commit_ts)]
         current = [model.record(agent, key) for key in keys]
         required = [errors.ConflictError for record in current if record.commit_ts != commit_ts]
+        if model.generation(agent).after > commit_ts:
+            # A removal changes every key, whatever a fork of that name inherits later.
+            required.append(errors.ConflictError)
         required += [
             errors.InvalidRequestError for k in keys if model.is_erased(agent, k, commit_ts - 1)
         ]
