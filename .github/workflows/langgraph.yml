@@ -22,7 +22,7 @@ jobs:
             tests: langgraph_runtime
           - name: newest
             packages: --upgrade langgraph langgraph-checkpoint langgraph-prebuilt langchain-core langmem
-            tests: langgraph_runtime langgraph_tests forget_fence provenance_tests outside_reads
+            tests: langgraph_runtime langgraph.py forget_fence provenance outside_reads
     name: python (${{ matrix.name }})
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -36,7 +36,7 @@ jobs:
       - run: |
           python=$(scripts/conformance --python | tail -n 1)
           "$python" -m pip install ${{ matrix.packages }}
-      - run: scripts/conformance --ci -m "not full" ${{ matrix.tests }}
+      - run: scripts/conformance --ci -m "not slow" ${{ matrix.tests }}
 
   # CI already pins the oldest LangGraph.js that the package accepts.
   typescript:

@@ -147,7 +147,7 @@ def pytest_main(*arguments: str) -> None:
 
     with PYTEST_OUTPUT.open("w") as output:
         os.dup2(output.fileno(), sys.stdout.fileno())
-    options = ["-xq", "--tb=line", "--assert=plain", "--hypothesis-profile=quick"]
+    options = ["-xq", "--tb=line", "--assert=plain", "-m", ""]
     sys.exit(pytest.main([*options, f"--timeout={TEST_TIMEOUT_S}", *arguments]))
 
 

@@ -47,6 +47,6 @@ def check_page(page, name):
             page.emulate_media(color_scheme=scheme)
             assert page.evaluate(FIND_LOW_CONTRAST_JS) == [], (name, width, scheme)
             if SCREENSHOTS:
-                module = os.environ["PYTEST_CURRENT_TEST"].partition("_tests.py")[0]
-                prefix = f"{SCREENSHOTS}/{module.rpartition('/')[2]}"
+                module = os.environ["PYTEST_CURRENT_TEST"].partition(".py")[0]
+                prefix = f"{SCREENSHOTS}/{module.rpartition('/test_')[2]}"
                 page.screenshot(path=f"{prefix}-{name}-{width}-{scheme}.png", full_page=True)

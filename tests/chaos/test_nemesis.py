@@ -2,14 +2,10 @@
 
 from itertools import islice
 
-import pytest
-
 from tests.chaos import verdict
 from tests.chaos.faults import InjectedFault
 from tests.chaos.nemesis import BY_KIND, KINDS, schedule
 from tests.checkers.history import Commit, Event, Write, Written, write_history
-
-pytestmark = pytest.mark.extended
 
 SECOND_NS = 1_000_000_000
 

@@ -11,8 +11,6 @@ from tests.chaos import sandbox
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 # `code` is Python's interactive console: it prints a prompt and waits for input.
 PARENT_SCRIPT = "from tests.chaos import sandbox; sandbox.run_inside('code', ['-q'])"
 

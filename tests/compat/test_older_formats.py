@@ -24,8 +24,6 @@ from statehouse import Statehouse, StatehouseError
 from tests.compat import features
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 ARCHIVES = Path(__file__).parents[1] / "data"
 EXPLANATIONS = {
     "development_format": "an unreleased development format; nothing was changed. The commit that "

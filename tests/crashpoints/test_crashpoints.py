@@ -15,8 +15,6 @@ from tests.crashpoints.points import Point, choose_points, count_calls, missing
 from tests.crashpoints.run import run
 from tests.helpers.prerequisites import skip_if
 
-pytestmark = pytest.mark.extended
-
 POINTS = 12
 """`scripts/soak` tries more, and unit tests simulate power loss at every journal operation."""
 POINTS_MIN = 10

@@ -1,7 +1,7 @@
 """Writes the namespace `support` for tests/compat/freeze.py: what operators store, since 0.5.0.
 
 It has users from the state, answer tools, verdicts, a repair, imported vectors and a forgotten
-customer. frozen_tests.py reads it.
+customer. test_frozen.py reads it.
 """
 
 import os

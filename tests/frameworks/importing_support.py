@@ -12,7 +12,7 @@ from statehouse import Statehouse, conversations
 
 
 def run(source, *options):
-    """Return the exit code and the output, except the warning that user_field_tests.py covers."""
+    """Return the exit code and the output, except the warning that test_user_field.py covers."""
     result = CliRunner().invoke(main, [str(source), *options])
     lines = result.output.splitlines(keepends=True)
     return result.exit_code, "".join(line for line in lines if "threads have no user" not in line)

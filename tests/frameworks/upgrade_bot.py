@@ -1,4 +1,4 @@
-"""A LangGraph bot with memories, which upgrade_tests.py runs with this release and the last one.
+"""A LangGraph bot with memories, which test_upgrade.py runs with this release and the last one.
 
     python upgrade_bot.py URL CUSTOMER...
 

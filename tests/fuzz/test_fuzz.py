@@ -14,8 +14,6 @@ import pytest
 
 from tests.fuzz.targets import TARGETS, seeds
 
-pytestmark = pytest.mark.extended
-
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = int(os.environ.get("FUZZ_SECONDS", "1"))
 SEED = os.environ.get("FUZZ_SEED", "1")

@@ -1,6 +1,8 @@
 """Skips tests whose prerequisites are missing, except in CI, where they fail."""
 
 import os
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
@@ -12,3 +14,22 @@ def skip_if(reason: str) -> None:
     if os.environ.get("CI"):
         pytest.fail(f"CI has to run this test, but {reason}")
     pytest.skip(reason)
+
+
+def skip_file_without(
+    packages: list[str], path: Path, parent: pytest.Collector, *, command: str
+) -> pytest.Module | None:
+    """Skip a test file without importing it, unless all `packages` are installed.
+
+    Return the result from the hook `pytest_pycollect_makemodule`. `command` installs the packages
+    and runs the file.
+    """
+    missing = [package for package in packages if find_spec(package) is None]
+    if not missing:
+        return None
+
+    class SkippedFile(pytest.Module):
+        def collect(self):
+            skip_if(f"this environment lacks {', '.join(missing)}: run {command}")
+
+    return SkippedFile.from_parent(parent, path=path)

@@ -43,7 +43,7 @@ def configure_hypothesis() -> None:
         deadline=None,
         suppress_health_check=[HealthCheck.too_slow],
     )
-    # A tenth of the default budget. scripts/test selects it, except with --all and --rest.
+    # A tenth of the default budget. pyproject.toml selects it; `.ci/run --full` selects "suite".
     settings.register_profile("quick", settings.get_profile("suite"), max_examples=10)
     settings.load_profile("suite")
     # Hypothesis also draws constants from the source of all imported modules, so its examples would

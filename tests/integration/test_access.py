@@ -44,8 +44,6 @@ from tests.helpers.console import Browser, running_console
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 KEY = {"namespace": "default", "agent_id": "bob", "key": "secret"}
 
 
@@ -246,7 +244,6 @@ def test_a_dry_run_does_not_disclose_the_keys_of_a_hidden_fork(secure):
             )
 
 
-@pytest.mark.essential
 def test_roles_limit_reads_and_writes(secure):
     with secure.client() as admin, secure.client("clerk") as clerk:
         clerk.put("bill-1", "total", 12)

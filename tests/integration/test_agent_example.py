@@ -11,8 +11,6 @@ import pytest
 
 from statehouse import Statehouse
 
-pytestmark = pytest.mark.extended
-
 AGENT = Path(__file__).resolve().parents[2] / "examples" / "agent_research" / "agent.py"
 QUESTION = "How many lines of Python?"
 

@@ -207,7 +207,6 @@ class Writers:
         return await commit_task
 
 
-@pytest.mark.extended
 def test_leader_failure_loses_and_duplicates_nothing(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
 
@@ -232,7 +231,6 @@ def test_leader_failure_loses_and_duplicates_nothing(fresh_cluster: StartCluster
     run_scenario(cluster, scenario)
 
 
-@pytest.mark.extended
 def test_retried_cancelled_commits_are_applied_exactly_once(
     fresh_cluster: StartCluster,
 ) -> None:

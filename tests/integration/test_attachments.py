@@ -8,8 +8,6 @@ from statehouse.models import Attached
 
 from statehouse import Get, TooLargeError, check_events
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def client(statehouse_server, agent_id):

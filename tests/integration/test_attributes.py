@@ -12,8 +12,6 @@ from statehouse.testing import Server
 
 from statehouse import InvalidRequestError, TooLargeError, TransactionAbortedError, check_events
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(scope="module")
 def server():

@@ -23,7 +23,6 @@ from tests.helpers.small_disk import fill, small_disk_node
 from tests.helpers.waiting import eventually
 from tests.integration.full_disks import WAIT_S, is_rejected_as_full, write_values
 
-pytestmark = pytest.mark.extended
 MIB = 1024 * 1024
 
 

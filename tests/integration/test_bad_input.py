@@ -40,8 +40,6 @@ from tests.helpers.shell import Shell
 from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 WAIT_S = 30
 MIB = 1024 * 1024
 STATUS_CODE = grpc.StatusCode

@@ -8,8 +8,6 @@ import pytest
 
 from scripts.bench.run import ROOT
 
-pytestmark = pytest.mark.extended
-
 
 def _bench(*arguments):
     command = [sys.executable, "-m", "scripts.bench", *map(str, arguments)]

@@ -8,8 +8,6 @@ from statehouse.errors import EffectUnknownError
 
 from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
 
-pytestmark = pytest.mark.extended
-
 
 async def coroutine(*_arguments):
     raise AssertionError("it must not run")

@@ -135,8 +135,6 @@ async def test_the_release_of_a_revoked_claim_fails_quietly(cluster, agent_id):
     await other_tasks_end()
 
 
-@pytest.mark.extended
-@pytest.mark.ci
 @on_event_loop
 async def test_an_outage_delays_neither_the_cancellation_nor_closing(
     fresh_cluster, agent_id, monkeypatch

@@ -92,7 +92,6 @@ def test_status_shows_three_nodes_and_one_leader(ctl):
     assert len(json.loads(ctl.output("cluster", "members", "-o", "json"))) == 3
 
 
-@pytest.mark.extended
 def test_unreachable_server_prints_an_error_and_exits_with_1():
     result = subprocess.run(
         [*CTL, "--address", "127.0.0.1:1", "--timeout", "1", "health"],
@@ -117,7 +116,6 @@ def test_broken_pipe_is_silent(ctl, agent_id):
     assert result.stderr == b""
 
 
-@pytest.mark.extended
 def test_tail_survives_leader_failure(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     ctl = Shell(cluster)
@@ -151,7 +149,6 @@ def test_tail_survives_leader_failure(fresh_cluster, agent_id):
     assert (code, message.strip()) == (130, "")
 
 
-@pytest.mark.extended
 def test_add_member_transfer_leadership_and_remove_member(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     ctl = Shell(cluster)

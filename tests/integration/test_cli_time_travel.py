@@ -16,8 +16,6 @@ from statehouse import Statehouse
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def ctl(cluster):

@@ -20,8 +20,6 @@ from tests.helpers.fast_path import FastCall
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 GET = {"namespace": "default", "agent_id": "a", "key": "k"}
 
 

@@ -19,8 +19,6 @@ from tests.helpers.gateway import Gateway, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 EDIT = "/change?do=write&id=shared&key=k"
 
 
@@ -106,7 +104,6 @@ def test_each_user_has_their_own_permissions_and_name_on_every_replica(secure, r
     assert [(edit.user, edit.metadata.actor) for edit in edits] == [("clerk", "clerk")] * 2
 
 
-@pytest.mark.ci
 def test_a_trace_ends_when_its_users_role_is_narrowed(secure, replicas):
     console, grant = replicas[0], Grant.on("default/salaries", "read")
     cookie = log_in(console, secure.create_user("payroll", grant))
@@ -121,7 +118,6 @@ def test_a_trace_ends_when_its_users_role_is_narrowed(secure, replicas):
         assert (response.status, b"fortune" in response.body) == (404, False)
 
 
-@pytest.mark.ci
 def test_only_an_erasure_repeats_the_trace_of_a_user_of_one_namespace(secure, replicas):
     console = replicas[0]
     cookie = log_in(console, secure.create_user("local", Grant.on("local/*", "read")))

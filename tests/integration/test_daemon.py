@@ -21,8 +21,6 @@ from statehouse_proto.services import CLUSTER_SERVICE, STATE_SERVICE, V1_SERVICE
 
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 CLIENT = b"client-of-a-test"
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 WAIT_S = 60
@@ -146,7 +144,6 @@ def test_acknowledged_writes_survive_a_graceful_stop(tmp_path, stop_signal, requ
             assert "Stopped" in node.output
 
 
-@pytest.mark.essential
 def test_acknowledged_writes_survive_sigkill(tmp_path):
     for round_number in (1, 2, 3):
         with daemon(*loopback_flags(tmp_path)) as node, connect(node.address) as (channel, call):

@@ -14,8 +14,6 @@ from statehouse.testing import Server
 import statehouse
 from statehouse import errors, models
 
-pytestmark = pytest.mark.extended
-
 EXPORTS = {
     name: getattr(module, name)
     for module in (statehouse, errors, models)

@@ -20,8 +20,6 @@ from statehouse import AsyncStatehouse, InvalidRequestError, LeaseLostError, Sta
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(scope="module")
 def client(cluster):

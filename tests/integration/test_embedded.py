@@ -38,8 +38,6 @@ from tests.helpers.embedded import (
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def directory(tmp_path):
@@ -60,7 +58,6 @@ def socket_of(directory):
 
 
 class TestOpenDirectory:
-    @pytest.mark.essential
     def test_clients_share_one_node(self, shared, agent_id):
         pid = node_pid(shared)
         with Statehouse(str(shared)) as writer, Statehouse(shared) as reader:

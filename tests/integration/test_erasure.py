@@ -18,8 +18,6 @@ from tests.helpers.machines import section
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 
 def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_URL", cluster.endpoints)
@@ -143,7 +141,6 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
             assert list(client.integrity.verify(address=node.client_address))[-1].ok
 
 
-@pytest.mark.slow
 def test_no_file_of_any_node_holds_an_erased_value_part_vector_or_attribute(tmp_path):
     kinds = ("value", "first part", "last part", "vector", "attached vector", "attribute")
     texts = {kind: b64encode(os.urandom(96)) for kind in kinds}

@@ -20,8 +20,6 @@ from tests.helpers.relay import Relay
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 class OnLoop:
     """Calls an AsyncStatehouse like a blocking client."""

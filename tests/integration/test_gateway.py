@@ -26,8 +26,6 @@ from tests.helpers.commits import assert_nothing_written
 from tests.helpers.console import Browser
 from tests.helpers.gateway import Gateway, put, running_gateway
 
-pytestmark = pytest.mark.extended
-
 ROOT = Path(__file__).resolve().parents[2]
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 INVALID = (400, "InvalidRequest", "no")
@@ -121,7 +119,6 @@ def test_the_log_has_the_ids_that_were_opened_and_no_id_forges_a_line(directory,
     assert "ids" not in lines["history/diff"]
 
 
-@pytest.mark.essential
 def test_values_are_exact_and_the_same_as_in_python(gateway, client):
     value = {"big": 2**80 + 1, "float": 0.1, "text": "🙂", "none": None}
     commit_ts = gateway.put("scout", "key", value, actor="ada", reason="why", run_id="run")
@@ -169,7 +166,6 @@ def test_pages_share_one_snapshot(gateway):
     assert [hit["record"]["receipt"]["rank"] for hit in hits] == [2, 3]
 
 
-@pytest.mark.essential
 def test_a_repeated_commit_writes_nothing_even_though_its_reads_have_changed(gateway):
     receipt = gateway.call("state/get", agent_id="scout", key="steps")["receipt"]
     increment = {"op": "increment", "agent_id": "scout", "key": "steps"}
@@ -471,7 +467,6 @@ def test_the_largest_value_round_trips_and_fills_a_page(gateway):
     assert len(gateway.call("history/diff", **diff, preview_bytes=10)["keys"]) == 3
 
 
-@pytest.mark.essential
 def test_the_api_and_the_console_do_not_accept_each_others_token(gateway):
     browser, anonymous = Browser(gateway.console_url), gateway._replace(token="")
     denied = (401, "NotAuthenticated", "no")

@@ -10,8 +10,6 @@ from statehouse import conversations
 from tests.helpers.chat_messages import FORMATS
 from tests.helpers.gateway import put, running_gateway
 
-pytestmark = pytest.mark.extended
-
 HI = {"role": "user", "content": "hi"}
 
 

@@ -11,8 +11,6 @@ from statehouse_proto.v2 import common_pb2
 
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 WAIT_S = 60
 STALE = common_pb2.CONSISTENCY_STALE
 STATUS_CODE = grpc.StatusCode

@@ -19,8 +19,6 @@ from statehouse import (
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def client(cluster):

@@ -13,8 +13,6 @@ from tests.helpers import members
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 def lose_disks(cluster):
     for node in cluster.nodes:

@@ -10,8 +10,6 @@ import pytest
 from tests.helpers.consensus_cluster import free_addresses
 from tests.helpers.machines import Machines
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 ERASURES = "statehouse_last_erasure_export_timestamp_seconds"
 EXPIRY = 'statehouse_last_thread_expiry_timestamp_seconds{thread_namespace="default"}'
 

@@ -4,8 +4,6 @@ import pytest
 
 from statehouse import Statehouse, limits
 
-pytestmark = pytest.mark.extended
-
 
 def commit_largest_event(client):
     """Names appear twice in an event with a proof, and an attribute update becomes all pairs."""

@@ -21,8 +21,6 @@ from statehouse import (
 from tests.helpers.served_node import run, serving
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 def with_client(scenario):
     """Run the test in a thread, with a client of a node served on this thread."""

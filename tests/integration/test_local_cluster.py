@@ -27,8 +27,6 @@ from statehouse import Statehouse
 from tests.helpers import markdown
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "local_cluster.py"
 
 

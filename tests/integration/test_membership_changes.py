@@ -1,6 +1,5 @@
 """Membership changes under write load; a removed node stops serving and reports why."""
 
-import pytest
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
@@ -24,7 +23,6 @@ def members_of(cluster: LocalCluster) -> set[str]:
     return {member.name for member in status_of(cluster, leader).members}
 
 
-@pytest.mark.slow
 def test_node_joins_and_another_leaves_under_load(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:
@@ -44,7 +42,6 @@ def test_node_joins_and_another_leaves_under_load(fresh_cluster: StartCluster) -
         eventually(lambda: "removed" in error_message(removed.get_state, "workload", "writer-0"))
 
 
-@pytest.mark.slow
 def test_a_lost_node_is_replaced_under_a_new_name(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:
@@ -61,7 +58,6 @@ def test_a_lost_node_is_replaced_under_a_new_name(fresh_cluster: StartCluster) -
         )
 
 
-@pytest.mark.slow
 def test_leadership_is_transferred_under_load(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:

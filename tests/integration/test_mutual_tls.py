@@ -17,8 +17,6 @@ from tests.helpers import members
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 KEY = {"namespace": "default", "agent_id": "scout", "key": "k"}
 
 

@@ -34,11 +34,9 @@ def replicas_agree(cluster: LocalCluster) -> bool:
     return len(heads) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(420)
 @pytest.mark.seeded
 @pytest.mark.parametrize("seed", seeds_of("test_random_kills_lose_and_duplicate_nothing"))
-@pytest.mark.ci
 def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, seed: int) -> None:
     cluster = fresh_cluster(nodes=3)
     rng = random.Random(seed)
@@ -73,9 +71,7 @@ def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, se
     eventually(lambda: replicas_agree(cluster), description="equal chain heads")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.essential
 def test_waiting_client_commits_after_the_leader_dies(fresh_cluster: StartCluster) -> None:
     """Covers guarantee G8. `scripts/bench.py` checks how long the failover takes."""
     cluster = fresh_cluster(nodes=3)

@@ -22,8 +22,6 @@ from tests.helpers.small_disk import MIB, fill, on_small_disk, small_disk_node
 from tests.helpers.waiting import eventually
 from tests.integration.full_disks import WAIT_S, is_rejected_as_full, write_values
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 
 def ctl(url, *arguments):
     return CliRunner().invoke(cli, ["--url", url, *arguments])

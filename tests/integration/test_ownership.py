@@ -11,8 +11,6 @@ from statehouse.models import Ownership
 from statehouse import InvalidRequestError, Statehouse, TransactionAbortedError, check_events
 from tests.helpers.shell import Shell
 
-pytestmark = pytest.mark.extended
-
 KEY = "langgraph/checkpoint//1"
 CHAT = Ownership("Parrot chat", keys=["turn/*"])
 

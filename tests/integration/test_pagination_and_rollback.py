@@ -7,8 +7,6 @@ import pytest
 from statehouse import ConflictError, InvalidRequestError, Statehouse, TooLargeError
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture(scope="module")
 def client(cluster):

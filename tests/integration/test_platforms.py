@@ -15,7 +15,7 @@ import yaml
 from statehouse import Statehouse
 from tests.helpers.platforms import python_path
 
-pytestmark = [pytest.mark.extended, pytest.mark.linux]
+pytestmark = pytest.mark.linux
 
 ROOT = Path(__file__).parents[2]
 TEXT = "café ← 水 🙂"

@@ -10,8 +10,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-pytestmark = pytest.mark.extended
-
 ROOT = Path(__file__).resolve().parents[2]
 TIME_MAX_S = 280
 

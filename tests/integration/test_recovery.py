@@ -15,8 +15,6 @@ from tests.helpers import members
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 COMMITS = 40
 
 

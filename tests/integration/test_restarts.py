@@ -3,8 +3,6 @@
 Covers G4 of docs/guarantees.md.
 """
 
-import pytest
-
 from statehouse import Statehouse
 from tests.conftest import StartCluster
 
@@ -18,8 +16,6 @@ def write(client: Statehouse, value: int) -> tuple[int, int]:
     return tx.commit_ts, result.version
 
 
-@pytest.mark.slow
-@pytest.mark.ci
 def test_versions_and_commit_ts_continue_across_restarts(fresh_cluster: StartCluster) -> None:
     cluster = fresh_cluster(nodes=3)
     with Statehouse(cluster.endpoints, timeout=30) as client:

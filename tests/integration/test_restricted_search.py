@@ -10,7 +10,6 @@ import subprocess
 import sys
 from urllib.parse import urlencode
 
-import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.models import Grant
@@ -19,8 +18,6 @@ from statehouse import StatehouseError, provenance
 from tests.helpers.console import Browser, running_console, text_of
 from tests.helpers.gateway import running_gateway
 from tests.helpers.secure_cluster import SecureCluster
-
-pytestmark = pytest.mark.extended
 
 WRONG = "90 days"
 SECRET = "okapi"

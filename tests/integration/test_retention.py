@@ -4,12 +4,8 @@ import os
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.helpers import markdown
 from tests.helpers.machines import section
-
-pytestmark = pytest.mark.extended
 
 
 def test_retention_guide(cluster, tmp_path, agent_id, monkeypatch):

@@ -18,8 +18,6 @@ from tests.helpers.machines import section
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import AGENT, Writers, check_history
 
-pytestmark = pytest.mark.extended
-
 start_process = Process.start
 
 

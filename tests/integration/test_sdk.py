@@ -229,7 +229,6 @@ class TestFailures:
             result = default_client.get_state(agent_id, "k")
             assert (result.value, result.version) == (2, 2)
 
-    @pytest.mark.extended
     def test_client_survives_restart_of_a_single_node_cluster(
         self, fresh_cluster: StartCluster, agent_id: str
     ):
@@ -259,7 +258,6 @@ class TestClusterOperations:
         for status in statuses:
             assert sorted(member.name for member in status.members) == ["n1", "n2", "n3"]
 
-    @pytest.mark.extended
     def test_client_follows_a_leadership_transfer(self, fresh_cluster: StartCluster, agent_id: str):
         cluster = fresh_cluster()
         with Statehouse(cluster.endpoints) as client:

@@ -14,8 +14,6 @@ from tests.helpers.agents import put
 from tests.helpers.waiting import eventually
 from tests.helpers.workload import Writers, check_history
 
-pytestmark = pytest.mark.extended
-
 THREADS = 64
 
 

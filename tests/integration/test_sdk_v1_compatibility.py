@@ -48,7 +48,6 @@ class TestTheService:
 class TestSignatures:
     """User code depends on these parameter names and positions."""
 
-    @pytest.mark.extended
     @pytest.mark.parametrize(
         ("function", "first_parameters"),
         [
@@ -78,7 +77,6 @@ class TestSignatures:
         result = list(inspect.signature(function).parameters)
         assert result[: len(first_parameters)] == first_parameters
 
-    @pytest.mark.extended
     def test_every_failure_can_be_caught_as_statehouse_error(self):
         assert issubclass(TransactionError, StatehouseError)
         assert issubclass(StatehouseError, Exception)
@@ -368,7 +366,6 @@ class TestValues:
 
 
 class TestErrors:
-    @pytest.mark.extended
     def test_unreachable_server_raises_statehouse_error_for_every_call(
         self, free_address, agent_id
     ):

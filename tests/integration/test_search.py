@@ -22,8 +22,6 @@ from statehouse import (
 )
 from tests.helpers.embeddings import DIMS, EMBEDDER, bag_of_words
 
-pytestmark = pytest.mark.extended
-
 MEMORIES = {
     "allergy": "Ada is allergic to peanuts",
     "database": {"prefers": "PostgreSQL"},

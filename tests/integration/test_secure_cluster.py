@@ -28,8 +28,6 @@ from tests.helpers.machines import Machines
 from tests.helpers.stalls import StallDetector
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 GUIDE_SECTION = "TLS and authentication"
 RECONNECTING_CLIENTS = 400
 

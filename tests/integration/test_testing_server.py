@@ -11,8 +11,6 @@ from statehouse.testing import ClusterError, Server, processes, server
 
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 SERVER_SCRIPT = """
 import os
 from statehouse.testing import Server

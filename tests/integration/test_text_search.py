@@ -11,8 +11,6 @@ from statehouse.testing import LocalCluster, Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, Statehouse
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 EMAIL = "ann@example.com"
 
 

@@ -9,8 +9,6 @@ from statehouse.testing import Server
 
 from statehouse import InvalidRequestError
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 MESSAGE = {"role": "user", "content": "call 555-0199"}
 LONG = "x" * 300
 

@@ -50,8 +50,6 @@ from tests.oracle.writing import (
     write,
 )
 
-pytestmark = pytest.mark.cpu_bound
-
 # Durability is not tested here, so use a RAM disk if there is one.
 RAM_DISK = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
@@ -309,6 +307,5 @@ Histories.TestCase.settings = settings(
 TestHistories = pytest.mark.timeout(240)(Histories.TestCase)
 
 
-@pytest.mark.essential
 def test_a_few_histories():
     run_state_machine_as_test(Histories, settings=settings(TestHistories.settings, max_examples=5))

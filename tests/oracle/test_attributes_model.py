@@ -16,8 +16,6 @@ from tests.oracle.memory_store import MemoryStore
 from tests.oracle.model import Model
 from tests.oracle.writing import START_US, entry_body, submission, system_operation, transaction
 
-pytestmark = pytest.mark.cpu_bound
-
 AGENTS = ("a", "ab", "a/1", "a/2", "a/b/c/d/1", "b")
 PREFIXES = ("", "", "a", "a/", "a/b/c/d/", "b", "c")
 NAMES = ("x", "y", "user_id", "framework")

@@ -6,7 +6,7 @@ from statehouse import Statehouse
 from tests.helpers.seeds import seeds_of
 from tests.oracle import combined
 
-pytestmark = pytest.mark.cpu_bound
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.seeded

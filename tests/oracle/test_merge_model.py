@@ -15,8 +15,6 @@ from tests.helpers.failure_context import failure_context
 from tests.helpers.seeds import seeds_of
 from tests.helpers.served_node import run, serving
 
-pytestmark = pytest.mark.cpu_bound
-
 KEYS = ("a1", "a2", "b1", "b2")
 NAMES = ("0", "1", "2", "3")
 HISTORIES, STEPS = 12, 30

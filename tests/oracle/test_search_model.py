@@ -2,16 +2,11 @@
 
 import shutil
 
-import pytest
-
 from statehouse import Statehouse
 from tests.helpers.shifted_node import ShiftedNode
 from tests.oracle import search_model
 
-pytestmark = pytest.mark.cpu_bound
 
-
-@pytest.mark.essential
 def test_cached_search_equals_a_new_index(tmp_path):
     counts = search_model.run(seed=1, steps=120, steps_per_day=80, directory=tmp_path)
 

@@ -6,7 +6,6 @@ transferred and released, and expirations that are due, early, duplicated or fro
 
 from typing import NamedTuple
 
-import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec import structs
@@ -30,8 +29,6 @@ from tests.oracle.writing import (
     touch,
     write,
 )
-
-pytestmark = pytest.mark.cpu_bound
 
 SECOND_US = 1_000_000
 TTL_US = 5 * SECOND_US

@@ -54,8 +54,6 @@ from tests.oracle.writing import (
     write,
 )
 
-pytestmark = pytest.mark.cpu_bound
-
 RAM_DISK = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 NAMESPACES = ("default", "n")

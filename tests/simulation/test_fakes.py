@@ -5,8 +5,6 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
-
 from tests.simulation.options import QUICK, draw
 from tests.simulation.simulation import Simulation
 
@@ -14,8 +12,6 @@ ROOT = Path(__file__).resolve().parents[2]
 CONSENSUS = ROOT / "cluster" / "statehouse_cluster"
 DECLARATIONS_ONLY = {CONSENSUS / "interfaces.py", CONSENSUS / "raft" / "messages.py"}
 """Files with no functions to run."""
-
-pytestmark = pytest.mark.cpu_bound
 
 
 def test_documented_fakes_match_the_simulation():

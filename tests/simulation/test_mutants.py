@@ -13,7 +13,7 @@ from tests.simulation.scenarios import SCENARIOS, run_scenario
 
 ROOT = Path(__file__).resolve().parents[2]
 
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(900), pytest.mark.ci]
+pytestmark = pytest.mark.timeout(900)
 
 SEED_BY_MUTANT = {seed.mutant: seed.number for seed in known_seeds() if seed.mutant}
 

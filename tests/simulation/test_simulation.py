@@ -31,7 +31,7 @@ OPERATIONS_MIN = 30_000
 FAULTS_MIN = 5_000
 TIMEOUT_S = 1800
 
-pytestmark = [pytest.mark.cpu_bound, pytest.mark.timeout(TIMEOUT_S)]
+pytestmark = pytest.mark.timeout(TIMEOUT_S)
 
 
 def simulate(*arguments, timeout=600, **environment):
@@ -50,7 +50,6 @@ def traces(run):
     return [line for line in run.stdout.splitlines() if "trace" in line]
 
 
-@pytest.mark.ci
 def test_regression_seeds_pass():
     for number, *workloads in sorted({(seed.number, *seed.workloads) for seed in known_seeds()}):
         run = simulate("--seeds", 1, "--start", number, "--workloads", *workloads)
@@ -83,7 +82,6 @@ def test_slow_leaders_transfer_leadership():
     assert any(map(transfers_with_slow_disks, range(6_000_000, 6_000_020)))
 
 
-@pytest.mark.essential
 def test_seed_is_deterministic_across_processes():
     seeds = ("--seeds", 3, "--start", 7, "--seconds", 5, "--verbose")
     first = simulate(*seeds)
@@ -104,7 +102,6 @@ assert Simulation(replace(draw(7), faulty_s=10.0)).run().violation == ""
 """
 
 
-@pytest.mark.essential
 def test_run_reads_no_real_clock():
     # In a process of its own, because finalizers and threads of other tests do read the clock.
     command = [sys.executable, "-c", WITHOUT_CLOCKS]

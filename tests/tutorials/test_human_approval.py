@@ -12,8 +12,6 @@ from statehouse import ConflictError, Statehouse
 from tests.helpers import markdown
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 PAGE = Path(__file__).resolve().parents[2] / "docs/tutorials/2-human-approval.md"
 REFUNDS = 20
 AMOUNT = 7

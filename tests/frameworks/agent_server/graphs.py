@@ -1,4 +1,4 @@
-"""The graphs that agent_server_tests.py serves with `langgraph dev`."""
+"""The graphs that test_agent_server.py serves with `langgraph dev`."""
 
 from typing import Annotated, TypedDict
 

@@ -1,6 +1,6 @@
 """Small applications, written as their frameworks' users write them, with one module per shape.
 
-Every public module here is a row of the table that applications_tests.py checks. It has:
+Every public module here is a row of the table that test_applications.py checks. It has:
 
     run(url, namespace) -> list[Thread]
         Serves a few customers, and returns the threads as the framework's own API reports them.

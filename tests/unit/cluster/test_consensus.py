@@ -25,8 +25,6 @@ from statehouse_cluster.startup import StartupError
 from tests.helpers.consensus_cluster import FAST_TIMING, Cluster
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path

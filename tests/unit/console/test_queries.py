@@ -1,15 +1,12 @@
 import asyncio
 import time
 
-import pytest
 from statehouse.console.queries import open_view
 from statehouse_server.core import limits
 from statehouse_server.node import retention
 
 from statehouse import AsyncStatehouse
 from tests.helpers.served_node import rule, run, serving
-
-pytestmark = pytest.mark.extended
 
 
 def test_trimmed_input_does_not_hide_the_others(tmp_path, monkeypatch):

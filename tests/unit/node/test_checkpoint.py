@@ -11,8 +11,6 @@ from statehouse_server.node.checkpoint import list_checkpoints, remove_checkpoin
 
 from tests.helpers.served_node import drain, run, serving
 
-pytestmark = pytest.mark.extended
-
 
 def unpacked(messages):
     """Return the checkpoint's header, and the concatenated content of its files."""

@@ -113,7 +113,6 @@ async def seconds_until_expired(server, exists, started_s=None):
         await asyncio.sleep(0.01)
 
 
-@pytest.mark.extended
 def test_leader_expires_values_and_leases_on_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -132,7 +131,6 @@ def test_leader_expires_values_and_leases_on_time(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_batches_grow_to_make_up_for_slow_scans(tmp_path, monkeypatch):
     counts = []
 
@@ -152,7 +150,6 @@ def test_batches_grow_to_make_up_for_slow_scans(tmp_path, monkeypatch):
     assert counts[1] > 0.19 * 2000
 
 
-@pytest.mark.extended
 def test_clock_skew_stops_expiry_and_is_reported_in_the_status(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -171,7 +168,6 @@ def test_clock_skew_stops_expiry_and_is_reported_in_the_status(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -187,7 +183,6 @@ def test_follower_expires_nothing_and_a_new_leader_restarts_ttls(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_suspended_node_grants_the_full_ttl_again(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -200,7 +195,6 @@ def test_suspended_node_grants_the_full_ttl_again(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_each_lease_wakes_its_waiters(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:

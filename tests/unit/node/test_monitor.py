@@ -11,8 +11,6 @@ from statehouse_server.status import Phase
 
 from tests.helpers.served_node import run, serving
 
-pytestmark = pytest.mark.extended
-
 CALLS = re.compile(r'statehouse_requests_total\{code="(.+)",method="(.+)"\}')
 """Matches a request counter, and captures its status code and method."""
 SAMPLE_PATTERN = re.compile(r'([a-z_]+)(\{(?:[a-z_]+="(?:[^"\\\n]|\\.)*",?)+\})? [-+.e0-9]+')

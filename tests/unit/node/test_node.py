@@ -31,7 +31,6 @@ async def error_from(awaitable):
     return error.value
 
 
-@pytest.mark.extended
 def test_view_includes_earlier_commits(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -47,7 +46,6 @@ def test_view_includes_earlier_commits(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_is_committing_stays_true_briefly_after_the_last_commit(tmp_path, monkeypatch):
     monkeypatch.setattr(async_bridge, "_BUSY_GRACE_S", 3600)
 
@@ -64,7 +62,6 @@ def test_is_committing_stays_true_briefly_after_the_last_commit(tmp_path, monkey
     run(scenario)
 
 
-@pytest.mark.extended
 def test_retention_steps_do_not_throttle_long_reads(tmp_path):
     """No client waits for these steps, and throttling made `verify` ten times slower."""
 
@@ -80,7 +77,6 @@ def test_retention_steps_do_not_throttle_long_reads(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_commit_wakes_the_event_loop_only_for_its_result(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -96,7 +92,6 @@ def test_commit_wakes_the_event_loop_only_for_its_result(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_phase_follows_the_consensus_status(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -110,7 +105,6 @@ def test_phase_follows_the_consensus_status(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -129,7 +123,6 @@ def test_a_change_of_the_leader_is_logged_once(tmp_path, caplog):
     assert logged == [{"leader": "none", "term": 2}, {"leader": "n1", "term": 4}]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("status_fields", "reason"),
     [
@@ -151,7 +144,6 @@ def test_non_voter_rejects_calls_with_its_phase(tmp_path, status_fields, reason)
     run(scenario)
 
 
-@pytest.mark.extended
 def test_leader_is_not_advertised_before_it_is_ready(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -163,7 +155,6 @@ def test_leader_is_not_advertised_before_it_is_ready(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_not_leader_error_is_definite_and_has_a_leader_hint(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -174,7 +165,6 @@ def test_not_leader_error_is_definite_and_has_a_leader_hint(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
@@ -199,7 +189,6 @@ def test_every_consensus_error_has_a_reason_and_a_message(tmp_path, error, reaso
     run(scenario)
 
 
-@pytest.mark.extended
 def test_transfer_to_the_current_leader_succeeds(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -211,7 +200,6 @@ def test_transfer_to_the_current_leader_succeeds(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_transfer_to_an_unconfirmed_leader_fails(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -221,7 +209,6 @@ def test_transfer_to_an_unconfirmed_leader_fails(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -247,7 +234,6 @@ def test_add_member_continues_after_its_caller_disconnects(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_stale_reads_on_a_follower_start_a_barrier_but_do_not_depend_on_it(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -261,7 +247,6 @@ def test_stale_reads_on_a_follower_start_a_barrier_but_do_not_depend_on_it(tmp_p
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("call", ["commit", "read"])
 def test_clients_count_as_activity_but_background_work_does_not(tmp_path, monkeypatch, call):
     monkeypatch.setattr(node_module, "_CLIENT_IDLE_S", 3600.0)
@@ -279,7 +264,6 @@ def test_clients_count_as_activity_but_background_work_does_not(tmp_path, monkey
     run(scenario)
 
 
-@pytest.mark.extended
 def test_wait_for_commit_wakes_on_a_commit_and_survives_leadership_loss(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -299,7 +283,6 @@ def test_wait_for_commit_wakes_on_a_commit_and_survives_leadership_loss(tmp_path
     run(scenario)
 
 
-@pytest.mark.extended
 def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -329,7 +312,6 @@ def test_drain_waits_for_commits_in_flight_with_a_timeout(tmp_path, monkeypatch)
     run(drain_with_timeout)
 
 
-@pytest.mark.extended
 def test_a_fault_fails_the_node_and_ends_the_process(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:
@@ -343,7 +325,6 @@ def test_a_fault_fails_the_node_and_ends_the_process(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_data_directory_is_locked(tmp_path):
     first = NodeFiles(tmp_path, "n1", now_us=lambda: 1)
     with pytest.raises(DirectoryInUseError):
@@ -360,7 +341,6 @@ def test_use_memory_files_are_removed_on_close():
     assert not path.parent.exists()
 
 
-@pytest.mark.extended
 def test_read_at_a_time_waits_for_commits_that_may_get_that_timestamp(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:

@@ -7,8 +7,6 @@ import pytest
 
 from tests.helpers.served_node import run, serving
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def logged(tmp_path, caplog):

@@ -40,7 +40,6 @@ def test_low_disk_space_triggers_a_sweep_even_without_new_events():
     assert not retention.is_due(sweep, 500, 1_000_000, is_low_on_space=True)
 
 
-@pytest.mark.extended
 def test_running_node_trims_and_reclaims_space(tmp_path, monkeypatch):
     asyncio.run(_trim_on_a_running_node(tmp_path, monkeypatch))
 
@@ -102,7 +101,6 @@ async def _trim_during_commits():
     assert started_s[-1] - started_s[0] >= 3 * 8 * store.trimming_s
 
 
-@pytest.mark.extended
 def test_leader_with_clock_skew_trims_nothing(tmp_path, monkeypatch):
     asyncio.run(_lead_with_a_wrong_clock(tmp_path, monkeypatch))
 
@@ -124,7 +122,6 @@ async def _lead_with_a_wrong_clock(tmp_path, monkeypatch):
             assert view.sweep == Sweep()
 
 
-@pytest.mark.extended
 def test_after_a_clock_was_a_month_ahead_nothing_is_trimmed_too_early(tmp_path):
     asyncio.run(_lead_after_a_wrong_clock(tmp_path))
 
@@ -159,7 +156,6 @@ async def _lead_after_a_wrong_clock(tmp_path):
         assert worker._must_trim()
 
 
-@pytest.mark.extended
 def test_full_disk_accepts_commits_that_free_space(tmp_path):
     asyncio.run(_free_space_on_a_full_disk(tmp_path))
 
@@ -185,7 +181,6 @@ async def _free_space_on_a_full_disk(tmp_path):
         assert [outcome.commit_ts for outcome in outcomes if isinstance(outcome, Committed)] == [3]
 
 
-@pytest.mark.extended
 def test_full_disk_accepts_deletes_that_unblock_retention(tmp_path):
     async def scenario():
         async with serving(tmp_path) as server:

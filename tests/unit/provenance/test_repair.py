@@ -280,8 +280,6 @@ def test_neither_a_key_nor_a_value_that_cannot_be_decoded_is_overlooked(app):
     assert [gap.names for gap in remaining.gaps] == [("ada",)]
 
 
-@pytest.mark.extended
-@pytest.mark.ci
 def test_access_to_the_store_is_enough_to_repair_and_revert(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         cluster.create_user(

@@ -48,8 +48,6 @@ def gaps(result):
     return [gap.reason for gap in result.gaps]
 
 
-@pytest.mark.extended
-@pytest.mark.ci
 def test_the_learning_bot_is_traced_as_it_saw_things_itself(app):
     truth = demo.play(demo.Bot(app.saver, app.store), customers=5)
     result = trace(app.client, demo.WRONG_TEXT, thread=list(truth.told)[-1])
@@ -487,8 +485,6 @@ def test_readers_have_their_users_and_what_their_turn_wrote(poisoned):
     assert (reader.users, names(reader.writes)) == (("user-ada",), ["notes/ada"])
 
 
-@pytest.mark.extended
-@pytest.mark.ci
 def test_trimmed_history_is_a_gap_even_after_the_rule_is_gone(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()

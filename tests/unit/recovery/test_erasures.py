@@ -27,8 +27,6 @@ from statehouse_server.storage.state_store import StateStore
 from tests.helpers.backups import back_up
 from tests.oracle.writing import START_US, Writer, entry_body, system_operation, write
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 DAY_US = 24 * 60 * 60 * 1_000_000
 
 

@@ -84,7 +84,6 @@ async def held_commit(leader, follower):
     return commit
 
 
-@pytest.mark.extended
 def test_commits_reads_and_watches_are_forwarded_but_stale_reads_are_not(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
@@ -104,7 +103,6 @@ def test_commits_reads_and_watches_are_forwarded_but_stale_reads_are_not(tmp_pat
     run(scenario)
 
 
-@pytest.mark.extended
 def test_client_can_ask_for_a_redirect_or_a_member_but_not_for_another_host(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
@@ -127,7 +125,6 @@ def test_client_can_ask_for_a_redirect_or_a_member_but_not_for_another_host(tmp_
     run(scenario)
 
 
-@pytest.mark.extended
 def test_nodes_that_consider_each_other_the_leader_do_not_loop(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (former_leader, follower):
@@ -138,7 +135,6 @@ def test_nodes_that_consider_each_other_the_leader_do_not_loop(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_commit_is_not_sent_to_another_node_at_the_address_of_the_leader(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (other_node, follower):
@@ -151,7 +147,6 @@ def test_commit_is_not_sent_to_another_node_at_the_address_of_the_leader(tmp_pat
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["stops", "is deposed while suspended"])
 def test_commit_that_was_sent_is_never_reported_as_not_applied(tmp_path, fault):
     async def scenario():
@@ -169,7 +164,6 @@ def test_commit_that_was_sent_is_never_reported_as_not_applied(tmp_path, fault):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_deadline_and_cancellation_reach_the_leader(tmp_path):
     async def scenario():
         time_left, is_cancelled = asyncio.Future(), asyncio.Event()
@@ -190,7 +184,6 @@ def test_deadline_and_cancellation_reach_the_leader(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_replies_that_precede_an_error_are_relayed_to_a_slow_client(tmp_path):
     # The client applies the error to each call without a reply, so a lost reply would turn a
     # successful commit into "not applied".
@@ -217,7 +210,6 @@ def test_replies_that_precede_an_error_are_relayed_to_a_slow_client(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_replies_are_relayed_although_a_later_call_could_not_be_sent(tmp_path, monkeypatch):
     reply = state_pb2.ExchangeResponse(replies=[{"get": {"record": {"key": "k" * 10_000}}}])
 
@@ -251,7 +243,6 @@ def test_replies_are_relayed_although_a_later_call_could_not_be_sent(tmp_path, m
     run(scenario)
 
 
-@pytest.mark.extended
 def test_backpressure_reaches_the_leader_without_blocking_other_clients(tmp_path):
     async def scenario():
         sent_counts = {}
@@ -279,7 +270,6 @@ def test_backpressure_reaches_the_leader_without_blocking_other_clients(tmp_path
     run(scenario)
 
 
-@pytest.mark.extended
 def test_large_requests_that_wait_for_the_leader_are_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_server.core.limits.QUEUE_BYTES_MAX", 50_000)
 
@@ -295,7 +285,6 @@ def test_large_requests_that_wait_for_the_leader_are_bounded(tmp_path, monkeypat
     run(scenario)
 
 
-@pytest.mark.extended
 def test_forwarded_exchange_ends_when_its_leader_steps_down(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
@@ -312,7 +301,6 @@ def test_forwarded_exchange_ends_when_its_leader_steps_down(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_forwarded_watch_ends_when_the_leader_changes(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (_, follower):

@@ -216,7 +216,6 @@ async def users_of_a_node(directory):
         yield users
 
 
-@pytest.mark.extended
 def test_invalid_request_is_rejected_on_every_path_whoever_sends_it(tmp_path):
     async def scenario():
         async with users_of_a_node(tmp_path) as users:
@@ -227,7 +226,6 @@ def test_invalid_request_is_rejected_on_every_path_whoever_sends_it(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_permission_is_the_same_on_every_path(tmp_path):
     async def scenario():
         async with users_of_a_node(tmp_path) as users:
@@ -240,7 +238,6 @@ def test_permission_is_the_same_on_every_path(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_quota_is_the_same_on_every_path_and_counts_rejected_calls(tmp_path, monkeypatch):
     monkeypatch.setattr(quotas, "time", SimpleNamespace(monotonic=lambda: 1.0))
     # The gateway would wait for the quota to refill.

@@ -17,8 +17,6 @@ from statehouse import Statehouse, UnavailableError
 from tests.helpers.served_node import run, serving
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 def test_burst_of_pending_calls_is_served(tmp_path, monkeypatch):
     # Only the queue length is under test, so raise the queue's time limit for slow machines.

@@ -25,8 +25,6 @@ from tests.helpers.conversations import EXPECTED, load_recording, outline
 from tests.helpers.shifted_node import ShiftedNode
 from tests.helpers.waiting import eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 CHECKPOINT_PREFIX = "langgraph/checkpoint//"
 CHAT_AGENTS = ["chat-list", "chat-delta", "chat-transcript"]
 # The agent IDs of the recorded sessions of frameworks other than LangGraph.
@@ -208,7 +206,6 @@ def test_messages_of_deleted_checkpoints_are_not_credited_to_a_later_step(client
     assert (reply.name, len(reply.messages)) == ("reply", 1)
 
 
-@pytest.mark.slow
 def test_trimmed_history_leaves_the_current_messages(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()

@@ -11,10 +11,7 @@ from statehouse._transport import forked_process
 from statehouse._transport.blocking_exchange import Exchange
 from statehouse_platform import process
 
-pytestmark = [
-    pytest.mark.extended,
-    pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork"),
-]
+pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 
 # Each scenario runs in a new interpreter, because other tests leave gRPC running in this one.
 SCENARIO = """

@@ -13,8 +13,6 @@ from statehouse_proto.v2.state_pb2 import GetManyRequest
 from statehouse import AsyncStatehouse, ConflictError, TooLargeError
 from tests.helpers.served_node import run, serving
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def merge_on(tmp_path):

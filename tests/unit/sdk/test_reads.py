@@ -12,7 +12,6 @@ from statehouse import AsyncStatehouse, Get, Scan
 from tests.helpers.served_node import run, serving
 
 
-@pytest.mark.extended
 def test_batch_read_across_agents_uses_one_commit(run_with_client):
     async def scenario(client):
         await client.put("a", "goal", "water")
@@ -55,7 +54,6 @@ def test_batch_read_across_agents_uses_one_commit(run_with_client):
     run_with_client(scenario)
 
 
-@pytest.mark.extended
 def test_long_values_are_truncated_and_report_their_size(run_with_client):
     async def scenario(client):
         text = "\u00e9" * 1000
@@ -95,7 +93,6 @@ def test_long_values_are_truncated_and_report_their_size(run_with_client):
     run_with_client(scenario)
 
 
-@pytest.mark.extended
 def test_replay_reports_reads_and_previous_values(run_with_client):
     async def scenario(client):
         await client.put("a", "k", 1)
@@ -134,7 +131,6 @@ def test_replay_reports_reads_and_previous_values(run_with_client):
     run_with_client(scenario)
 
 
-@pytest.mark.extended
 def test_recent_activity_is_paginated_and_grouped(run_with_client):
     async def scenario(client):
         for name in ("chat/1", "a", "chat/2", "b"):
@@ -165,7 +161,6 @@ def test_recent_activity_is_paginated_and_grouped(run_with_client):
     run_with_client(scenario)
 
 
-@pytest.mark.extended
 def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
     async def scenario(client):
         for _ in range(30):
@@ -190,7 +185,6 @@ def test_activity_counts_the_events_of_an_agent_over_time(run_with_client):
     run_with_client(scenario)
 
 
-@pytest.mark.extended
 def test_verified_reads_reject_data_modified_on_disk(tmp_path, monkeypatch):
     """Covers every read of the client and of a transaction. Other reads still succeed."""
     # The node would hand over leadership, but has no real peer.

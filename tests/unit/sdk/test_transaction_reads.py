@@ -9,8 +9,6 @@ from statehouse.limits import TRANSACTION_RANGES_MAX
 
 from statehouse import Get, Scan
 
-pytestmark = pytest.mark.extended
-
 
 async def put(client, **values):
     async with client.begin_transaction() as tx:

@@ -19,8 +19,6 @@ from tests.helpers.chain import check_chain
 from tests.helpers.failure_context import failure_context
 from tests.oracle.writing import START_US, Writer, write
 
-pytestmark = pytest.mark.cpu_bound
-
 COMMITS = 40
 
 

@@ -15,8 +15,6 @@ from statehouse_cluster.disk.vote import Vote, store_vote
 
 from tests.simulation.files import SECTOR_BYTES, SimulatedFiles
 
-pytestmark = pytest.mark.cpu_bound
-
 DIRECTORY = Path("/disk/journal")
 ZEROS = bytes(3 * SECTOR_BYTES)
 

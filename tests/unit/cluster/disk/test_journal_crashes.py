@@ -16,8 +16,6 @@ from statehouse_cluster.disk.journal import Journal
 from tests.helpers.failure_context import failure_context
 from tests.simulation.files import Crash, SimulatedFiles
 
-pytestmark = pytest.mark.cpu_bound
-
 ROOT = Path("/disk")
 DIRECTORY = ROOT / "journal"
 SEEDS_PER_OPERATION = 3

@@ -11,8 +11,6 @@ from statehouse_cluster.startup import StartupError
 from tests.helpers.consensus_cluster import Cluster, Node, WordList, free_addresses
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:

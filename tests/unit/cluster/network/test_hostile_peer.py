@@ -22,8 +22,6 @@ from tests.helpers.consensus_cluster import Cluster, Node, free_addresses
 from tests.helpers.hostile import HostileMember, send_after_hello
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 EXTREME_NUMBERS = (0, 1, 2**31, 2**32 + 1, 2**63, 2**64 - 1)
 HOSTILE_STRINGS = (
     "",

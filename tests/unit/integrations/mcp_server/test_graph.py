@@ -13,8 +13,6 @@ from statehouse.testing import Server
 
 from statehouse import AsyncStatehouse, InvalidRequestError, NotFoundError
 
-pytestmark = pytest.mark.extended
-
 ADA = {"name": "Ada", "entityType": "person", "observations": ["likes maths"]}
 LONDON = {"name": "London / UK", "entityType": "city", "observations": []}
 LIVES_IN = {"from": "Ada", "to": "London / UK", "relationType": "lives in"}

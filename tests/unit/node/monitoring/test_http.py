@@ -136,7 +136,6 @@ def test_probe_succeeds_at_the_connection_limit():
     asyncio.run(scenario())
 
 
-@pytest.mark.extended
 def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_cluster.network.certificates._CHECK_INTERVAL_S", 0.0)
     ca = CertificateAuthority(tmp_path)
@@ -171,7 +170,6 @@ def test_remote_clients_use_tls_and_must_authenticate_for_metrics(tmp_path, monk
     asyncio.run(scenario())
 
 
-@pytest.mark.extended
 def test_clients_that_never_complete_a_handshake_are_evicted(tmp_path):
     node = CertificateAuthority(tmp_path).node("n1")
 

@@ -11,8 +11,6 @@ from statehouse_server.rpc.auth.permissions import digest_of
 
 from tests.helpers.served_node import run, serving
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 
 def admins(server):
     return [user for user in server.node.access().records.values() if user.name == "admin"]

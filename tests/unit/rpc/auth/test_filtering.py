@@ -21,8 +21,6 @@ from statehouse_server.storage.views import StateView
 
 from tests.helpers.served_node import SERVICES, cursor, methods, run, serving
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
-
 EXCHANGE = methods(SERVICES["state"])["Exchange"]
 
 

@@ -1,12 +1,9 @@
 """The service that lists users and roles."""
 
-import pytest
 from statehouse_proto.v2.access_pb2 import ListAccessRequest
 from statehouse_server.rpc.auth.service import AccessService
 
 from tests.helpers.served_node import run, serving
-
-pytestmark = [pytest.mark.extended, pytest.mark.ci]
 
 
 def test_a_new_cluster_lists_the_built_in_roles(tmp_path):

@@ -128,7 +128,6 @@ def test_pings_of_long_lived_connections_do_not_exhaust_the_budget(monkeypatch):
     assert disconnected == ["idle"]
 
 
-@pytest.mark.extended
 def test_partial_exchange_message_is_not_buffered_indefinitely(monkeypatch, tmp_path):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 1024 * 1024)
     monkeypatch.setattr(request_budget, "_INTERVAL_S", 0.0)
@@ -146,7 +145,6 @@ def test_partial_exchange_message_is_not_buffered_indefinitely(monkeypatch, tmp_
     run(scenario)
 
 
-@pytest.mark.extended
 def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
     def count_large_buffers():
         objects = gc.get_objects()
@@ -176,7 +174,6 @@ def test_large_commit_is_freed_whether_accepted_or_rejected(tmp_path):
         gc.enable()
 
 
-@pytest.mark.extended
 @pytest.mark.linux
 def test_pending_large_commit_is_held_only_by_the_queue(tmp_path):
     async def scenario():

@@ -65,7 +65,6 @@ def test_it_listens_only_on_the_given_host_and_reports_a_taken_port():
     run(scenario)
 
 
-@pytest.mark.extended
 def test_both_sides_verify_certificates_and_new_ones_take_effect(tmp_path):
     first, second = (CertificateAuthority(tmp_path / name) for name in ("first", "second"))
     pems = [first.node("n1").pem()]
@@ -91,7 +90,6 @@ def test_both_sides_verify_certificates_and_new_ones_take_effect(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_connections_that_do_not_authenticate_are_closed(tmp_path, monkeypatch):
     monkeypatch.setattr(server_module, "_OPENING_MAX", 2)
     monkeypatch.setattr(fast_path, "OPEN_TIMEOUT_S", 1000)
@@ -121,7 +119,6 @@ def test_connections_that_do_not_authenticate_are_closed(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_it_leaves_scarce_file_descriptors_to_grpc(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
@@ -133,7 +130,6 @@ def test_it_leaves_scarce_file_descriptors_to_grpc(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_partial_message_is_not_buffered_indefinitely(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 1024 * 1024)
     monkeypatch.setattr(request_budget, "_INTERVAL_S", 0.0)
@@ -150,7 +146,6 @@ def test_partial_message_is_not_buffered_indefinitely(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_client_that_reads_nothing_is_not_read_and_is_disconnected_for_others(
     tmp_path, monkeypatch
 ):

@@ -6,8 +6,6 @@ from statehouse_proto.v2 import cluster_pb2
 
 from tests.helpers.served_node import SERVICES, run, serving
 
-pytestmark = pytest.mark.extended
-
 Code = grpc.StatusCode
 
 

@@ -25,8 +25,6 @@ from tests.helpers.fast_path import FastCall
 from tests.helpers.heap import allocated_bytes
 from tests.helpers.served_node import CLIENT, SERVICES, methods, operation, run, serving
 
-pytestmark = pytest.mark.extended
-
 EXCHANGE = methods(SERVICES["state"])["Exchange"]
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 

@@ -9,8 +9,6 @@ from statehouse_server.rpc.backpressure import streaming
 
 from tests.helpers.served_node import cursor, fork, label, run, serving
 
-pytestmark = pytest.mark.extended
-
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 AGENT = {"namespace": "ns", "agent_id": "a"}
 Code = grpc.StatusCode
@@ -52,7 +50,6 @@ def version_pairs(versions):
     return [(version.record.version, version.record.commit_ts) for version in versions]
 
 
-@pytest.mark.essential
 def test_every_method_works_on_an_empty_store_and_reports_served_at(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:

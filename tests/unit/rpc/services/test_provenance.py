@@ -11,8 +11,6 @@ from statehouse_server.core.model import Submission
 from statehouse import AsyncStatehouse, conversations
 from tests.helpers.served_node import CallError, run, serving
 
-pytestmark = pytest.mark.extended
-
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 OBSERVATION = {**KEY, "version": 1, "read_at": 1}
 

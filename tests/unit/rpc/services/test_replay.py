@@ -10,8 +10,6 @@ from statehouse_server.storage.views import StateView
 
 from tests.helpers.served_node import CLIENT, drain, fork, label, operation, run, serving
 
-pytestmark = pytest.mark.extended
-
 AGENT = {"namespace": "ns", "agent_id": "a"}
 
 

@@ -5,8 +5,6 @@ import pytest
 from statehouse import AsyncStatehouse, ConflictError
 from tests.helpers.served_node import run, serving
 
-pytestmark = pytest.mark.extended
-
 
 def test_a_transaction_conflicts_when_a_fork_with_the_same_version_replaces_its_agent(tmp_path):
     async def scenario():

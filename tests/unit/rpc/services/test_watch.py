@@ -27,7 +27,6 @@ async def read_through(stream, commit_ts):
     return received
 
 
-@pytest.mark.extended
 def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
     encoded, encode = [], watch.event_field
 
@@ -54,7 +53,6 @@ def test_event_is_encoded_once_for_all_watchers(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monkeypatch):
     agents_read, read_feed = [], watch.WatchHub._read_feed
 
@@ -83,7 +81,6 @@ def test_a_commit_reads_only_the_feeds_of_the_agents_it_writes_to(tmp_path, monk
     run(scenario)
 
 
-@pytest.mark.extended
 def test_slow_watcher_still_gets_every_event(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "_FEED_BYTES_MAX", 1)
 
@@ -103,7 +100,6 @@ def test_slow_watcher_still_gets_every_event(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_total_memory_of_all_feeds_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "_FEEDS_BYTES_MAX", 1_000_000)
     feeds, total_sizes, add = set(), [], watch._Feed.add
@@ -145,7 +141,6 @@ def test_watchers_at_many_positions_use_bounded_memory():
     assert len(feed._messages) <= 16
 
 
-@pytest.mark.extended
 def test_watchers_that_are_cancelled_together_end_one_at_a_time(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
@@ -165,7 +160,6 @@ def test_watchers_that_are_cancelled_together_end_one_at_a_time(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_watcher_gets_commits_made_while_it_replayed_history(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
@@ -191,7 +185,6 @@ def test_watcher_gets_commits_made_while_it_replayed_history(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
     read_feed, follow, scopes = watch.WatchHub._read_feed, watch.WatchHub.follow, []
 
@@ -228,7 +221,6 @@ def test_unreadable_events_end_only_the_affected_streams(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path, monkeypatch):
     slept_s, sleep, ticks_ms = [], asyncio.sleep, iter(range(1_000_000))
 
@@ -261,7 +253,6 @@ def test_watchers_are_throttled_by_cpu_time_and_bytes_under_write_load(tmp_path,
     )
 
 
-@pytest.mark.extended
 def test_watchers_pause_while_too_much_is_unread(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
@@ -281,7 +272,6 @@ def test_watchers_pause_while_too_much_is_unread(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_follower_sends_no_event_without_a_read_barrier(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "_BARRIER_INTERVAL_S", 600)
 
@@ -302,7 +292,6 @@ def test_follower_sends_no_event_without_a_read_barrier(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_progress_report_identifies_the_members(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "PROGRESS_INTERVAL_S", 0.01)
 

@@ -10,8 +10,6 @@ from statehouse_server.rpc.v1.values import NESTING_MAX
 
 from tests.helpers.served_node import CallError, fork, label, run, serving
 
-pytestmark = pytest.mark.extended
-
 Code = grpc.StatusCode
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 AGENT = {"namespace": "ns", "agent_id": "a"}

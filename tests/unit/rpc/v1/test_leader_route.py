@@ -37,7 +37,6 @@ async def stage_write(node, value):
     return txn_id
 
 
-@pytest.mark.extended
 def test_follower_forwards_commits_and_reads_to_the_leader(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
@@ -55,7 +54,6 @@ def test_follower_forwards_commits_and_reads_to_the_leader(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_a_long_replay_through_a_follower_has_every_event_once(tmp_path, monkeypatch):
     monkeypatch.setattr("statehouse_server.core.limits.CHUNK_ROWS_MAX", 7)
 
@@ -69,7 +67,6 @@ def test_a_long_replay_through_a_follower_has_every_event_once(tmp_path, monkeyp
     run(scenario)
 
 
-@pytest.mark.extended
 def test_lost_response_is_retried_under_the_same_op_id(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
@@ -82,7 +79,6 @@ def test_lost_response_is_retried_under_the_same_op_id(tmp_path):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_stalled_leader_is_abandoned_for_the_next_one(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_route, "_ATTEMPT_S", 0.3)
 
@@ -102,7 +98,6 @@ def test_stalled_leader_is_abandoned_for_the_next_one(tmp_path, monkeypatch):
     run(scenario)
 
 
-@pytest.mark.extended
 def test_dead_leader_is_an_unknown_outcome_after_the_retry_timeout(tmp_path, monkeypatch):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):
@@ -123,7 +118,6 @@ def test_dead_leader_is_an_unknown_outcome_after_the_retry_timeout(tmp_path, mon
     run(scenario)
 
 
-@pytest.mark.extended
 def test_definite_error_of_the_leader_is_passed_through(tmp_path):
     async def scenario():
         async with pair(tmp_path) as (leader, follower):

@@ -5,8 +5,6 @@ import pytest
 
 from tests.helpers.served_node import CallError, cursor, fork, label, lease, operation, run, serving
 
-pytestmark = pytest.mark.extended
-
 KEY = {"namespace": "ns", "agent_id": "a", "key": "k"}
 Code = grpc.StatusCode
 

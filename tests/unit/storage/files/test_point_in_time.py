@@ -38,8 +38,6 @@ from tests.oracle.writing import (
     write,
 )
 
-pytestmark = pytest.mark.extended
-
 SECOND_US = 1_000_000
 DAY_US = 86_400 * SECOND_US
 SEEDS = (*range(6), 125)

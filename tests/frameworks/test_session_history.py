@@ -27,8 +27,6 @@ from tests.frameworks.provider import claude_events
 from tests.frameworks.session_data import FixedSession, ToolCallingHandler, claude_options
 from tests.helpers.chat_history import history_of
 
-pytestmark = pytest.mark.full
-
 STRUCTURED = {"text": "A", "risk": "INTERNAL"}
 
 

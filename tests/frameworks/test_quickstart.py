@@ -8,7 +8,7 @@ import pytest
 
 from tests.frameworks.quickstarts import QUICKSTARTS
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 STEPS_MIN = 2
 

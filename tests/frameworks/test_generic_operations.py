@@ -26,8 +26,6 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse
 
-pytestmark = pytest.mark.full
-
 LARGE = "large" * 220_000
 
 

@@ -274,7 +274,6 @@ async def test_claude_store(client):
     assert [entry["uuid"] for entry in await store.load(key)] == ["5"]
 
 
-@pytest.mark.full
 async def test_a_resumed_claude_session(client):
     eraser = Eraser(client)
 

@@ -28,8 +28,6 @@ from statehouse import (
 from tests.helpers.commits import assert_nothing_written
 from tests.helpers.gateway import running_gateway
 
-pytestmark = pytest.mark.full
-
 GET, LIST, PUT, PUT_WRITES = (
     f"langgraph/checkpoints/{name}" for name in ("get", "list", "put", "put_writes")
 )

@@ -46,8 +46,8 @@ def numbered(count):
     "model",
     [
         MODEL,
-        pytest.param("anthropic:judge", marks=pytest.mark.full),
-        pytest.param("google_genai:judge", marks=pytest.mark.full),
+        "anthropic:judge",
+        "google_genai:judge",
     ],
 )
 def test_each_call_has_one_text_and_no_tools_and_an_error_is_not_retried(server, model):

@@ -1,6 +1,6 @@
 """The guides of the first path print what their transcripts show, and their code works.
 
-production_tests.py covers the last page of that path.
+test_production.py covers the last page of that path.
 """
 
 import doctest

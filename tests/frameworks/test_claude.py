@@ -11,8 +11,6 @@ from statehouse.integrations.claude import StatehouseSessionStore
 
 from statehouse import AsyncStatehouse, InvalidRequestError
 
-pytestmark = pytest.mark.full
-
 CONTRACTS = 14
 SUITE = "session store contract tests"
 KEY = {"project_key": "-home-ada/ü", "session_id": "s/1"}

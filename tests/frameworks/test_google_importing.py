@@ -18,8 +18,6 @@ from statehouse.integrations.importers.cli import main
 
 from statehouse import UnavailableError
 
-pytestmark = pytest.mark.full
-
 ADA = {"app_name": "app", "user_id": "ada"}
 CHAT = ADA | {"session_id": "chat"}
 SESSIONS = [CHAT, ADA | {"session_id": "empty"}, {**CHAT, "user_id": "b/ü"}]

@@ -28,7 +28,7 @@ from tests.helpers.embedded import is_open
 from tests.helpers.serving import serving
 from tests.helpers.waiting import eventually
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 OLD_LEVEL = 4
 """The feature level of `checkout.RELEASE`."""

@@ -11,8 +11,6 @@ from statehouse import Statehouse, conversations
 from tests.helpers.gateway import running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 
-pytestmark = pytest.mark.full
-
 BATCH = "langgraph/store/batch"
 PUT_WRITES = "langgraph/checkpoints/put_writes"
 AGENT = "store/u"

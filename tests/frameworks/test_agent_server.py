@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 UV = (sys.executable, "-m", "uv", "--quiet")
 
 # The first test installs the server.
-pytestmark = [pytest.mark.timeout(400), pytest.mark.full]
+pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

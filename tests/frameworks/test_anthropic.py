@@ -11,8 +11,6 @@ from statehouse.integrations.anthropic_memory import AsyncStatehouseMemoryTool, 
 
 from statehouse import AsyncStatehouse
 
-pytestmark = pytest.mark.full
-
 FILES = ["/memories/a.md", "/memories/d/b.md", "/memories/d/e/c.md", "/memories/d/e/f/g.md"]
 STEPS = 200
 PATHS = [*FILES, "/memories", "/memories/d", "/memories/d/e", "/memories/../x", "/elsewhere"]

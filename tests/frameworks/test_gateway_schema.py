@@ -18,7 +18,7 @@ from statehouse.gateway.openapi import document_text
 from tests.frameworks.gateway_requests import EXAMPLES, populate
 from tests.helpers.gateway import running_gateway
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 CHECKS = [not_a_server_error, content_type_conformance, response_schema_conformance]
 SETTINGS = settings(

@@ -17,8 +17,6 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from statehouse._session import tracing
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture(scope="module")
 def provider():

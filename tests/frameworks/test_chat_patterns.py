@@ -71,14 +71,13 @@ def check_history(client, thread, window):
     assert history == expected.get(thread.id, " ".join(window)), thread.id
 
 
-@pytest.mark.parametrize("durability", ["async", pytest.param("exit", marks=pytest.mark.full)])
+@pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("name", PATTERNS)
 def test_the_history_is_the_chat_window(statehouse, name, durability):
     thread = Thread(name, durability)
     check_history(statehouse, thread, PATTERNS[name](StatehouseSaver(statehouse), thread))
 
 
-@pytest.mark.full
 def test_the_history_of_an_imported_thread_is_the_chat_window(statehouse, tmp_path):
     database = str(tmp_path / "old.db")
     with SqliteSaver.from_conn_string(database) as saver:

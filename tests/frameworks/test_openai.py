@@ -14,8 +14,6 @@ from statehouse.integrations.openai_agents import StatehouseSession
 from statehouse import AsyncStatehouse
 from tests.frameworks.quickstarts import OpenAIModel
 
-pytestmark = pytest.mark.full
-
 STEPS = 100
 
 

@@ -19,7 +19,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from scripts.environment import ROOT, install_tool
 from statehouse import Statehouse, conversations
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 OLDEST = "1.2.0"
 THREAD = {"configurable": {"thread_id": "t", "user_id": "ada"}}

@@ -162,7 +162,6 @@ def exposures_in(download):
     return {row["user"]: row["exposure"] for row in rows if row["user"]}
 
 
-@pytest.mark.ci
 def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_console, bot, truth):
     page, clicks, before, addresses = open_console("/"), [], memories(bot), []
     page.on("request", lambda request: addresses.append(request.url))
@@ -225,7 +224,6 @@ def test_decisions_lead_from_a_reworded_answer_to_the_repair_and_the_csv(open_co
     assert memories(bot) == before
 
 
-@pytest.mark.ci
 def test_one_preview_confirms_a_judges_guesses(open_console, directory, bot, truth):
     before = memories(bot)
     notes = [text for text in before.values() if corrected(text) != text]

@@ -27,7 +27,7 @@ from tests.helpers import markdown
 from tests.helpers.prerequisites import skip_if
 from tests.helpers.waiting import eventually
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 HOSTS = Path(__file__).parent / "hosts"
 WARM_UP_ENABLED = "connected before the fork"

@@ -32,7 +32,7 @@ from tests.frameworks.official_databases import Target
 from tests.helpers.gateway import running_gateway
 
 SERDE = EncryptedSerializer(SaltedCipher())
-WITH_SERDE = "--serde", "tests.frameworks.exporting_tests:SERDE"
+WITH_SERDE = "--serde", "tests.frameworks.test_exporting:SERDE"
 
 
 @pytest.fixture(params=["sqlite", "postgres"])
@@ -176,7 +176,7 @@ OLD_SERDE = EncryptedSerializer(data.ReversingCipher())
 
 def test_threads_of_0_4_0_are_converted(old_data, target, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", "langgraph")
-    serde = "tests.frameworks.exporting_tests:OLD_SERDE"
+    serde = "tests.frameworks.test_exporting:OLD_SERDE"
     code, output = target.export("--url", old_data, "--serde", serde)
     assert (code, output.count("not copied"), output.count("TranscriptChannel")) == (1, 0, 1)
     assert "2 store items were copied without embeddings" in output

@@ -815,7 +815,7 @@ def test_a_thread_of_the_shallow_saver_is_kept_current(source, ours):
         )
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @on_postgres
 def test_what_0_5_0_imported_needs_force_once(source, ours, statehouse, url, tmp_path):
     source.meet("idle", "grown", "cleared before", "cleared after", "erased")
@@ -836,7 +836,7 @@ def test_what_0_5_0_imported_needs_force_once(source, ours, statehouse, url, tmp
     assert ours.contents() == source.contents()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @on_postgres
 def test_an_embedded_copy_of_0_6_0_goes_on_with_its_own_source(new_source, source, tmp_path):
     directory = tmp_path / "copy"

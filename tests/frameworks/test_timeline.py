@@ -200,7 +200,6 @@ def test_a_partial_trace_has_the_earliest_threads_and_says_so(
     assert "earliest threads" not in ctl("memory", "repair", "--dry-run")
 
 
-@pytest.mark.full
 def test_the_console_reads_the_rest_on_request(
     statehouse_server, statehouse, bot, postgres_database
 ):

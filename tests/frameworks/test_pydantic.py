@@ -18,8 +18,6 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import AsyncStatehouse
 
-pytestmark = pytest.mark.full
-
 STEPS = 40
 KINDS = ["turn", "rewrite", "branch", "fork", "title", "delete", "load"]
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.frameworks.upstream.suites import check_suite
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.full]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
 
 GRAPH_FILES_IN_CI = ["test_interruption.py", "test_subgraph_persistence.py", "test_time_travel.py"]
 

@@ -19,8 +19,6 @@ from statehouse.integrations.google_adk import StatehouseSessionService
 
 from statehouse import AsyncStatehouse
 
-pytestmark = pytest.mark.full
-
 STEPS = 150
 KEYS = ["plain", "a/b ü", "user:name", "app:limit", "temp:scratch", "记" * 120]
 USERS = ["a", "b", "记" * 120]

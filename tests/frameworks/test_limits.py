@@ -17,8 +17,6 @@ from statehouse.integrations.pydantic_ai import StatehouseConversationStore
 
 from statehouse import TooLargeError, conversations
 
-pytestmark = pytest.mark.full
-
 MIB = 1024 * 1024
 LARGE_TEXT = "secret " * 200_000
 LONG_NAME = "記/\n" * 400
