@@ -30,9 +30,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-          cache: pip
-          cache-dependency-path: requirements-dev.lock
       - run: scripts/test
+      - run: scripts/check
 
   # Only the client runs on Windows, so its tests use a fake cluster.
   windows:
@@ -83,7 +82,7 @@ jobs:
       matrix:
         part: [tests, frameworks console, checks wheels]
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:

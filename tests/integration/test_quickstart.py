@@ -3,6 +3,7 @@
 import os
 import runpy
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -58,6 +59,53 @@ def test_quickstart_succeeds_on_a_fresh_checkout_and_cleans_up(tmp_path):
     assert list(scratch.iterdir()) == []
 
 
+@pytest.fixture
+def quickstart(tmp_path):
+    """The running script, with this environment as its .venv, and its nodes in `tmp_path/tmp`."""
+    for directory in ("scripts", "docs", "tmp"):
+        (tmp_path / directory).mkdir()
+    (tmp_path / "docs/page.md").write_text("word " * 437)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    shutil.copytree(
+        ROOT / "examples/agent_research",
+        tmp_path / "examples/agent_research",
+        ignore=shutil.ignore_patterns("*.md"),
+    )
+    (tmp_path / "scripts/environment.py").touch()
+    (tmp_path / "scripts/local_cluster.py").symlink_to(ROOT / "scripts/local_cluster.py")
+    command = [sys.executable, shutil.copy(ROOT / "scripts/quickstart", tmp_path / "scripts")]
+    environment = {**os.environ, "TMPDIR": str(tmp_path / "tmp")}
+    # If the tests run under `nohup`, the script would inherit an ignored SIGHUP.
+    previous = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True)
+    signal.signal(signal.SIGHUP, previous)
+    with process:
+        yield process
+
+
+def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
+    lines = quickstart.communicate()[0].splitlines()
+    assert quickstart.returncode == 0
+    answers = " ".join(line for line in lines if line.startswith("  > "))
+    assert "lines" in answers
+    assert "437 words" in answers
+    replayed = [line for line in lines if line.startswith("  ts=")]
+    assert replayed
+    for line in replayed:
+        assert line.count("{") == line.count("}") > 0
+
+
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
+def test_a_signal_stops_the_nodes(quickstart, tmp_path, name):
+    assert any("Asking the agent" in line for line in quickstart.stdout)
+    assert len(_processes_using(tmp_path / "tmp")) >= 3
+    quickstart.send_signal(signal.Signals[name])
+    quickstart.communicate()
+    assert quickstart.returncode == 128 + signal.Signals[name]
+    assert _processes_using(tmp_path / "tmp") == []
+    assert list((tmp_path / "tmp").iterdir()) == []
+
+
 def test_help_runs_no_step():
     output = subprocess.check_output([ROOT / "scripts" / "quickstart", "--help"], text=True)
     assert output.startswith("usage: quickstart")
@@ -65,17 +113,19 @@ def test_help_runs_no_step():
 
 
 def test_a_slow_installation_is_not_cut_short(monkeypatch):
-    timeouts = []
+    timeouts, handlers = [], {}
 
     def interrupt(arguments, *, timeout, **_):
         timeouts.append((Path(arguments[-1]).name, timeout))
-        raise KeyboardInterrupt
+        handlers[signal.SIGTERM](signal.SIGTERM, None)
 
     main = runpy.run_path(str(ROOT / "scripts" / "quickstart"))["main"]
     with monkeypatch.context() as patch:
         patch.setattr(os, "environ", dict(os.environ))
         patch.setattr(subprocess, "run", interrupt)
-        assert main() == 130
+        patch.setattr(signal, "signal", handlers.__setitem__)
+        with pytest.raises(SystemExit, match="143"):
+            main()
     assert timeouts == [("environment.py", None)]
 
 

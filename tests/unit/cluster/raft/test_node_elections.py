@@ -110,6 +110,20 @@ def with_leader():
     cluster.close()
 
 
+@pytest.mark.parametrize("receiver", ["A", "B"], ids=["leader", "follower"])
+@pytest.mark.parametrize("is_transfer", [False, True], ids=["disruptive", "transfer"])
+def test_only_a_transfer_gets_votes_while_the_leader_is_alive(with_leader, receiver, is_transfer):
+    node = with_leader.nodes[receiver]
+    term = node.term()
+    request = {"type": "request_vote", "term": term + 1, "x_term": term + 1}
+    request |= {"last_log_term": term, "last_log_index": node.log.last_index}
+    node.received("C", request | {"x_transfer": is_transfer})
+    with_leader.step(receiver)
+    replies = [decode(message)["type"] for message in with_leader.queues[receiver, "C"]]
+    assert ("response_vote" in replies) == is_transfer
+    assert (node.term(), node.leader_name()) == ((term + 1, None) if is_transfer else (term, "A"))
+
+
 def write_long(cluster, name, before_poll):
     """Run a tick whose write outlasts an election timeout, calling `before_poll` each time."""
     raft = cluster.nodes[name]
