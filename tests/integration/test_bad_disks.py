@@ -26,6 +26,7 @@ from tests.integration.full_disks import WAIT_S, is_rejected_as_full, write_valu
 MIB = 1024 * 1024
 
 
+@pytest.mark.slow
 def test_member_with_corrupt_files_refuses_to_start(fresh_cluster, agent_id):
     cluster = fresh_cluster()
     member = cluster.node(3)
@@ -63,6 +64,7 @@ def test_leader_that_reads_corrupt_data_stays_up_and_another_node_responds(fresh
         assert "remove this member" in cluster.node(3).log.read_text()
 
 
+@pytest.mark.slow
 def test_new_member_does_not_inherit_a_corrupt_table(fresh_cluster, agent_id):
     cluster = fresh_cluster(nodes=2)
     with Statehouse(cluster.endpoints) as client:
@@ -139,6 +141,7 @@ def test_full_disk_rejects_writes_serves_reads_and_recovers(tmp_path, agent_id):
         assert client.get_state(agent_id, "k").version == version + 1
 
 
+@pytest.mark.slow
 def test_full_disk_guide(tmp_path):
     first, *others = section("Recovering from a full disk")
     with (

@@ -137,6 +137,7 @@ def statehousectl(*arguments):
     return result.output
 
 
+@pytest.mark.slow
 def test_a_new_cluster_with_both_and_then_a_new_ca(tmp_path, monkeypatch):
     with SecureCluster(tmp_path, nodes=1, clients="both") as cluster:
         (node,), certs = cluster.nodes, tmp_path / "certs"

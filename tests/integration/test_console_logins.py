@@ -139,6 +139,7 @@ def test_only_an_erasure_repeats_the_trace_of_a_user_of_one_namespace(secure, re
         assert "Ada has a secret" not in eventually(page)
 
 
+@pytest.mark.slow
 def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(secure, replicas):
     console = replicas[0]
 

@@ -447,6 +447,7 @@ with Statehouse() as client:
 """
 
 
+@pytest.mark.slow
 def test_process_killed_at_every_stage_charges_each_order_once(cluster, client, agent_id, tmp_path):
     bank = tmp_path / "bank"
     bank.touch()

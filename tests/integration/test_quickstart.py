@@ -88,7 +88,7 @@ def test_it_shows_the_answers_and_whole_lines_of_the_replay(quickstart):
     assert quickstart.returncode == 0
     answers = " ".join(line for line in lines if line.startswith("  > "))
     assert "lines" in answers
-    assert "437 words" in answers
+    assert "the most are in docs (437)" in answers
     replayed = [line for line in lines if line.startswith("  ts=")]
     assert replayed
     for line in replayed:

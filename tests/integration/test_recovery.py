@@ -62,6 +62,7 @@ def test_recovery_rejects_a_running_node(lost_cluster):
     assert "is in use by process" in rejected.stderr
 
 
+@pytest.mark.slow
 def test_survivor_becomes_a_new_cluster_that_can_grow(lost_cluster, tmp_path):
     cluster, _, old_client = lost_cluster
     source, new_directory = cluster.node(1).data, tmp_path / "new"

@@ -304,7 +304,7 @@ Histories.TestCase.settings = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
-TestHistories = pytest.mark.timeout(240)(Histories.TestCase)
+TestHistories = pytest.mark.slow(pytest.mark.timeout(240)(Histories.TestCase))
 
 
 def test_a_few_histories():

@@ -173,6 +173,7 @@ async def compare(directory, seed, *, steps=STEPS, trim_every=0):
         return history.merges, history.conflicts
 
 
+@pytest.mark.slow
 def test_no_merge_undoes_what_its_target_did(tmp_path, monkeypatch):
     # Small batches of keys, so that merges take several commits.
     monkeypatch.setattr(merge_steps, "_STEP_BYTES_MAX", 1)
@@ -191,6 +192,7 @@ def test_no_merge_undoes_what_its_target_did(tmp_path, monkeypatch):
 
 @pytest.mark.seeded
 @pytest.mark.parametrize("seed", seeds_of("test_retention_changes_no_merge", fresh=20))
+@pytest.mark.slow
 def test_retention_changes_no_merge(tmp_path, seed):
     async def scenario():
         await compare(tmp_path, seed, steps=100, trim_every=15)

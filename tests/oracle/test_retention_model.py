@@ -19,6 +19,8 @@ from tests.oracle.memory_store import EngineView, MemoryStore
 from tests.oracle.stores import InMemory, OnRocksDB
 from tests.oracle.writing import START_US, Writer, delete, entry_body, system_operation, write
 
+pytestmark = pytest.mark.slow
+
 MINUTE_US = 60 * 1_000_000
 HOUR_US = 60 * MINUTE_US
 KEYS = ["a", "b", "hb/1"]

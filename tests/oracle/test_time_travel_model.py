@@ -350,6 +350,7 @@ def _blame_summary(row):
     return row.last.record, fields
 
 
+@pytest.mark.slow
 def test_random_logs_in_memory():
     for seed in range(40):
         with failure_context(f"seed {seed}"):
@@ -358,6 +359,7 @@ def test_random_logs_in_memory():
             assert store.rows.tables == rows
 
 
+@pytest.mark.slow
 def test_random_logs_on_rocksdb():
     for seed in range(100, 110):
         with ExitStack() as stack:
@@ -376,6 +378,7 @@ def test_fresh_random_logs(seed):
     assert store.rows.tables == rows
 
 
+@pytest.mark.slow
 def test_generated_logs_cover_the_interesting_cases():
     """Forks of forks, at points within the same batch, occur often enough."""
     coverage = Counter()

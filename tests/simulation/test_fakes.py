@@ -5,8 +5,12 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from tests.simulation.options import QUICK, draw
 from tests.simulation.simulation import Simulation
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 CONSENSUS = ROOT / "cluster" / "statehouse_cluster"

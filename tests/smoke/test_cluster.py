@@ -1,4 +1,4 @@
-"""On real processes: a failover, a replay, and a backup and restore."""
+"""On real processes: a failover, a replay, a backup and restore, and a replaced member."""
 
 import json
 import math
@@ -11,13 +11,14 @@ from statehouse._transport.blocking_exchange import Exchange
 from statehouse.testing import LocalCluster
 
 from statehouse import Statehouse
+from tests.helpers import members
 from tests.helpers.daemon import DAEMON, running
 from tests.helpers.waiting import eventually
 
 
 @pytest.fixture(scope="module")
 def nodes():
-    """Three nodes. A test restarts those that it kills."""
+    """Three nodes. A test restarts or replaces those that it kills."""
     with LocalCluster() as cluster:
         yield cluster
 
@@ -79,3 +80,16 @@ def test_a_restored_backup_replays_the_history_and_takes_writes(nodes, agent_id,
     with running([*DAEMON, *options], tmp_path / "log") as (_, url), Statehouse(url) as client:
         client.put(agent_id, "limit", 300)
         assert replayed(url, agent_id) == [100, 250, 300]
+
+
+def test_a_replaced_member_receives_the_history(nodes, agent_id):
+    with nodes.client(timeout=60) as client:
+        commit_ts = client.put(agent_id, "limit", 100)
+        nodes.kill(3)
+        members.remove(client, "n3")
+        nodes.join(4)
+        members.add(client, nodes.node(4).peer_address)
+        voters = {member.name for member in client.cluster.status().members if member.voter}
+        assert voters == {"n1", "n2", "n4"}
+        address = nodes.node(4).client_address
+        eventually(lambda: client.cluster.status(address).commit_ts >= commit_ts)

@@ -18,6 +18,7 @@ from tests.helpers.served_node import run, serving
 from tests.helpers.waiting import eventually
 
 
+@pytest.mark.slow
 def test_burst_of_pending_calls_is_served(tmp_path, monkeypatch):
     # Only the queue length is under test, so raise the queue's time limit for slow machines.
     queue_time_limit = ("grpc.server_max_unrequested_time_in_server", 150)

@@ -50,6 +50,7 @@ def files(path, pattern):
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "*.log", "MANIFEST-*", "CURRENT", "OPTIONS-*"])
+@pytest.mark.slow
 def test_flipped_byte_is_rejected_or_harmless(intact_store, tmp_path, pattern):
     for seed in range(40):
         random = Random(f"{pattern} {seed}")
@@ -61,6 +62,7 @@ def test_flipped_byte_is_rejected_or_harmless(intact_store, tmp_path, pattern):
             flip_and_open(intact_store, tmp_path, file.name, offset, 1 << random.randrange(8))
 
 
+@pytest.mark.slow
 def test_flip_at_the_start_of_the_last_manifest_record_is_rejected_or_harmless(
     intact_store, tmp_path
 ):

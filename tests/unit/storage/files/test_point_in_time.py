@@ -389,6 +389,7 @@ def rewound(directory, at):
 
 
 @pytest.mark.parametrize("seed", TRIMMED_SEEDS)
+@pytest.mark.slow
 def test_trimmed_history_is_restored_exactly_or_the_point_is_rejected(tmp_path, seed):
     expected = make_trimmed_history(tmp_path, Random(seed))
     points, restored_points = sorted(expected)[::-3][:8], 0
