@@ -6,19 +6,23 @@ Features need different rules, which this module keeps together, in this order:
 2. A thread search finds its terms anywhere in a text as a reader sees it, also inside a word.
 3. A trace and a repair find a phrase only as whole words, because they go on to change it.
 
-For 2 and 3 the client does not read everything. It asks the node's `find_text` where the text may
-be, and applies its own rule only there. So **the node must find whatever the client would match**,
+For 2 and 3 the client does not read everything. It asks the node where the text may be,
+and applies its own rule only there. So **the node must find whatever the client would match**,
 or a result is silently incomplete. The last part of this module says what to ask the node, and
 tests/unit/sdk/test_text_matching.py checks that promise against the node's matcher.
 """
 
 import json
-import math
 import re
 import string
 import unicodedata
-from collections.abc import Iterable
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
 from typing import Final, Literal
+
+from statehouse._shared.text_folding import PLAIN_LETTERS, fold, fold_character
 
 # -- Words
 
@@ -40,10 +44,7 @@ WORD: Final = re.compile(rf"[{_UNSPACED}]|[^\W{_UNSPACED}]+")
 """Matches one word. In a script without spaces, each character counts as a word."""
 
 _NUL_OR_SURROGATE: Final = re.compile("[\0\ud800-\udfff]")
-_PLAIN_LETTERS: Final = str.maketrans(
-    {"\u0131": "i", "ø": "o", "ł": "l", "đ": "d", "ð": "d", "ħ": "h", "æ": "ae", "œ": "oe"}
-)
-"""Letters that Unicode does not split into a plain letter and an accent. The node has the same."""
+_PLAIN_LETTERS: Final = str.maketrans(PLAIN_LETTERS)
 _MANY_MARKS: Final = re.compile(r"(?:[^\w\x00-\u02ff]|[\uff9e\uff9f]){30}")
 """Matches 30 characters in a row that may all be accents, or become accents when normalized."""
 
@@ -108,7 +109,7 @@ def as_read(text: str) -> str:
         text = "\n".join(map(_without_json_escapes, text.split("\n")))
     text = _in_form("NFC", text)
     text = _INLINE_MARKS.sub("", text)
-    text = _TABLE_RULE.sub("", text)
+    text = _TABLE_RULE.sub(" ", text)
     text = _LINE_MARKS.sub("", text)
     text = _TABLE_ROW.sub(lambda row: row[0].replace("|", " "), text)
     text = _ITALICS.sub(r"\2", text)
@@ -136,10 +137,21 @@ def is_json_document(text: str) -> bool:
     return True
 
 
-def term_pattern(terms: Iterable[str]) -> re.Pattern[str]:
-    """Return a pattern for any of some terms, in any case and also inside a word."""
+def term_spans(terms: Iterable[str], text: str) -> Iterator[tuple[int, int]]:
+    """Yield where a text has any of some folded terms, also inside a word."""
     # An alternation takes its first choice that fits, which should be the longest.
-    return re.compile("|".join(map(re.escape, _longest_first(terms))), re.IGNORECASE)
+    pattern = re.compile("|".join(map(re.escape, _longest_first(terms))))
+    # Folding changes lengths, as from `ß` to `ss`. This is where each character ends afterwards.
+    ends: Sequence[int] = range(1, len(text) + 1)
+    if not text.isascii():
+        ends = array("L", accumulate(map(len, map(fold_character, text))))
+    previous_end = 0
+    for match in pattern.finditer(fold(text)):
+        start = max(bisect_right(ends, match.start()), previous_end)
+        # Accents that follow the last letter belong to it.
+        previous_end = bisect_right(ends, ends[bisect_left(ends, match.end())])
+        if start < previous_end:
+            yield start, previous_end
 
 
 def _longest_first(texts: Iterable[str]) -> list[str]:
@@ -338,10 +350,7 @@ _JOINERS: Final = frozenset('{}[]()<>:,"/')
 """What decoders put between strings that are stored apart, as in `{name: Ada}` or in a path."""
 _PIECE_CHARS_MAX: Final = 64
 ONE_BYTE_NUMBERS: Final = range(-32, 128)
-_SCALARS_WITHOUT_TEXT: Final = (None, True, False, math.nan, math.inf, *ONE_BYTE_NUMBERS)
-"""The values that the node cannot find in MessagePack. Most are stored as a single byte, which
-occurs in any data. The node decodes all other numbers."""
-_SHOWN_SCALARS: Final = " ".join(map(json.dumps, _SCALARS_WITHOUT_TEXT))
+"""A scan cannot find these in MessagePack: they are a single byte, which occurs in any data."""
 
 
 def pieces_for_node(terms: Iterable[str]) -> list[str]:
@@ -361,21 +370,6 @@ def pieces_for_node(terms: Iterable[str]) -> list[str]:
             for start in range(0, len(piece), _PIECE_CHARS_MAX):
                 pieces.add(piece[start : start + _PIECE_CHARS_MAX])
     return _longest_first(filter(_without_punctuation, pieces))
-
-
-def is_always_stored(piece: str, captions: Iterable[str]) -> bool:
-    """Return whether the stored data has a piece of a term whenever its decoded text does.
-
-    Decoded text also has scalars such as `true` and `7`, and the `captions` that decoders add. So
-    `Oslo` is always stored, but `rue` is not: it may have matched inside `true`.
-    """
-    wanted = letters_and_digits(piece)
-    if not wanted:
-        return True
-    for added_text in (_SHOWN_SCALARS, *captions):
-        if any(wanted in letters_and_digits(word) for word in added_text.split()):
-            return False
-    return True
 
 
 def punctuation_may_vary(phrase: str) -> bool:

@@ -12,7 +12,7 @@ from tests.chaos.system_faults import EXIT_FAULT
 EXIT_STARTUP_ERROR = 1
 START_OR_EXIT_TIMEOUT_S = 60.0
 SERVE_CORRUPT_S = 1.0
-FILES = ("journal/*.log", "journal/*.log", "state/db-*/*.log", "state/db-*/*.sst")
+FILES = ("journal/*.log", "journal/*.log", "state/db-*[0-9]/*.log", "state/db-*[0-9]/*.sst")
 
 
 class CorruptFile(Fault):

@@ -180,7 +180,7 @@ def search(client, text):
 
     @for_both_clients
     async def listed(client):
-        return [thread async for thread, _ in scan_threads(client, query.stored_words) if thread]
+        return [thread async for thread, _ in scan_threads(client, query.terms) if thread]
 
     for thread in listed(client):
         matches = search_thread(client, thread, query, 1)

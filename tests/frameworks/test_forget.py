@@ -130,7 +130,7 @@ def acceptances_in(client):
 
 
 def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
-    secret, other = token_hex(24), token_hex(24)
+    secret, other = token_hex(24).upper(), token_hex(24)
 
     def files_with(text):
         found = []
@@ -153,11 +153,14 @@ def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
         chat(client, "neighbour", "u10", other)
         store.put(("memories",), "u1", {"text": other})
         assert files_with(secret)
+        # A search saves the folded text of the threads.
+        assert any(page.agents for page in client.find_agents_with_text(secret))
+        assert files_with(secret.lower())
 
         options = [*BOTH, *CONFIRMED, "--keep=memories/u1", f"--check={secret}"]
         assert run(["--url", cluster.endpoints, "forget", *options]) == 0
         assert "Searched all history: not found." in capsys.readouterr().out
-        assert files_with(secret) == []
+        assert files_with(secret) == files_with(secret.lower()) == []
         assert files_with(other)
         assert threads_in(client) == ["neighbour"]
         assert client.list_keys("store/memories") == [":u1", "u10/:note"]

@@ -319,7 +319,7 @@ class RestorableNode:
         await self.running.aclose()
 
     def back_up(self):
-        (database,) = self.directory.glob("data/state/db-*")
+        (database,) = self.directory.glob("data/state/db-*[0-9]")
         shutil.copytree(self.directory, self.backup, ignore=shutil.ignore_patterns(database.name))
         self.served.files.store.checkpoint(self.backup / database.relative_to(self.directory))
 

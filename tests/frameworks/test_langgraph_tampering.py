@@ -53,7 +53,7 @@ class Rows:
     """The records of one thread in the files of a stopped node."""
 
     def __init__(self, directory, thread):
-        (path,) = (directory / "n1" / "data" / "state").glob("db-*")
+        (path,) = (directory / "n1" / "data" / "state").glob("db-*[0-9]")
         self.database = Database(path)
         self.agent = agent_key("default", thread)
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from unittest.mock import patch
 
 import pytest
+from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseStore
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import DAEMON
@@ -27,6 +28,7 @@ from tests.helpers import members
 from tests.helpers.embedded import is_open
 from tests.helpers.serving import serving
 from tests.helpers.waiting import eventually
+from tests.oracle.combined_checks import texts_in_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -274,6 +276,47 @@ def restored(directory, *arguments):
     assert result.returncode == 0, result.stderr
     with serving(node) as client:
         yield client
+
+
+def test_extracted_text_is_erased_in_a_mixed_cluster_and_after_a_rollback(old, mixed, tmp_path):
+    client, local = mixed.client, mixed.local
+    secrets = {name: os.urandom(16).hex().upper() for name in ("ada", "ben", "cleo", "dan")}
+    folded = {secret.lower() for secret in secrets.values()}
+
+    def erase(name):
+        assert client.erase(f"chat/{name}", everything=True, timeout=120).waiting == ()
+        assert not texts_in_files(local.directory, {secrets[name], secrets[name].lower()})
+
+    def folded_in(number):
+        return texts_in_files(local.node(number).data, folded)
+
+    for name, secret in secrets.items():
+        Chat(name, client).append({"role": "user", "content": secret})
+    for number in (1, 2):
+        mixed.install(NEW, number)
+    eventually(lambda: folded_in(1) == folded_in(2) == folded)
+    backup, erasures = tmp_path / "backup", tmp_path / "erasures.jsonl"
+    NEW.statehousectl(mixed.url, "backup", backup)
+    mixed.make_leader(3)
+    erase("ada")
+
+    # A node of the old release gets its snapshot from one that has extracted text.
+    mixed.make_leader(1)
+    with old.for_new_nodes():
+        members.add(client, local.join(4))
+    assert "fetching snapshot" in local.node(4).log.read_text()
+    erase("ben")
+
+    assert secrets["cleo"].lower() in folded_in(2)
+    mixed.install(old, 2)
+    erase("cleo")
+    mixed.install(NEW, 2)
+    eventually(lambda: folded_in(2) == {secrets["dan"].lower()})
+
+    NEW.statehousectl(mixed.url, "erasures", erasures)
+    with restored(tmp_path / "restored", backup, "--erased", erasures):
+        eventually(lambda: texts_in_files(tmp_path, folded))
+        assert texts_in_files(tmp_path, folded) == {secrets["dan"].lower()}
 
 
 def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):

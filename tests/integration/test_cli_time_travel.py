@@ -308,7 +308,7 @@ def test_verify_names_the_tampered_node_and_event(fresh_cluster, agent_id):
 
 def _change_value(data: Path, agent_id: str, key: str) -> None:
     """Overwrite a stored value directly in the database."""
-    (path,) = (data / "state").glob("db-*")
+    (path,) = (data / "state").glob("db-*[0-9]")
     database = Database(path)
     record_key = keys.latest_key("default", agent_id, key)
     row = database.first(keys.Table.RECORDS, record_key)

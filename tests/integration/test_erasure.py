@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from statehouse.errors import MergeConflictError
+from statehouse.integrations.chat import Chat
 from statehouse.limits import PART_BYTES_MAX
 from statehouse.models import Attached
 from statehouse.testing import LocalCluster, Server
@@ -17,6 +18,7 @@ from tests.helpers import markdown
 from tests.helpers.machines import section
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
+from tests.oracle.combined_checks import texts_in_files
 
 
 def test_erasure_guide(cluster, tmp_path, agent_id, monkeypatch):
@@ -139,6 +141,26 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
         assert event.metadata.reason == "she asked for it"
         for node in cluster.nodes:
             assert list(client.integrity.verify(address=node.client_address))[-1].ok
+
+
+def test_the_extracted_text_of_an_erased_thread_leaves_every_node(tmp_path):
+    secret, kept = os.urandom(16).hex().upper(), os.urandom(16).hex().upper()
+
+    def nodes_with_folded(text):
+        return {node.name for node in cluster.nodes if texts_in_files(node.data, {text.lower()})}
+
+    with LocalCluster(tmp_path) as cluster, cluster.client(timeout=60) as client:
+        Chat("bob", client).append({"role": "user", "content": kept})
+        Chat("ada", client).append({"role": "user", "content": secret})
+        client.fork("chat/ada", "chat/copy")
+        eventually(lambda: len(nodes_with_folded(secret) & nodes_with_folded(kept)) == 3)
+        cluster.stop_node(3)
+        client.erase("chat/ada", everything=True, timeout=0)
+        cluster.restart(3)
+
+        assert client.erase("chat/ada", everything=True, timeout=120).waiting == ()
+        assert texts_in_files(cluster.directory, {secret, secret.lower()}) == set()
+        assert nodes_with_folded(kept) >= {"n1", "n2"}
 
 
 def test_no_file_of_any_node_holds_an_erased_value_part_vector_or_attribute(tmp_path):

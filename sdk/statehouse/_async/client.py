@@ -1185,6 +1185,7 @@ class AsyncStatehouse:
         commits: bool = True,
         ignore_punctuation: bool = False,
         plain_only: bool = False,
+        thread_text: bool = False,
         prefer_follower: bool = False,
         cursor: str | None = None,
         **options: Unpack[ReadOptions],
@@ -1213,6 +1214,10 @@ class AsyncStatehouse:
                 `(555) 0100`.
             plain_only: Skip base64 and attachments, which are slow to search. No value is then
                 reported as `embedded`.
+            thread_text: With `history`, search threads as `find_agents_with_text` does, which is
+                much faster, and skip memories. A thread's matches are the versions that first had
+                a message or a value, without what it inherits, and never `is_current`. This does
+                not show that a text is stored nowhere.
             prefer_follower: Spare the leader if a follower responds. The result is as recent.
             cursor: Continue after the page that had this cursor.
             **options: `stale`; see `ReadOptions`.
@@ -1244,6 +1249,7 @@ class AsyncStatehouse:
             commits=history and commits,
             ignore_punctuation=ignore_punctuation,
             plain_only=plain_only,
+            thread_text=thread_text,
             cursor=text_search.checked_cursor(cursor),
         )
         pages = text_search.pages_from_follower if prefer_follower else text_search.pages
@@ -1261,12 +1267,14 @@ class AsyncStatehouse:
     ) -> AsyncIterator[AgentMatches]:
         """Find the agents that have ever stored all of some texts, in the order of `find_agents`.
 
-        It searches like `find_text` with `history`, `ignore_punctuation`, `plain_only` and
-        `prefer_follower`, but not in the metadata of commits. An agent whose attributes change
-        meanwhile may move ahead of the search, and is then missed. Close the iterator to stop.
+        It searches the text that a node extracts from their values, on a follower if possible. It
+        ignores case, accents, Markdown and the punctuation between words. Whole words of an id or
+        of an attribute's value match too. An agent whose attributes change meanwhile may move
+        ahead of the search, and is then missed. Close the iterator to stop.
 
         Args:
-            texts: Up to 32 texts. They need not be in the same value.
+            texts: Up to 32 texts. They may be in different values, but not in different
+                LangChain messages.
             where: An agent must have every one of these values.
             having: An agent must have some value of each of these attributes.
             sort_key_from: Only agents with this sort key or a higher one.

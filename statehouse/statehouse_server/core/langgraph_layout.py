@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from msgspec import MsgspecError, Raw, Struct, msgpack
+from msgspec.json import Decoder as JsonDecoder
 from msgspec.json import decode as decode_json
 
 # -- The keys of a thread
@@ -80,6 +81,106 @@ def _parsed(data: bytes | Raw, shape: Any) -> Any:
         return decode_json(data, type=shape)
     except (MsgspecError, ValueError, RecursionError):
         return None
+
+
+# -- Where a thread's values are
+
+KEYS_WITHOUT_TEXT: Final = (NEWEST, "langgraph/stopped", "langgraph/import")
+MESSAGES: Final = "messages"
+INPUT: Final = "__start__"
+"""The channel of a run's input."""
+
+MSGPACK_TYPES: Final = ("msgpack", "statehouse-list")
+JSON_TYPES: Final = ("json", "statehouse-json")
+HIDING_TYPE_PREFIXES: Final = ("msgpack+", "json+", "pickle+", "bytes+", "js:")
+"""Of the types of encrypted values, and of a custom serializer in LangGraph.js."""
+_PLAIN_TYPES: Final = frozenset(
+    (*MSGPACK_TYPES, *JSON_TYPES, "null", "bytes", "bytearray", "pickle", "lost")
+)
+OBJECT_CODES: Final = range(6)
+"""The MessagePack extensions that hold a module, the name of a class, and its arguments."""
+_CHUNK_NUMBER: Final = re.compile(r"[0-9]{6}")
+
+
+class Descriptor(Struct, array_like=True, gc=False):
+    """How a checkpoint stores the value of a channel."""
+
+    kind: str
+    header: str
+    """In hex: the bytes before the first chunk, or the whole value if it has no chunks."""
+    chunks: list[Raw]
+
+    @property
+    def is_string(self) -> bool:
+        return self.kind == "msgpack" and self.header.startswith(("a", "b", "d9", "da", "db"))
+
+    @property
+    def is_binary(self) -> bool:
+        return self.kind == "msgpack" and self.header.startswith(("c4", "c5", "c6"))
+
+
+class _Metadata(Struct, frozen=True, gc=False):
+    serialized: Any = None
+
+
+class CheckpointOutline(Struct, gc=False):
+    """What a search needs of a checkpoint's record."""
+
+    values: dict[str, Descriptor]
+    metadata: _Metadata = _Metadata()
+    names: list[str] | None = None
+    """The thread's id and the graph's name, if either is shortened in keys."""
+
+    @property
+    def metadata_type(self) -> str:
+        match self.metadata.serialized:
+            case [str(kind), str()]:
+                return kind
+        return "json"
+
+
+class WriteHeader(Struct, gc=False):
+    """The first line of a transcript or of pending writes. Without a kind, an index follows."""
+
+    kind: str | None = None
+    channel: str = MESSAGES
+
+
+decode_write_header = JsonDecoder(WriteHeader).decode
+decode_write_index = JsonDecoder(list[tuple[int, str, str, int]]).decode
+"""Returns the number, channel, type and size in bytes of each write."""
+
+
+def outline_of(value: bytes) -> CheckpointOutline | None:
+    """Decodes a checkpoint's record; None for other data."""
+    outline: CheckpointOutline | None = _parsed(value, CheckpointOutline)
+    return outline
+
+
+def graph_of_checkpoint(key: str) -> str:
+    return key.removeprefix(CHECKPOINTS).partition("/")[0]
+
+
+def previous_chunk(key: str) -> str:
+    """Returns the key of the chunk before this one; empty for the first."""
+    channel, _, number = key.rpartition("/")
+    has_previous = _CHUNK_NUMBER.fullmatch(number) and int(number)
+    return f"{channel}/{int(number) - 1:06}" if has_previous else ""
+
+
+def begins_with_object(chunk: bytes) -> bool:
+    """Whether a chunk begins with a MessagePack map, array or extension, rather than with text."""
+    return b"\x80" <= chunk < b"\xc2" or b"\xc7" <= chunk < b"\xca"
+
+
+def is_trigger(channel: str) -> bool:
+    """Whether a channel only tells LangGraph which node runs next."""
+    return channel.startswith(("branch:to:", "__no_writes__"))
+
+
+def is_plain_type(kind: str) -> bool:
+    """Whether a serializer's type is known to be neither encrypted nor compressed."""
+    return kind in _PLAIN_TYPES
 
 
 # -- What serializers say about a value

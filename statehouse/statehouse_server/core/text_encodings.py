@@ -44,8 +44,13 @@ def spellings(text: str) -> Iterator[str]:
     Every round counts, because what looks like an escape may be none: in JSON, `C:\\new` becomes
     `C:\new`, and one more round would make that a line break.
     """
-    for unescaped in _rounds(text, _decode_json_escapes):
+    for unescaped in json_spellings(text):
         yield from _rounds(unescaped, _decode_web_escapes)
+
+
+def json_spellings(text: str) -> Iterator[str]:
+    """Like `spellings`, for JSON's escapes alone."""
+    return _rounds(text, _decode_json_escapes)
 
 
 def _rounds(text: str, decode: Callable[[str], str]) -> Iterator[str]:
@@ -127,16 +132,24 @@ def dates_in(data: bytes) -> Iterator[str]:
     for year, month, day in _arguments(
         data, langgraph_layout.MSGPACK_DATE, langgraph_layout.JSON_DATE
     ):
-        yield f"{year:04}-{month:02}-{day:02}"
+        yield date_text(year, month, day)
     for days, seconds, microseconds in _arguments(
         data, langgraph_layout.MSGPACK_DURATION, langgraph_layout.JSON_DURATION
     ):
-        text = f"{seconds // 3600}:{seconds // 60 % 60:02}:{seconds % 60:02}"
-        if microseconds:
-            text += f".{microseconds:06}"
-        if days:
-            text = f"{days} {'day' if abs(days) == 1 else 'days'}, {text}"
-        yield text
+        yield duration_text(days, seconds, microseconds)
+
+
+def date_text(year: int, month: int, day: int) -> str:
+    return f"{year:04}-{month:02}-{day:02}"
+
+
+def duration_text(days: int, seconds: int, microseconds: int) -> str:
+    text = f"{seconds // 3600}:{seconds // 60 % 60:02}:{seconds % 60:02}"
+    if microseconds:
+        text += f".{microseconds:06}"
+    if days:
+        text = f"{days} {'day' if abs(days) == 1 else 'days'}, {text}"
+    return text
 
 
 def _arguments(

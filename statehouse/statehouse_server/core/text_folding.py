@@ -1,29 +1,16 @@
-"""Folds texts to the one form in which a search compares them."""
+"""Folds texts to the one form in which a scan of stored bytes compares them."""
 
 import string
 import unicodedata
 from functools import lru_cache
 from typing import Final
 
+from statehouse._shared.text_folding import ACCENTS, PLAIN_LETTERS
+
 _LOWERCASE: Final = bytes(range(256)).lower()
 # Backslashes are ignored so that escaped quotes and slashes need no decoding.
 _IGNORED: Final = bytes(range(0x21)) + b"\\"
 _IGNORED_WITH_PUNCTUATION: Final = _IGNORED + string.punctuation.encode()
-
-_ACCENTS: Final = (range(0x0300, 0x0370), range(0x0591, 0x05C8), range(0x064B, 0x0660))
-"""The marks that writers often leave out: the accents of Latin, Greek and Cyrillic, and the vowel
-points of Hebrew and Arabic. Other marks make another letter, as in Japanese ゴトウ and コトウ."""
-_PLAIN_LETTERS: Final = {
-    "\u0131": "i",
-    "ø": "o",
-    "ł": "l",
-    "đ": "d",
-    "ð": "d",
-    "ħ": "h",
-    "æ": "ae",
-    "œ": "oe",
-}
-"""Letters that Unicode does not split into a plain letter and an accent."""
 
 _SLICE_CHARS: Final = 256
 """How much is normalized at a time. Python sorts consecutive marks in quadratic time, and holds the
@@ -81,8 +68,8 @@ def _fold_unicode(text: str, ignore_punctuation: bool) -> str:
     text = _decomposed(text).casefold()
     replacements = {}
     for character in set(text.encode(errors="ignore").translate(None, _ASCII).decode()):
-        if character in _PLAIN_LETTERS:
-            replacements[character] = _PLAIN_LETTERS[character]
+        if character in PLAIN_LETTERS:
+            replacements[character] = PLAIN_LETTERS[character]
         elif _is_ignored(character, ignore_punctuation):
             replacements[character] = ""
     if len(replacements) > _REPLACED_SINGLY_MAX:
@@ -110,7 +97,7 @@ def _decomposed(text: str) -> str:
 @lru_cache(maxsize=8192)
 def _is_ignored(character: str, ignore_punctuation: bool) -> bool:
     if unicodedata.combining(character):
-        return any(ord(character) in accents for accents in _ACCENTS)
+        return any(ord(character) in accents for accents in ACCENTS)
     return character.isspace() or (ignore_punctuation and _is_punctuation(character))
 
 

@@ -1,11 +1,9 @@
 """Verifies large agents in the background, on every node, so that no read waits for that.
 
 An agent is queued by its first verified read, or by a search for large agents, which lets a
-follower finish before it becomes the leader. The work runs on the event loop in short turns: a
-thread would hold the GIL for longer. It pauses while a file is known to be corrupt.
+follower finish before it becomes the leader. The work pauses while a file is known to be corrupt.
 """
 
-import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable
@@ -13,6 +11,7 @@ from typing import Final
 
 from statehouse_server.core.errors import RequestError
 from statehouse_server.logs import Log
+from statehouse_server.node.pacing import BackgroundPace
 from statehouse_server.storage.integrity.verified_agents import Fault, LargeAgent
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import CorruptBlockError
@@ -22,12 +21,6 @@ _log = Log("storage")
 _POLL_S: Final = 1.0
 _SEARCH_INTERVAL_S: Final = 3600.0
 """The pause between two searches for agents that have become large."""
-_TURN_S: Final = 0.002
-_BUSY_PAUSE_FACTOR: Final = 9.0
-"""While the node is in use, this work gets a tenth of the time."""
-_IDLE_PAUSE_FACTOR: Final = 0.5
-_BUSY_S: Final = 1.0
-"""A node counts as in use for this long after it has applied a commit."""
 
 
 class _StartOverError(Exception):
@@ -49,12 +42,9 @@ class AgentVerifier:
         report: Callable[[int], Awaitable[None]],
     ) -> None:
         self._store = store
-        self._has_clients = has_clients
+        self._pace = BackgroundPace(store, has_clients)
         self._report = report
         self._agents = store.verified_agents
-        self._commit_ts = store.head.commit_ts
-        self._busy_until_s = -math.inf
-        self._turn_started_s = time.monotonic()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -126,20 +116,12 @@ class AgentVerifier:
 
     async def _share_time(self) -> None:
         """Pause if this turn is used up."""
-        now_s = time.monotonic()
-        used_s = now_s - self._turn_started_s
-        if used_s < _TURN_S:
-            return
-        # A follower has no clients, but the leader's commits wait for it.
-        if self._store.head.commit_ts != self._commit_ts:
-            self._commit_ts, self._busy_until_s = self._store.head.commit_ts, now_s + _BUSY_S
-        is_busy = now_s < self._busy_until_s or self._has_clients()
-        factor = _BUSY_PAUSE_FACTOR if is_busy else _IDLE_PAUSE_FACTOR
-        await self._pause(min(used_s * factor, _POLL_S))
+        if pause_s := self._pace.due_pause_s():
+            await self._pause(pause_s)
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, and report any new finding. Raises _StartOverError."""
-        await asyncio.sleep(seconds)
+        await self._pace.pause(seconds)
         if self._store.verified_agents is not self._agents:
             raise _StartOverError
         if bad_commit_ts := self._agents.bad_commit_ts:
@@ -147,4 +129,3 @@ class AgentVerifier:
             await self._report(bad_commit_ts)
         if self._store.has_corrupt_file:
             raise _StartOverError
-        self._turn_started_s = time.monotonic()

@@ -179,4 +179,77 @@ def test_a_photo_or_reasoning_in_an_encrypted_thread_is_opaque(statehouse):
 def test_thread_search_finds_an_artifact_and_a_timedelta(statehouse, query, update):
     store(statehouse, update)
     assert search_conversation(statehouse, "t", None, TextQuery(query), 1).hits
-    assert {outcome(statehouse, word) for word in TextQuery(query).stored_words} == {"found"}
+    assert is_proposed(statehouse, query)
+
+
+def is_proposed(client, query):
+    """Whether the node leaves a thread for the client to decode."""
+    return any(page.agents for page in client.find_agents_with_text(TextQuery(query).terms))
+
+
+def test_the_node_proposes_a_thread_for_its_values_and_labels_only(statehouse):
+    call = {"id": "call_8642", "name": "refund", "args": {"city": "Oslo", "bags": 7}}
+    answer = AIMessage(
+        "The **fee** for a bag didn\u2019t change, Zoë. Card 4437, also slow.",
+        id="run-9753",
+        tool_calls=[call],
+        response_metadata={"service_tier": "priority"},
+    )
+    graph = StateGraph(State).add_node("work", lambda _: {"messages": [answer], "value": 61})
+    graph = graph.add_edge(START, "work").compile(StatehouseSaver(statehouse))
+    config = {"configurable": {"thread_id": "ticket-2468", "user_id": "ann"}, "tags": ["vip"]}
+    for question in (("human", "My parcel"), {"role": "user", "content": "Again"}):
+        graph.invoke({"messages": [question]}, config)
+
+    values = ['"the fee for"', "change fee", "didn't", "ZOE", '"city: Oslo"', '"bags: 7"', "61"]
+    labels = ["ticket-2468", "ann", "vip"]
+    envelope = ["invalid", "human", "user", "content", "messages", "priority", "8642", "9753"]
+    near_misses = ['"change fee"', "$437", "soslow", "parcel fee", "246", "denied", "null"]
+    queries = values + labels + envelope + near_misses
+    assert [query for query in queries if is_proposed(statehouse, query)] == values + labels
+
+
+PHRASE = "the quokka's lantern"
+LONG_VALUES = {
+    "string": lambda: "word " * 191_998 + PHRASE,
+    "list": lambda: [1] * 5000 + ["word " * 190_997 + PHRASE],
+    "photo": lambda: {"photo": b"\x89PNG" + noise(2_000_000), "caption": PHRASE},
+    "base64": lambda: [AIMessage(f"{base64.b64encode(noise(900_000)).decode()} {PHRASE}")],
+    "blocks": lambda: [AIMessage([{"type": "text", "text": text} for text in PHRASE.split()])],
+}
+
+
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+@pytest.mark.parametrize("name", LONG_VALUES)
+def test_a_phrase_is_found_across_chunks_parts_and_blocks(statehouse, name, durability):
+    graph = StateGraph(State).add_node("work", lambda _: {"value": LONG_VALUES[name]()})
+    graph = graph.add_edge(START, "work").compile(StatehouseSaver(statehouse))
+    graph.invoke({}, {"configurable": {"thread_id": "t"}}, durability=durability)
+    assert is_proposed(statehouse, f'"{PHRASE}"')
+    assert not is_proposed(statehouse, "chargeback")
+
+
+def test_an_encrypted_thread_is_proposed_for_any_text(statehouse):
+    store(statehouse, {"value": NAME}, EncryptedSerializer(Cipher()))
+    assert is_proposed(statehouse, "chargeback")
+    pages = statehouse.find_text("chargeback", history=True, thread_text=True)
+    assert {row.reason for page in pages for row in page.unsearchable} == {"opaque"}
+
+
+@pytest.mark.parametrize(
+    ("query", "written"),
+    [
+        ("didn't", "didn\u2019t"),
+        ("ORD-5521", "ORD\u20115521"),
+        ("30\u2011day", "30-day"),
+        ("zoe", "Zoë"),
+        ("STRASSE", "Straße"),
+        ("55", "\uff15\uff15"),
+        ("\u201cred fox\u201d", "red fox"),
+    ],
+)
+def test_node_and_client_ignore_case_accents_and_typography(statehouse, query, written):
+    store(statehouse, {"messages": [AIMessage(f"Maß ﬁx {written} ok")]})
+    assert is_proposed(statehouse, query)
+    (hit,) = search_conversation(statehouse, "t", None, TextQuery(query), 1).hits
+    assert hit.excerpt == (("Maß ﬁx ", False), (written, True), (" ok", False))

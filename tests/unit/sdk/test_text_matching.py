@@ -1,8 +1,8 @@
 """The node finds whatever the client would match, so a search may skip what the node rules out.
 
 Generated conversations are stored by the real integrations, read by the real decoders and searched
-by a real node. The queries are cut from what the decoders return, so they include any word that a
-decoder adds.
+by a real node. The queries are cut from what the decoders return. Only the words that a decoder
+adds are left out, and phrases that run from a tool's name into its arguments or result.
 """
 
 import html
@@ -20,12 +20,14 @@ from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Send
-from statehouse._text_matching import letters_and_digits, pieces_for_node, term_pattern
+from statehouse._shared.text_folding import fold_words
+from statehouse._text_matching import letters_and_digits
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.text_search import TextQuery, search_conversation
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.limits import SEARCH_TEXTS_MAX
+from statehouse_server.core.extraction.lines import lines_of, term_of
 from statehouse_server.core.text_folding import fold
 from statehouse_server.core.text_matching import TextMatcher
 from statehouse_server.core.text_steps import TEXTS, finish
@@ -80,7 +82,16 @@ def queries_from(conversation):
         yield from (word, word[1:], word[:-2], f'"{word} {following}"')
 
 
-def check_thread(client, agent_id, monkeypatch):
+def is_in_a_value(term, conversation, captions):
+    if any(word in captions for word in re.findall("[a-z]+", term)):
+        return False
+    messages = [message for step in conversation.steps for message in step.messages]
+    names = [f"{message.name}:" for message in messages if message.name]
+    names += [f"{call.name}(" for message in messages for call in message.tool_calls]
+    return not any(name[1:] in term for name in names)
+
+
+def check_thread(client, agent_id, monkeypatch, captions=""):
     """Checks the promise for each query that matches in a thread, and returns their number."""
     conversation = conversations.read(client, agent_id)
     needed_by = {}
@@ -96,13 +107,13 @@ def check_thread(client, agent_id, monkeypatch):
             except InvalidRequestError:
                 continue
             if search_conversation(client, agent_id, None, query, 1).hits:
-                needed_by |= dict.fromkeys(query.stored_words, text)
-    words = sorted(needed_by)
+                needed_by |= dict.fromkeys(query.terms, text)
+    words = sorted(term for term in needed_by if is_in_a_value(term, conversation, captions))
     for start in range(0, len(words), SEARCH_TEXTS_MAX):
         batch = words[start : start + SEARCH_TEXTS_MAX]
         missed = set(batch)
-        options = {"history": True, "commits": False, "ignore_punctuation": True}
-        for page in client.find_text(batch, agent_ids=[agent_id], plain_only=True, **options):
+        options = {"history": True, "commits": False, "thread_text": True}
+        for page in client.find_text(batch, agent_ids=[agent_id], **options):
             missed -= {batch[index] for match in page.matches for index in match.texts}
         assert not {word: needed_by[word] for word in missed}
     return len(words)
@@ -132,7 +143,8 @@ def test_the_node_finds_what_matches_in_a_langgraph_thread(
         {"configurable": {"thread_id": thread_id}},
         durability="exit" if is_exit else "sync",
     )
-    assert check_thread(statehouse, thread_id, monkeypatch)
+    captions = "node arg" if "Send(" in repr(value) else ""
+    assert check_thread(statehouse, thread_id, monkeypatch, captions)
 
 
 @few_examples
@@ -160,15 +172,17 @@ DECISIONS = [
 def test_the_node_finds_what_matches_in_each_message_format(statehouse, monkeypatch, messages):
     chat = Chat("ben", statehouse)
     chat.append({"role": "user", "content": "Hello"}, *messages)
-    assert check_thread(statehouse, chat.agent_id, monkeypatch)
+    captions = "approved rejected denied" if messages[0] in DECISIONS else ""
+    assert check_thread(statehouse, chat.agent_id, monkeypatch, captions)
 
 
 def test_the_node_finds_each_letter_that_a_term_matches_in_another_case():
     characters = map(chr, range(sys.maxunicode + 1))
     cased = "".join(each for each in characters if each.lower() != each or each.upper() != each)
     for letter in cased:
-        for stored in term_pattern([letter]).findall(cased):
-            for piece in pieces_for_node([letter]):
+        for stored in re.findall(re.escape(letter), cased, re.IGNORECASE):
+            assert fold_words(letter) == fold_words(stored), (letter, stored)
+            for piece in TextQuery(letter).words:
                 assert node_finds(piece, stored.encode()), (letter, stored)
 
 
@@ -207,5 +221,6 @@ def test_the_node_finds_each_occurrence_of_a_wording(spelling, context, variants
     for variant in variants:
         stored = variant(stored)
     if wording.is_in(stored):
+        assert term_of(wording.texts[0]) in b"\n".join(filter(None, lines_of([stored])))
         for data in (json.dumps(stored).encode(), JsonPlusSerializer().dumps_typed(stored)[1]):
             assert node_finds(wording.texts[0], data, ignore_punctuation=ignore_punctuation)

@@ -18,8 +18,8 @@ from statehouse_server.core.keys import SUFFIX_BYTES, Table, names
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Fork
 from statehouse_server.core.text_queries import TextQuery
-from statehouse_server.core.text_steps import OPAQUE, TEXTS, WINDOW_BYTES
-from statehouse_server.storage import agent_text_search, text_search
+from statehouse_server.core.text_steps import WINDOW_BYTES
+from statehouse_server.storage import text_search
 from statehouse_server.storage.state_store import StateStore
 
 from tests.compat.frozen import RELEASES, Frozen
@@ -67,30 +67,7 @@ def check(view, query):
     matches = [match for report in exact for match in report.matches]
     assert [match for report in quick for match in report.matches] == matches
     assert sum(report.searched for report in quick) == sum(report.searched for report in exact)
-    if query.plain_only:
-        check_agents(view, query, matches)
     return matches
-
-
-def check_agents(view, query, matches):
-    findings = defaultdict(int)
-    for match in matches:
-        findings[match.agent_id] |= match.findings
-    agents = AgentQuery(query.namespace, prefix=query.prefix)
-    found = agent_ids(view.find_agents_with_text(agents, query))
-    expected = []
-    for agent in filter(None, view.find_agents(agents)):
-        bits = findings[agent.agent_id]
-        has_all = (bits & TEXTS).bit_count() == len(query.texts)
-        # A pickle is opaque only to a number, so another text may still rule its agent out.
-        is_opaque = bits & OPAQUE and (len(query.texts) == 1 or agent.agent_id in found)
-        if has_all or is_opaque:
-            expected.append(agent.agent_id)
-    assert found == expected
-
-
-def agent_ids(reports):
-    return [report.agent.agent_id for report in reports if report and report.agent]
 
 
 def store_with(*commits):
@@ -208,33 +185,3 @@ def test_a_search_of_few_but_long_values_has_cursors_to_resume_from():
     values = [[write(f"k{number}", b" " * 600_000, kind=Kind.BYTES)] for number in range(5)]
     with store_with(*values).view() as view:
         assert len(list(filter(None, view.find_text(TextQuery("default", ["zebra"]))))) >= 3
-
-
-def test_a_search_for_agents_resumes_from_every_cursor_and_hides_unreadable_ones(monkeypatch):
-    monkeypatch.setattr(text_search, "_ROWS_PER_REPORT", 1)
-    monkeypatch.setattr(text_search, "_BATCH_ROWS_MAX", 1)
-    monkeypatch.setattr(agent_text_search, "_MATCHES_MAX", 1)
-    agents = {"a": "red fox", "b": "red red", "hidden": "red fox", "c": "fox red", "d": "fox fox"}
-    writes = [
-        [tagged(agent), write(f"k{number}", json.dumps(word).encode(), agent=agent)]
-        for agent, text in agents.items()
-        for number, word in enumerate(text.split())
-    ]
-    queries = AgentQuery("default"), TextQuery("default", ["red", "fox"], plain_only=True)
-
-    def rest(cursor):
-        found = view.find_agents_with_text(*queries, cursor, lambda agent: agent != "hidden")
-        reports = list(filter(None, found))
-        return reports if reports[-1].is_last else reports + rest(reports[-1].cursor)
-
-    with store_with(*writes).view() as view:
-        whole = rest(None)
-        assert agent_ids(whole) == ["c", "a"]
-        assert "hidden" not in repr(whole)
-        assert any(len(report.cursor.missing) == 1 for report in whole)
-        for index, report in enumerate(whole, start=1):
-            resumed = rest(report.cursor)
-            assert (agent_ids(resumed), resumed[-1].cursor.searched) == (
-                agent_ids(whole[index:]),
-                4,
-            )

@@ -7,7 +7,6 @@ Responses API has them as items. No JSON value raises.
 from collections.abc import Iterable
 from typing import Any
 
-from statehouse.conversations._formats.captions import Caption
 from statehouse.conversations._formats.content import as_dict, as_list, as_text
 from statehouse.conversations._formats.formats import messages_of
 from statehouse.conversations.model import Interrupt
@@ -63,7 +62,7 @@ def responses_in(item: dict[str, Any]) -> dict[str, str]:
 
 def _decision_text(response: dict[str, Any]) -> str:
     """Return a text such as `approved`, or `denied: too expensive`."""
-    decision = Caption.APPROVED.value if response.get("approved") else Caption.DENIED.value
+    decision = "approved" if response.get("approved") else "denied"
     reason = as_text(response.get("reason"))
     return f"{decision}: {reason}" if reason else decision
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from statehouse.conversations._formats import responses
-from statehouse.conversations._formats.captions import Caption
 from statehouse.conversations._formats.content import (
     as_dict,
     as_list,
@@ -207,7 +206,7 @@ def _result_in(block: dict[str, Any]) -> Message | None:
         case {"state": str(state)} if state.startswith("output-") and _ui_tool_name(block):
             # The other states are `output-error` and `output-denied`.
             is_error = state != "output-available"
-            error = block.get("errorText", Caption.DENIED.value)
+            error = block.get("errorText", "denied")
             output = error if is_error else as_text(block.get("output"))
             name = _ui_tool_name(block)
             return _result(block.get("toolCallId"), output, is_error=is_error, name=name)
@@ -222,7 +221,7 @@ def _ai_sdk_output(block: dict[str, Any]) -> tuple[Any, bool]:
         case {"type": "text" | "json" | "error-text" | "error-json" as kind, "value": value}:
             return as_text(value), kind.startswith("error")
         case {"type": "execution-denied", **details}:
-            return details.get("reason") or Caption.DENIED.value, True
+            return details.get("reason") or "denied", True
         case output:
             return as_text(output), bool(block.get("isError"))
 

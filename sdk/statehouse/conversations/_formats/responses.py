@@ -2,7 +2,6 @@
 
 from typing import Any, Final
 
-from statehouse.conversations._formats.captions import Caption
 from statehouse.conversations._formats.content import (
     as_text,
     join_lines,
@@ -44,8 +43,8 @@ def message_of(item: dict[str, Any]) -> Message:
     if kind == "compaction":
         return Message(role="system", text=summary_of(None))
     if kind == "mcp_approval_response":
-        decision = Caption.APPROVED if item.get("approve") else Caption.REJECTED
-        return Message(role="tool", text=decision.value, tool_call_id=_call_id_of(item))
+        decision = "approved" if item.get("approve") else "rejected"
+        return Message(role="tool", text=decision, tool_call_id=_call_id_of(item))
     # Each tool has item types of its own, and OpenAI keeps adding tools, so go by the suffix. For
     # example, a `shell_call` is answered by a `shell_call_output`.
     if kind.endswith("_output"):

@@ -1,12 +1,12 @@
-"""Finds text in conversations, newest first. There is no index.
+"""Finds text in conversations, newest first.
 
 Decoding a thread takes many reads, so a search of all threads has two stages:
 
-1. `scan_threads` asks the node for the threads that ever stored all words of the query.
+1. `scan_threads` asks the node for the threads whose extracted text has all terms of the query.
 2. `search_thread` decodes one of those, and applies the query to each of its texts.
 
-The first stage must never rule out a thread in which the second would find something.
-`statehouse._text_matching` has the rules of both.
+The first stage must never rule out a thread with a value in which the second would find something.
+Both fold texts with `statehouse._shared.text_folding`.
 """
 
 import json
@@ -15,10 +15,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, get_args
 
-from statehouse._text_matching import as_read, is_always_stored, pieces_for_node, term_pattern
+from statehouse._shared.text_folding import fold
+from statehouse._text_matching import as_read, pieces_for_node, term_spans
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations._formats.captions import Caption
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations._threads.reading import list_paths, read
 from statehouse.conversations.clients import Client, for_both_clients, resolved
@@ -34,6 +34,8 @@ from statehouse.errors import InvalidRequestError
 from statehouse.limits import SEARCH_TEXTS_MAX
 
 _TERMS_MAX: Final = 32
+_TERM_CHARS_FOR_NODE: Final = 256
+"""This many characters always fit in the node's limit for a text."""
 _STEPS_PER_READ: Final = 200
 _EXCERPT_LENGTH: Final = 240
 _EXCERPT_LEAD: Final = 60
@@ -47,58 +49,60 @@ Excerpt = tuple[tuple[str, bool], ...]
 
 
 class TextQuery:
-    """Words and "quoted phrases" that must all occur in one text, in any case.
+    """Words and "quoted phrases" that must all occur in one text.
+
+    Case, accents and typographic punctuation do not matter.
 
     Attributes:
         words: The pieces of the terms to search for with `find_text`, ignoring punctuation.
-        stored_words: Those of them that the stored form of any matching conversation has.
+        terms: The words and phrases to search for with `scan_threads`.
 
     Raises:
         InvalidRequestError: There are no words, or too many.
     """
 
     def __init__(self, text: str) -> None:
-        text = as_read(text)
+        text = fold(as_read(text))
         terms = set()
         for match in _TERM.finditer(text):
             if term := (match["word"] or match["phrase"]).strip():
                 terms.add(term)
         if not 0 < len(terms) <= _TERMS_MAX:
             raise InvalidRequestError(f"a search needs 1 to {_TERMS_MAX} words or phrases")
-        self._each_term = [term_pattern([term]) for term in sorted(terms)]
-        self._any_term = term_pattern(terms)
-        self._whole = text.strip('"').casefold()
+        self._terms = sorted(terms)
+        self._whole = text.strip('"')
         # Leaving out a word is safe: the node then rules out fewer threads.
         self.words = pieces_for_node(terms)[:SEARCH_TEXTS_MAX]
-        captions = [caption.value for caption in Caption]
-        self.stored_words = [word for word in self.words if is_always_stored(word, captions)]
+        starts = [term[:_TERM_CHARS_FOR_NODE] for term in self._terms]
+        self.terms = [term for term in starts if pieces_for_node([term])]
 
     def equals(self, text: str) -> bool:
         """Return whether the query is this whole text."""
-        return as_read(text).casefold() == self._whole
+        return fold(as_read(text)) == self._whole
 
     def excerpt(self, text: str) -> Excerpt:
         """Return the text around the first match, or nothing unless every term occurs."""
         # Nobody wrote the words in `<unsupported: 12 bytes>`, so a search for "bytes" skips them.
         text = as_read(_PLACEHOLDER.sub(" … ", text))
-        if not all(term.search(text) for term in self._each_term):
+        folded = fold(text)
+        if not all(term in folded for term in self._terms):
             return ()
-        first = next(self._any_term.finditer(text))
-        start = max(first.start() - _EXCERPT_LEAD, 0)
-        end = max(start + _EXCERPT_LENGTH, first.end())
+        first_start, first_end = next(term_spans(self._terms, text))
+        start = max(first_start - _EXCERPT_LEAD, 0)
+        end = max(start + _EXCERPT_LENGTH, first_end)
         return self._highlighted(text, start, end)
 
     def _highlighted(self, text: str, start: int, end: int) -> Excerpt:
         pieces = []
         if start > 0:
             pieces.append(("…", False))
-        position = start
-        for match in self._any_term.finditer(text, start, end):
-            if position < match.start():
-                pieces.append((text[position : match.start()], False))
-            pieces.append((match[0], True))
-            position = match.end()
-        rest = text[position:end]
+        shown, position = text[start:end], 0
+        for match_start, match_end in term_spans(self._terms, shown):
+            if position < match_start:
+                pieces.append((shown[position:match_start], False))
+            pieces.append((shown[match_start:match_end], True))
+            position = match_end
+        rest = shown[position:]
         if end < len(text):
             rest += "…"
         if rest:
@@ -301,7 +305,7 @@ def _passages_of(step: Step) -> Iterator[_Passage]:
 
 
 def _text_of_message(message: Message) -> str:
-    """Return all that a message says. It adds only punctuation, which the node is not asked for."""
+    """Return all that a message says. It adds only punctuation, which the node ignores."""
     lines = []
     if message.role == "tool" and message.name:
         lines.append(f"{message.name}:")

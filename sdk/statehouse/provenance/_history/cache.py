@@ -103,10 +103,7 @@ class HistoryCache:
     # -- Searching for the words
 
     async def agents_with_words(self, namespace: str) -> dict[Agent, list[Read]]:
-        """Return the agents outside the store that may ever have had the words, and where.
-
-        The node reads the namespace's whole history for this, so a trace avoids it if it can.
-        """
+        """Return the agents outside the store that may ever have had the words, and where."""
         if namespace in self._agents_with_words:
             return self._agents_with_words[namespace]
         found: dict[Agent, list[Read]] = defaultdict(list)
@@ -114,6 +111,7 @@ class HistoryCache:
         search = self.client(namespace).find_text(
             self._wording.texts,
             history=True,
+            thread_text=True,
             commits=False,
             plain_only=True,
             ignore_punctuation=self._wording.ignores_punctuation,

@@ -73,9 +73,18 @@ class StoreDirectory:
         return self.path / f"db-{self._current.generation}"
 
     @property
+    def text_database(self) -> Path:
+        """The text that was extracted from the database in use.
+
+        The name must begin with `db-`. Earlier releases would not erase from it, but they take it
+        for a previous database, and so remove it when they start.
+        """
+        return self.path / f"db-{self._current.generation}-text"
+
+    @property
     def previous_databases(self) -> set[Path]:
         """Previous databases; each is removed when its last reader closes."""
-        return set(self.path.glob("db-*")) - {self.database}
+        return set(self.path.glob("db-*")) - {self.database, self.text_database}
 
     @property
     def ready(self) -> bool:
@@ -147,7 +156,7 @@ class StoreDirectory:
 
     def _remove_previous(self) -> None:
         for database in self.path.glob("db-*"):
-            if database != self.database or not self.ready:
+            if database not in (self.database, self.text_database) or not self.ready:
                 shutil.rmtree(database)
 
 

@@ -12,7 +12,6 @@ from uuid import UUID
 
 import msgspec
 
-from statehouse.conversations._formats.captions import Caption
 from statehouse.conversations._formats.content import (
     MALFORMED_ERRORS,
     as_dict,
@@ -130,7 +129,7 @@ def _object(class_name: str, arguments: Any) -> Any:
         case "SecretStr" | "SecretBytes", _:
             return Placeholder.of("unsupported", "secret")
         case "Send", [node, argument, *_]:
-            return {Caption.SEND_NODE.value: node, Caption.SEND_ARGUMENT.value: argument}
+            return {"node": node, "arg": argument}
         case "Overwrite", {"value": value}:
             return {OVERWRITE: value}
     return arguments
@@ -253,7 +252,7 @@ def error_text(error: Any) -> str:
     match error:
         case {"name": str(name), "message": str(message)}:
             return f"{name}: {message}"
-    return as_text(error) or Caption.UNKNOWN_ERROR.value
+    return as_text(error) or "unknown error"
 
 
 def written_items(value: Any) -> list[Any]:

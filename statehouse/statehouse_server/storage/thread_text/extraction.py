@@ -1,0 +1,208 @@
+"""Reads what an agent wrote in a range of commits, and extracts its lines.
+
+It follows the agent's events, so the work depends on what is new and not on the thread's length.
+Values are read one by one from the live tables, so none is read after its erasure.
+"""
+
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import Final, NamedTuple
+
+from statehouse_server.core import codec, langgraph_layout, large_values, system_records
+from statehouse_server.core.apply.retention.watermarks import is_compacted_range
+from statehouse_server.core.extraction.lines import lines_of
+from statehouse_server.core.extraction.records import Pieces, RecordText
+from statehouse_server.core.keys import (
+    Table,
+    decode_record_suffix,
+    names,
+    number_of,
+    record_key,
+    terminated,
+    u64,
+)
+from statehouse_server.core.langgraph_layout import CHUNK_BYTES_MAX, CheckpointOutline
+from statehouse_server.core.model import EventOperationRow, Kind
+from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
+from statehouse_server.storage.table_rows import MissingRowError, Rows
+
+_JSON, _BYTES, _LARGE = Kind.JSON.value, Kind.BYTES.value, Kind.LARGE.value
+_STRING_OVERLAP_BYTES: Final = 2048
+_FULL_CHUNKS_MAX: Final = 128
+"""More than the largest value has."""
+
+
+class Line(NamedTuple):
+    """A line, with the commit that wrote it and the index of the operation in its event."""
+
+    text: bytes
+    commit_ts: int
+    operation: int
+
+
+def operations_at(rows: Rows, commit_ts: int) -> Sequence[EventOperationRow]:
+    """Returns the operations of a commit; none if it was trimmed."""
+    row = rows.get(Table.EVENTS, u64(commit_ts))
+    return () if row is None or is_compacted_range(row) else codec.decode_event(row).operations
+
+
+class Extraction:
+    """One pass over the commits of a segment.
+
+    Attributes:
+        through: All lines up to this commit_ts have been yielded.
+        has_inherited_text: Whether a value continued one that an ancestor stores. Its lines must
+            not be saved, because an erasure of the ancestor would not remove them.
+    """
+
+    def __init__(self, rows: Rows, lineage: Lineage, segment: LineageSegment, after: int) -> None:
+        self._rows = rows
+        self._lineage = lineage
+        self._segment = segment
+        self._namespace = names(segment.agent)[0]
+        self._text = RecordText()
+        self.through = max(after, segment.since)
+        self.has_inherited_text = False
+
+    def lines(self) -> Iterator[Line | None]:
+        """Yields the lines in commit order, and None after each other step."""
+        agent = self._segment.agent
+        for key, _ in self._rows.forward(Table.AGENT_EVENTS, agent + u64(self.through + 1), agent):
+            commit_ts = number_of(key)
+            if commit_ts > self._segment.through:
+                break
+            yield from self._lines_of_commit(commit_ts)
+            self.through = commit_ts
+            yield None
+        self.through = max(self.through, self._segment.through)
+
+    def _lines_of_commit(self, commit_ts: int) -> Iterator[Line | None]:
+        records: list[tuple[int, str, bytes]] = []
+        chunks: list[tuple[int, str, bytes]] = []
+        for index, operation in enumerate(operations_at(self._rows, commit_ts)):
+            if record := self._record_with_text(operation, commit_ts):
+                is_chunk = operation.key.startswith(langgraph_layout.CHANNELS)
+                (chunks if is_chunk else records).append((index, operation.key, record))
+        # A chunk's type is in the checkpoint of its graph, so the chunks come last.
+        checkpoints: dict[str, CheckpointOutline] = {}
+        for index, key, record in records:
+            for text in lines_of(self._pieces_of_record(key, record, checkpoints)):
+                yield Line(text, commit_ts, index) if text else None
+            yield None
+        continued = {langgraph_layout.previous_chunk(key) for _, key, _ in chunks}
+        for index, key, record in chunks:
+            pieces = self._pieces_of_chunk(key, record, commit_ts, checkpoints, key in continued)
+            for text in lines_of(pieces):
+                yield Line(text, commit_ts, index) if text else None
+            yield None
+
+    def _record_with_text(self, operation: EventOperationRow, commit_ts: int) -> bytes | None:
+        segment, key = self._segment, operation.key
+        is_own = operation.agent_id == segment.agent_id and operation.namespace == self._namespace
+        if not is_own or not operation.kind:
+            return None
+        if key.startswith((system_records.PREFIX, *langgraph_layout.KEYS_WITHOUT_TEXT)):
+            return None
+        name = terminated(key)
+        if segment.mask and segment.mask.covers(name, commit_ts):
+            return None
+        return record_key(segment.agent + name, commit_ts, operation.version)
+
+    def _pieces_of_record(
+        self, key: str, record: bytes, checkpoints: dict[str, CheckpointOutline]
+    ) -> Pieces:
+        row = self._row(record)
+        if row is None:
+            return iter(())
+        if key.startswith(langgraph_layout.CHECKPOINTS) and row[0] == _JSON:
+            checkpoint = langgraph_layout.outline_of(codec.record_value(row))
+            if checkpoint is not None:
+                checkpoints[langgraph_layout.graph_of_checkpoint(key)] = checkpoint
+                return self._text.of_checkpoint(checkpoint)
+        return self._text.of_record(key, partial(self._parts, record, row), is_json=row[0] == _JSON)
+
+    def _pieces_of_chunk(
+        self,
+        key: str,
+        record: bytes,
+        commit_ts: int,
+        checkpoints: dict[str, CheckpointOutline],
+        is_continued: bool,
+    ) -> Pieces:
+        graph, channel = langgraph_layout.graph_and_channel(key)
+        row = self._row(record)
+        if row is None or langgraph_layout.is_trigger(channel or ""):
+            return
+        if is_continued and len(codec.record_value(row)) == CHUNK_BYTES_MAX:
+            return  # It is read together with the next one.
+        descriptor = checkpoints[graph].values.get(channel or "") if graph in checkpoints else None
+        if descriptor is None:
+            is_string = not langgraph_layout.begins_with_object(codec.record_value(row))
+        else:
+            is_string = descriptor.is_string
+        overlap, earlier = yield from self._beginning_of(key, commit_ts, is_string=is_string)
+
+        def parts() -> Iterator[bytes]:
+            values = chain([overlap], map(self._value, earlier), self._parts(record, row))
+            return filter(None, values)
+
+        yield from self._text.of_chunk(channel or "", descriptor, parts)
+
+    def _beginning_of(
+        self, key: str, commit_ts: int, *, is_string: bool
+    ) -> Generator[str, None, tuple[bytes, list[bytes]]]:
+        """Returns what a chunk continues: the end of a growing string, and full chunks' records.
+
+        A chunk of a list begins with an item, unless the chunk before it was cut at the maximum.
+        """
+        full: list[bytes] = []
+        while (key := langgraph_layout.previous_chunk(key)) and len(full) < _FULL_CHUNKS_MAX:
+            record = self._version_at(key, commit_ts)
+            value = self._value(record) if record else b""
+            is_full = len(value) == CHUNK_BYTES_MAX
+            if not value or not (is_full or is_string):
+                break
+            self.has_inherited_text |= not record.startswith(self._segment.agent)
+            if not is_full:
+                return value[-_STRING_OVERLAP_BYTES:], full
+            full.insert(0, record)
+            yield ""
+        return b"", full
+
+    def _version_at(self, key: str, commit_ts: int) -> bytes:
+        """Returns the key of the record that the agent read at a commit; empty if there is none."""
+        name = terminated(key)
+        for segment in self._lineage.segments(self._namespace, self._segment.agent_id, commit_ts):
+            latest = segment.agent + name
+            row = self._rows.first(Table.RECORDS, record_key(latest, segment.through))
+            if row is not None and row[0] < record_key(latest, segment.since):
+                written_at, _ = decode_record_suffix(row[0])
+                masks = segment.mask, self._segment.mask
+                return (
+                    b"" if any(mask and mask.covers(name, written_at) for mask in masks) else row[0]
+                )
+        return b""
+
+    def _row(self, record: bytes) -> bytes | None:
+        """Returns a record's row, unless its value was erased or trimmed."""
+        row = self._rows.get(Table.RECORDS, record)
+        return row if row is not None and row[0] in (_JSON, _BYTES, _LARGE) else None
+
+    def _value(self, record: bytes) -> bytes:
+        row = self._row(record)
+        return b"" if row is None or row[0] == _LARGE else codec.record_value(row)
+
+    def _parts(self, record: bytes, row: bytes) -> Iterable[bytes]:
+        manifest = large_values.manifest_of(row)
+        if manifest is None:
+            return [codec.record_value(row)]
+        return (part_of(self._rows, record, row, index) for index in range(len(manifest.digests)))
+
+
+def part_of(rows: Rows, record: bytes, row: bytes, index: int) -> bytes:
+    """Reads a part of a large value; empty if that was erased or trimmed meanwhile."""
+    data = large_values.read_part(rows, record, index)
+    if data is None and rows.get(Table.RECORDS, record) == row:
+        raise MissingRowError(f"part {index} of a large value is not in the database")
+    return data or b""

@@ -1,0 +1,50 @@
+"""The extracted text of threads in an embedded directory, and after a restore."""
+
+import subprocess
+import sys
+from secrets import token_hex
+
+from statehouse.integrations.chat import Chat
+from statehouse.testing import LocalCluster
+from statehouse.testing.processes import DAEMON
+
+from statehouse import Statehouse
+from tests.helpers.embedded import is_open
+from tests.helpers.serving import serving
+from tests.helpers.shell import Shell
+from tests.helpers.waiting import eventually
+from tests.oracle.combined_checks import texts_in_files
+
+
+def say(client, text):
+    Chat("ada", client).append({"role": "user", "content": text.upper()})
+
+
+def test_short_commands_extract_and_erase_the_text_of_a_directory(tmp_path):
+    secret = token_hex(16)
+    with Statehouse(str(tmp_path), timeout=60) as client:
+        say(client, secret)
+    eventually(lambda: not is_open(tmp_path))
+    assert texts_in_files(tmp_path, {secret})
+    with Statehouse(str(tmp_path), timeout=60) as client:
+        assert client.erase("chat/ada", everything=True, timeout=60).waiting == ()
+        assert not texts_in_files(tmp_path, {secret})
+
+
+def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
+    earlier, later, backup = token_hex(16), token_hex(16), str(tmp_path / "backup")
+    with LocalCluster(tmp_path / "old", nodes=1) as cluster, cluster.client() as client:
+        say(client, earlier)
+        point = client.head().commit_ts
+        say(client, later)
+        assert any(page.agents for page in client.find_agents_with_text(later))
+        assert texts_in_files(cluster.directory, {later})
+        assert Shell(cluster)("backup", backup).returncode == 0
+
+    node = LocalCluster(tmp_path / "new", nodes=1).node(1)
+    options = ["--at", str(point), "--name", "n1", "--data", node.data]
+    options += ["--listen", node.client_address, "--peer-listen", node.peer_address]
+    subprocess.run([sys.executable, *DAEMON[2:4], "restore", backup, *options], check=True)
+    with serving(node) as client:
+        assert not any(page.agents for page in client.find_agents_with_text(later))
+        assert texts_in_files(node.data, {earlier, later}) == {earlier}
