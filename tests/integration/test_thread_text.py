@@ -42,7 +42,7 @@ def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
         assert Shell(cluster)("backup", backup).returncode == 0
 
     node = LocalCluster(tmp_path / "new", nodes=1).node(1)
-    options = ["--at", str(point), "--name", "n1", "--data", node.data]
+    options = ["--no-erasures", "--at", str(point), "--name", "n1", "--data", node.data]
     options += ["--listen", node.client_address, "--peer-listen", node.peer_address]
     subprocess.run([sys.executable, *DAEMON[2:4], "restore", backup, *options], check=True)
     with serving(node) as client:

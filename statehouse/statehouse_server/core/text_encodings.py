@@ -64,7 +64,7 @@ def _rounds(text: str, decode: Callable[[str], str]) -> Iterator[str]:
 
 
 def _decode_json_escapes(text: str) -> str:
-    if not _NEEDS_UNESCAPING.search(text):
+    if "\\" not in text or not _NEEDS_UNESCAPING.search(text):
         return text
     text = _JSON_ESCAPES.sub(lambda escapes: _json_string(escapes[0]), text)
     # A surrogate pair may have been decoded in two halves.

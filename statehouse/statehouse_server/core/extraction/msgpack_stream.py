@@ -5,7 +5,7 @@ declares. So it gets only short values that are known to be complete. A longer o
 sequence of strings and numbers, which is all that a search needs.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from msgspec import MsgspecError, Raw, msgpack
@@ -89,10 +89,26 @@ def decode(data: Any) -> Any:
 def values_in(stream: ByteStream) -> Iterator[Any]:
     """Yields consecutive values, and "" after other steps. Raises one of MALFORMED."""
     data = stream.peek(DECODED_BYTES_MAX + 1)
-    count = _count_values(data) if len(data) <= DECODED_BYTES_MAX else None
+    if len(data) > DECODED_BYTES_MAX:
+        return _flattened(stream)
+    try:
+        return iter([decode(data)])
+    except MALFORMED:
+        count = _count_values(data)
     if count is None:
         return _flattened(stream)
     return iter(decode(b"\xdd" + count.to_bytes(4) + data))
+
+
+def has_only_extensions(data: bytes, known: Container[bytes]) -> bool:
+    """Whether data is a short sequence of extensions whose contents are all known."""
+    offset = 0
+    while offset < len(data) <= DECODED_BYTES_MAX:
+        kind, header_bytes, size = _header_at(data, offset)
+        offset += header_bytes + size
+        if kind != "ext" or data[offset - size : offset] not in known:
+            return False
+    return offset == len(data)
 
 
 def _count_values(data: bytes) -> int | None:

@@ -33,6 +33,7 @@ class RecordText:
 
     def __init__(self) -> None:
         self._values = ValueText()
+        self.has_seen_all = self._values.has_seen_all
 
     def of_checkpoint(self, checkpoint: langgraph_layout.CheckpointOutline) -> Pieces:
         """Yields the values that are too short for a chunk, and a thread's id if it is long."""
@@ -41,8 +42,9 @@ class RecordText:
         if checkpoint.names:
             yield checkpoint.names[0] + " "
         for channel, descriptor in checkpoint.values.items():
-            yield "" if langgraph_layout.is_plain_type(descriptor.kind) else Mark.OPAQUE
-            if not descriptor.chunks and not langgraph_layout.is_trigger(channel):
+            if not langgraph_layout.is_plain_type(descriptor.kind):
+                yield Mark.OPAQUE
+            elif not descriptor.chunks and not langgraph_layout.is_trigger(channel):
                 try:
                     stream = ByteStream([bytes.fromhex(descriptor.header)])
                     yield from self._of_value(channel, descriptor.kind, stream)
@@ -80,6 +82,8 @@ class RecordText:
             yield from self._of_value(header.channel, header.kind, stream)
             return
         for _, channel, kind, size in langgraph_layout.decode_write_index(stream.read_line()):
+            if not size and langgraph_layout.is_trigger(channel):
+                continue
             windows = stream.windows(size)
             if not langgraph_layout.is_trigger(channel):
                 yield from self._of_value(channel, kind, ByteStream(windows))

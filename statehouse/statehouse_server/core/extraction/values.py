@@ -22,6 +22,7 @@ from statehouse_server.core.extraction.msgpack_stream import (
     MALFORMED,
     LongText,
     decode,
+    has_only_extensions,
 )
 from statehouse_server.core.text_encodings import date_text, duration_text
 
@@ -60,6 +61,10 @@ class ValueText:
     def __init__(self) -> None:
         self._seen: set[bytes] = set()
         self._seen_bytes = 0
+
+    def has_seen_all(self, items: bytes) -> bool:
+        """Whether the items of a list in MessagePack are all messages that would be skipped."""
+        return has_only_extensions(items, self._seen)
 
     def pieces(self, values: Iterable[Any], *, has_messages: bool = False) -> Iterator[str | Mark]:
         """Yields the text, and "" after other steps.
@@ -140,16 +145,16 @@ def _deserialized(value: Ext | _Serialized, data: bytes) -> Any:
 def _children(value: Any) -> Iterable[Any]:
     """Returns the values inside a container. Binary data has none."""
     match value:
-        case _Message(fields):
-            return _message_values(fields)
         case dict():
             return _field_values(value)
+        case _Message():
+            return _message_values(value.fields)
         case ["msgpack" | "json" | "statehouse-json" as kind, bytes(data)]:
             return [_Serialized(kind, data)]
         case [str(kind), bytes()] if kind.startswith(langgraph_layout.HIDING_TYPE_PREFIXES):
             return [Mark.OPAQUE]
         case list() | tuple():
-            return chain(value, _joined_blocks(value))
+            return chain(value, _joined_blocks(value)) if len(value) > 1 else value
         case bytes():
             return ()
     return [str(value)]
@@ -211,7 +216,7 @@ def _message_values(fields: dict[Any, Any]) -> Iterator[Any]:
     if name := fields.get("name"):
         yield name
     for field, value in fields.items():
-        if value is None or field == "name" or field in _ENVELOPE:
+        if field in _ENVELOPE or field == "name" or value in (None, [], {}):
             continue
         if field in ("tool_calls", "invalid_tool_calls") and type(value) is list:
             for call in value:

@@ -28,6 +28,7 @@ from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import MissingRowError, Rows
 
 _JSON, _BYTES, _LARGE = Kind.JSON.value, Kind.BYTES.value, Kind.LARGE.value
+_KEYS_WITHOUT_TEXT: Final = (system_records.PREFIX, *langgraph_layout.KEYS_WITHOUT_TEXT)
 _STRING_OVERLAP_BYTES: Final = 2048
 _FULL_CHUNKS_MAX: Final = 128
 """More than the largest value has."""
@@ -91,18 +92,27 @@ class Extraction:
                 yield Line(text, commit_ts, index) if text else None
             yield None
         continued = {langgraph_layout.previous_chunk(key) for _, key, _ in chunks}
+        chunks.sort(key=lambda chunk: chunk[1])
+        has_full_chunk = False
         for index, key, record in chunks:
-            pieces = self._pieces_of_chunk(key, record, commit_ts, checkpoints, key in continued)
-            for text in lines_of(pieces):
-                yield Line(text, commit_ts, index) if text else None
             yield None
+            row = self._row(record)
+            if row is None:
+                continue
+            value = codec.record_value(row)
+            if key in continued and len(value) == CHUNK_BYTES_MAX:
+                has_full_chunk = True  # It is read together with the next one.
+            elif has_full_chunk or not self._text.has_seen_all(value):
+                pieces = self._pieces_of_chunk(key, record, row, commit_ts, checkpoints)
+                for text in lines_of(pieces):
+                    yield Line(text, commit_ts, index) if text else None
 
     def _record_with_text(self, operation: EventOperationRow, commit_ts: int) -> bytes | None:
         segment, key = self._segment, operation.key
         is_own = operation.agent_id == segment.agent_id and operation.namespace == self._namespace
         if not is_own or not operation.kind:
             return None
-        if key.startswith((system_records.PREFIX, *langgraph_layout.KEYS_WITHOUT_TEXT)):
+        if key.startswith(_KEYS_WITHOUT_TEXT):
             return None
         name = terminated(key)
         if segment.mask and segment.mask.covers(name, commit_ts):
@@ -126,16 +136,13 @@ class Extraction:
         self,
         key: str,
         record: bytes,
+        row: bytes,
         commit_ts: int,
         checkpoints: dict[str, CheckpointOutline],
-        is_continued: bool,
     ) -> Pieces:
         graph, channel = langgraph_layout.graph_and_channel(key)
-        row = self._row(record)
-        if row is None or langgraph_layout.is_trigger(channel or ""):
+        if langgraph_layout.is_trigger(channel or ""):
             return
-        if is_continued and len(codec.record_value(row)) == CHUNK_BYTES_MAX:
-            return  # It is read together with the next one.
         descriptor = checkpoints[graph].values.get(channel or "") if graph in checkpoints else None
         if descriptor is None:
             is_string = not langgraph_layout.begins_with_object(codec.record_value(row))
