@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from statehouse_server.logs import Log
@@ -15,6 +16,8 @@ _log = Log("storage")
 _POLL_S: Final = 2.0
 """A turn makes several commits, and extracting them together is cheaper."""
 _RETRY_S: Final = 60.0
+_FINISH_S: Final = 1.0
+"""A command may be waiting for its node to stop. The next one continues the work."""
 
 
 class TextExtractor:
@@ -36,10 +39,12 @@ class TextExtractor:
                 await asyncio.sleep(_RETRY_S)
 
     async def finish(self) -> None:
-        """Catch up at full speed. An embedded node may never live long enough for `run`."""
+        """Work briefly at full speed. An embedded node may never live long enough for `run`."""
         self._is_awaited = True
         try:
-            await self._catch_up()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_FINISH_S):
+                    await self._catch_up()
         finally:
             self._is_awaited = False
 

@@ -143,7 +143,7 @@ def test_the_node_finds_what_matches_in_a_langgraph_thread(
         {"configurable": {"thread_id": thread_id}},
         durability="exit" if is_exit else "sync",
     )
-    captions = "node arg" if "Send(" in repr(value) else ""
+    captions = "node next arg" if "Send(" in repr(value) else ""
     assert check_thread(statehouse, thread_id, monkeypatch, captions)
 
 

@@ -97,7 +97,8 @@ def values_in(stream: ByteStream) -> Iterator[Any]:
         count = _count_values(data)
     if count is None:
         return _flattened(stream)
-    return iter(decode(b"\xdd" + count.to_bytes(4) + data))
+    values: list[Any] = decode(b"\xdd" + count.to_bytes(4) + data)
+    return iter(values)
 
 
 def has_only_extensions(data: bytes, known: Container[bytes]) -> bool:

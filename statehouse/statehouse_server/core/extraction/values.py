@@ -168,8 +168,9 @@ def _field_values(fields: dict[Any, Any]) -> Iterable[Any]:
             if isinstance(arguments, list) and len(arguments) == 1:
                 (arguments,) = arguments
             return [_object(module, name, arguments)]
-        case {"type": "tool_call", "name": name, "args": arguments}:
-            return name, arguments
+        case {"type": "tool_call", "name": name, "args": arguments, **others}:
+            others.pop("id", None)
+            return name, arguments, others
         case {"arguments": str(arguments)}:
             # OpenAI's tool calls are shown parsed, so the number `1e3` appears as `1000.0`.
             with suppress(*MALFORMED):
@@ -189,7 +190,7 @@ def _object(module: str, name: str, arguments: Any) -> Any:
     match name, arguments:
         case _, dict() if module.startswith("langchain") and "Message" in name:
             return _Message(arguments)
-        case "Interrupt", {"value": value}:
+        case ("Interrupt", {"value": value}) | ("Send", [_, value, *_]):
             return value
         case "UUID", str(digits):
             return "-".join([digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]])

@@ -26,7 +26,7 @@ from statehouse_server.core.keys import (
 from statehouse_server.core.limits import DISK_RESERVE_BYTES_MIN
 from statehouse_server.storage.database import WRITTEN_BY_READERS, Database
 from statehouse_server.storage.files.directory import StoreDirectory, database_in_use
-from statehouse_server.storage.files.manifest import manifest_is_complete
+from statehouse_server.storage.manifest import manifest_is_complete
 from statehouse_server.storage.table_rows import (
     REPLACE_MEMBER,
     Row,

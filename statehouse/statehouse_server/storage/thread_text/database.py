@@ -28,7 +28,7 @@ from statehouse_server.core.keys import Table, u64
 from statehouse_server.storage import compaction
 from statehouse_server.storage.compaction import CompactionError, KeyRange
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.files.manifest import manifest_is_complete
+from statehouse_server.storage.manifest import manifest_is_complete
 from statehouse_server.storage.table_rows import Row, Rows, StoreFailedError, StoreOpenError
 
 _FORMAT: Final = 1

@@ -7,7 +7,9 @@ An agent's pages have only what it wrote itself. A fork reads its ancestors' pag
 point, so an erasure has to drop the text of just one agent.
 """
 
+from bisect import bisect_left
 from collections.abc import Generator, Iterator
+from hashlib import blake2b
 from secrets import token_bytes
 from struct import Struct as Packed
 from typing import Final
@@ -19,6 +21,7 @@ from statehouse_server.core.apply.retention.watermarks import is_trimmed
 from statehouse_server.core.codec import Head
 from statehouse_server.core.erasures import erasures_of
 from statehouse_server.core.keys import Table, agent_key, names
+from statehouse_server.core.text_steps import Steps
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import Rows
 from statehouse_server.storage.thread_text.database import Page, TextDatabase
@@ -38,6 +41,10 @@ def lines_in(page: Page) -> Iterator[Line]:
     origins = _ORIGIN.iter_unpack(page.origins)
     for text, origin in zip(page.text.split(b"\n"), origins, strict=False):
         yield Line(text, *origin)
+
+
+def _digest(line: bytes) -> bytes:
+    return blake2b(line, digest_size=16).digest()
 
 
 class ThreadText:
@@ -113,7 +120,7 @@ class ThreadText:
         if newest and newest.read_at < last_commit_ts and not self._is_valid(agent, newest):
             database.drop([agent])
             newest = None
-        if newest is not None and newest.through > after:
+        if newest is not None and newest.through >= after:
             after = yield from self._saved(database, segment, newest, after)
         if after >= min(last_commit_ts, segment.through):
             return
@@ -132,20 +139,43 @@ class ThreadText:
         """False after an erasure, which takes effect before the node has purged its files."""
         return next(erasures_of(self.rows, agent, page.read_at), None) is None
 
+    def _first_needed(self, agent: bytes, newest: Page, after: int) -> int:
+        """Returns the number of the first page that may have lines of later commits."""
+
+        def through(number: int) -> int:
+            page = self.database.page(agent, number) if self.database else None
+            return page.through if page and page.series == newest.series else after
+
+        return bisect_left(range(newest.number), after, key=through) if after else 0
+
     def _saved(
         self, database: TextDatabase, segment: LineageSegment, newest: Page, after: int
     ) -> Generator[Page | None, None, int]:
         """Yields the saved pages, and returns the commit_ts up to which they were complete."""
-        for number in range(newest.number):
+        for number in range(self._first_needed(segment.agent, newest, after), newest.number):
             page = database.page(segment.agent, number)
             if page is None or page.series != newest.series:
                 return after  # The text was dropped meanwhile.
             if after >= segment.through:
                 return after
-            yield page if page.through >= after else None
+            yield page
             after = max(after, page.through)
         yield newest
         return newest.through
+
+    def _saved_of_next_commit(self, agent: bytes, newest: Page) -> Steps[set[bytes]]:
+        """Returns digests of the lines that were saved before an interruption inside a commit.
+
+        Otherwise each interrupted attempt at a very long value would save its beginning again.
+        """
+        digests: set[bytes] = set()
+        for number in reversed(range(newest.number)):
+            page = self.database.page(agent, number) if self.database else None
+            if page is None or (page.series, page.through) != (newest.series, newest.through):
+                break
+            digests.update(map(_digest, page.text.split(b"\n")))
+            yield
+        return digests
 
     def _extracted(
         self, segment: LineageSegment, page: Page, claim: object = None
@@ -154,13 +184,15 @@ class ThreadText:
         extraction = Extraction(self.rows, self.lineage(), segment, page.through)
         page = replace(page, read_at=max(page.read_at, self.head.commit_ts))
         known, known_before = set(page.text.split(b"\n")), set[bytes]()
+        saved = yield from self._saved_of_next_commit(segment.agent, page)
 
         def save(*pages: Page) -> None:
             if self.database and claim and not extraction.has_inherited_text:
                 self.database.save(segment.agent, claim, pages, self.head)
 
         for step, line in enumerate(extraction.lines(), start=1):
-            if line and line.text not in known and line.text not in known_before:
+            is_new = line and line.text not in known and line.text not in known_before
+            if line and is_new and not (saved and _digest(line.text) in saved):
                 known.add(line.text)
                 page.text += line.text + b"\n"
                 page.origins += _ORIGIN.pack(line.commit_ts, line.operation)

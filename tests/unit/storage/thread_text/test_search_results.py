@@ -8,6 +8,7 @@ from langchain_core.messages import AIMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from statehouse_server.core.attributes import AgentQuery
 from statehouse_server.core.errors import RequestError
+from statehouse_server.core.keys import agent_key
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.core.text_queries import TextQuery
@@ -120,6 +121,23 @@ def test_only_new_commits_are_read(threads, monkeypatch):
     assert threads.search("quokka") == threads.search("turn 3") == ["a"]
     threads.extract()
     assert read == [commit_ts]
+
+
+def test_an_interrupted_extraction_of_a_long_value_saves_nothing_twice(threads):
+    text = " ".join(f"w{number}." for number in range(40_000))
+    for agent in ("interrupted", "whole"):
+        threads.say(agent, text)
+    with threads.view() as view:
+        steps = view.thread_text.update(agent_key("default", "interrupted"))
+        next(filter(None, steps))
+        steps.close()
+
+    assert threads.search("w0.", "w39999.") == ["interrupted", "whole"]
+    first, second = (
+        threads.state.text_database.page(agent_key("default", agent))
+        for agent in ("interrupted", "whole")
+    )
+    assert (first.number, first.text) == (second.number, second.text)
 
 
 def test_a_search_resumes_from_every_cursor_and_hides_unreadable_threads(threads, monkeypatch):

@@ -8,7 +8,7 @@ import pytest
 from statehouse_platform import rocksdb_files
 from statehouse_server.core.keys import Table
 from statehouse_server.storage.database import Database
-from statehouse_server.storage.files.manifest import manifest_is_complete
+from statehouse_server.storage.manifest import manifest_is_complete
 from statehouse_server.storage.state_store import StateStore
 from statehouse_server.storage.table_rows import StoreOpenError
 
