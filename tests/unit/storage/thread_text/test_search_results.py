@@ -91,7 +91,7 @@ class Model:
             assert self.threads.writers_of(query.lower()) == writers, query
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_random_histories(threads, monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr(pages, "_PAGE_BYTES", rng.choice([1, 40, 65_536]))

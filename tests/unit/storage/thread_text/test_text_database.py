@@ -79,7 +79,7 @@ def trim_the_secret(threads):
 
 def test_retention_leaves_no_text(extracted):
     trim_the_secret(extracted)
-    assert not extracted.state.still_on_disk(extracted.state.compact_trimmed())
+    extracted.wait_for_deletion(extracted.state.compact_trimmed())
     assert not has_folded_secret(extracted)
 
 

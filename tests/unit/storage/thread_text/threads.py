@@ -7,6 +7,7 @@ from statehouse_server.core.attributes import AgentQuery, AttributesUpdate
 from statehouse_server.core.text_queries import TextQuery
 from statehouse_server.storage.thread_text import following
 
+from tests.helpers.waiting import eventually
 from tests.oracle.stores import OnRocksDB
 from tests.oracle.writing import entry_body, system_operation, write
 from tests.unit.storage.timed_history import History
@@ -41,7 +42,11 @@ class Threads(History):
         return commit_ts
 
     def purge(self):
-        assert not self.state.still_on_disk(self.state.compact_erased(0))
+        self.wait_for_deletion(self.state.compact_erased(0))
+
+    def wait_for_deletion(self, files):
+        """As a node does: one of RocksDB's own compactions may still be using them."""
+        eventually(lambda: not self.state.still_on_disk(files))
 
     def extract(self):
         with self.view() as view:
