@@ -32,9 +32,9 @@ _PLAIN_PUNCTUATION: Final = {
 _PLAIN: Final = PLAIN_LETTERS | _PLAIN_PUNCTUATION
 _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
-_INLINE_MARKS: Final = b"*_`~\\"
-"""Markdown's emphasis and JSON's backslashes, which may stand inside a word."""
-_SEPARATORS: Final = bytes(range(0x20)) + b'{}[]()<>:,"/|#+-'
+_INLINE_MARKS: Final = b"[*_`~\\"
+"""Markdown's emphasis, the start of a link, and JSON's backslashes may stand inside a word."""
+_SEPARATORS: Final = bytes(range(0x20)) + b'{}]()<>:,"/|#+-'
 """What JSON, Markdown's lists, tables and links, and the decoders put between words."""
 _SEPARATORS_TO_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
 

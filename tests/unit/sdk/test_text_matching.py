@@ -126,6 +126,7 @@ class State(MessagesState):
 @few_examples
 @given(content=contents, value=python_values, is_exit=st.booleans())
 @example(content="", value=[True, None, float("nan"), -7, 1.5e-07, Send("a", 1)], is_exit=True)
+@example(content="東京[駅](https://b.example)", value=None, is_exit=True)
 @example(content=[{"text": "a\nnova"}], value={"file": b"x"}, is_exit=False)
 def test_the_node_finds_what_matches_in_a_langgraph_thread(
     statehouse, monkeypatch, content, value, is_exit
