@@ -168,11 +168,6 @@ def previous_chunk(key: str) -> str:
     return f"{channel}/{int(number) - 1:06}" if has_previous else ""
 
 
-def begins_with_object(chunk: bytes) -> bool:
-    """Whether a chunk begins with a MessagePack map, array or extension, rather than with text."""
-    return b"\x80" <= chunk < b"\xc2" or b"\xc7" <= chunk < b"\xca"
-
-
 def is_trigger(channel: str) -> bool:
     """Whether a channel only tells LangGraph which node runs next."""
     return channel.startswith(("branch:to:", "__no_writes__"))

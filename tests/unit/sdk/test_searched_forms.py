@@ -19,6 +19,7 @@ from cryptography.fernet import Fernet
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.func import entrypoint
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic import BaseModel
 from statehouse.conversations._threads.text_search import TextQuery, search_conversation
@@ -253,3 +254,28 @@ def test_node_and_client_ignore_case_accents_and_typography(statehouse, query, w
     assert is_proposed(statehouse, query)
     (hit,) = search_conversation(statehouse, "t", None, TextQuery(query), 1).hits
     assert hit.excerpt == (("Maß ﬁx ", False), (written, True), (" ok", False))
+
+
+@pytest.mark.parametrize(
+    ("query", "written"),
+    [
+        ("查看退款政策", "请查看[退款政策](https://example.com)"),
+        ("l'article", "Voir l'[article](https://example.com)"),
+    ],
+)
+def test_a_link_may_begin_without_a_space(statehouse, query, written):
+    store(statehouse, {"messages": [AIMessage(written)]})
+    assert search_conversation(statehouse, "t", None, TextQuery(query), 1).hits
+    assert is_proposed(statehouse, query)
+
+
+def test_an_input_that_only_resembles_messages_keeps_all_its_values(statehouse):
+    @entrypoint(checkpointer=StatehouseSaver(statehouse))
+    def moderate(_request):
+        return "done"
+
+    post = {"id": "P-991", "type": "user", "status": "flagged", "content": "Buy now"}
+    request = {"post": post, "roles": ["developer", "admin"], "table": "messages"}
+    moderate.invoke(request, {"configurable": {"thread_id": "t"}})
+    queries = ["P-991", "flagged", "developer", "messages"]
+    assert [query for query in queries if is_proposed(statehouse, query)] == queries

@@ -3,9 +3,10 @@
 Any client may write any key, so a record that does not parse is read as raw bytes instead.
 """
 
+import codecs
 import json
 from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from statehouse_server.core import langgraph_layout, text_hiding
@@ -26,6 +27,15 @@ Pieces = Iterator[str | Mark]
 """A text, with "" after each step that added nothing."""
 
 _TOKEN_OVERLAP_BYTES: Final = 256
+
+
+def is_utf8(data: bytes) -> bool:
+    """Whether data is UTF-8, of which the last character may be cut off."""
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(data)
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 class RecordText:
@@ -105,17 +115,38 @@ class RecordText:
         else:
             values = [] if langgraph_layout.is_plain_type(kind) else [Mark.OPAQUE]
         if channel == langgraph_layout.INPUT:
-            values = (value for value in values if value != langgraph_layout.MESSAGES)
-        has_messages = channel in (langgraph_layout.MESSAGES, langgraph_layout.INPUT)
-        yield from self._values.pieces(values, has_messages=has_messages)
+            yield from self._of_input(values)
+        else:
+            has_messages = channel == langgraph_layout.MESSAGES
+            yield from self._values.pieces(values, has_messages=has_messages)
+
+    def _of_input(self, values: Iterable[Any]) -> Pieces:
+        """Yields the text of a run's input: a whole value, or a map's names and values in turn.
+
+        Only its field `messages` has messages. Elsewhere, `["developer", "admin"]` is just a list.
+        """
+        name = langgraph_layout.MESSAGES
+        is_after_name = False
+        for value in chain.from_iterable(map(_input_fields, values)):
+            has_messages = is_after_name and not isinstance(value, str)
+            if is_after_name and not has_messages:
+                yield name + " "  # It may have been a value, as in `{"table": "messages"}`.
+            is_after_name = value == name
+            if not is_after_name:
+                yield from self._values.pieces([value], has_messages=has_messages)
+        if is_after_name:
+            yield name + " "
 
     def _of_unknown_type(self, channel: str, parts: Parts) -> Pieces:
         start = ByteStream(parts()).peek(DECODED_BYTES_MAX)
         # Plain text is valid MessagePack too, but would be read as a number for each letter.
-        is_text = len(start.decode(errors="ignore").encode()) == len(start)
-        if is_text or len(start) == DECODED_BYTES_MAX:
+        is_text = is_utf8(start)
+        may_be_longer = len(start) == DECODED_BYTES_MAX
+        has_control_bytes = min(start, default=0) < ord("\t")
+        # In doubt, it is read both ways.
+        if is_text or may_be_longer:
             yield from self._of_raw_bytes(parts)
-        if not is_text or min(start, default=0) < ord("\t"):
+        if not is_text or has_control_bytes:
             yield from self._of_value(channel, "msgpack", ByteStream(parts()))
 
     def _of_raw_bytes(self, parts: Parts) -> Pieces:
@@ -139,6 +170,13 @@ class RecordText:
             elif before:
                 yield ""
             before = part[-_TOKEN_OVERLAP_BYTES:]
+
+
+def _input_fields(value: Any) -> Iterable[Any]:
+    """Splits a whole input with messages into names and values, as a chunk has them."""
+    if isinstance(value, dict) and langgraph_layout.MESSAGES in value:
+        return chain.from_iterable(value.items())
+    return [value]
 
 
 def _paced(steps: Steps[Findings]) -> Generator[str | Mark, None, Findings]:

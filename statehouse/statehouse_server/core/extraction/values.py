@@ -36,7 +36,7 @@ _ENVELOPE: Final = frozenset(
     {"type", "role", "id", "tool_call_id", "status", "example"}
     | {"response_metadata", "usage_metadata", "tool_call_chunks", "chunk_position"}
 )
-"""The fields of a LangChain message that say nothing that was said."""
+"""The fields of a LangChain message that hold ids and bookkeeping rather than content."""
 
 
 class Mark(Enum):

@@ -48,7 +48,7 @@ class Page(Struct, array_like=True, gc=False):
     through: int = 0
     """This page and the earlier ones have all text up to this commit_ts."""
     read_at: int = 0
-    """They have nothing that was erased up to this commit_ts."""
+    """The latest commit_ts when the text was read. A later erasure makes the pages invalid."""
     text: bytes = b""
     """The lines, each followed by a line break."""
     origins: bytes = b""

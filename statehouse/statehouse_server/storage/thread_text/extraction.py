@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from statehouse_server.core import codec, langgraph_layout, large_values, system_records
 from statehouse_server.core.apply.retention.watermarks import is_compacted_range
 from statehouse_server.core.extraction.lines import lines_of
-from statehouse_server.core.extraction.records import Pieces, RecordText
+from statehouse_server.core.extraction.records import Pieces, RecordText, is_utf8
 from statehouse_server.core.keys import (
     Table,
     decode_record_suffix,
@@ -31,7 +31,7 @@ _JSON, _BYTES, _LARGE = Kind.JSON.value, Kind.BYTES.value, Kind.LARGE.value
 _KEYS_WITHOUT_TEXT: Final = (system_records.PREFIX, *langgraph_layout.KEYS_WITHOUT_TEXT)
 _STRING_OVERLAP_BYTES: Final = 2048
 _FULL_CHUNKS_MAX: Final = 128
-"""More than the largest value has."""
+"""How far back to look for the start of a value. Even the largest has fewer chunks."""
 
 
 class Line(NamedTuple):
@@ -144,10 +144,7 @@ class Extraction:
         if langgraph_layout.is_trigger(channel or ""):
             return
         descriptor = checkpoints[graph].values.get(channel or "") if graph in checkpoints else None
-        if descriptor is None:
-            is_string = not langgraph_layout.begins_with_object(codec.record_value(row))
-        else:
-            is_string = descriptor.is_string
+        is_string = is_utf8(codec.record_value(row)) if descriptor is None else descriptor.is_string
         overlap, earlier = yield from self._beginning_of(key, commit_ts, is_string=is_string)
 
         def parts() -> Iterator[bytes]:
@@ -172,7 +169,8 @@ class Extraction:
                 break
             self.has_inherited_text |= not record.startswith(self._segment.agent)
             if not is_full:
-                return value[-_STRING_OVERLAP_BYTES:], full
+                # With half a character at its start, the string would not be recognized as text.
+                return value[-_STRING_OVERLAP_BYTES:].decode(errors="ignore").encode(), full
             full.insert(0, record)
             yield ""
         return b"", full

@@ -110,7 +110,8 @@ class ThreadText:
         They may also have earlier lines, and later ones than the segment's, which must be ignored.
         """
         database, agent = self.database, segment.agent
-        # Pages do not say which keys have a line, nor whether a later generation repeated it.
+        # A repeated line is saved only for its first write. If a fork has erased that key, or it
+        # belongs to an earlier agent of this name, only the history shows whether a copy remains.
         if database is None or segment.mask or segment.since:
             yield from self._extracted(segment, Page(through=after))
             return

@@ -181,3 +181,15 @@ def test_a_search_resumes_from_every_cursor_and_hides_unreadable_threads(threads
         for index, report in enumerate(everywhere, start=1):
             assert matches(places(report.cursor)) == matches(everywhere[index:])
         assert "hidden" not in repr([whole, everywhere])
+
+
+def test_a_growing_string_whose_checkpoints_were_trimmed_is_read_as_text(threads):
+    """From the middle of a typographic apostrophe on, a text is valid MessagePack but not UTF-8."""
+    agents = ["a", "b", "c"]
+    for inside_bytes, agent in enumerate(agents):
+        first = "it\u2019" + " red".rjust(extraction._STRING_OVERLAP_BYTES - inside_bytes)
+        for number, text in enumerate([first, " fox and quokka"]):
+            key = f"langgraph/channel//notes/{number:06}"
+            threads.commit(tagged(agent), write(key, text.encode(), agent=agent, kind=Kind.BYTES))
+    assert threads.search("quokka") == threads.search("red fox") == agents
+    assert threads.search("absent") == []
