@@ -38,13 +38,13 @@ SECTIONS: Final = {
     "history": "current reads, historical reads and replay",
     "chat": "storage size and console load time of a long chat",
     "chat_history": "a page of the chat history of a thread of 1,000 turns, and of a short one",
-    "scan": "a text search of 10,000 threads, compared with PostgreSQL's ILIKE",
+    "scan": "a text search of 1,000 threads, compared with PostgreSQL's ILIKE",
     "expiry": "the time to erase idle threads, and the disk space that deleted ones leave",
     "poisoning": "whether a trace and a repair are exact; downloads an embedding model",
     "rewording": "the same on a bot that rewords, with each judge; downloads that model too",
     "real_model": "the same on a small corpus that a real model wrote; needs no model",
-    "trace": "the time of tracing a wrong answer among 10,000 threads",
-    "forget": "the calls and the CPU time of forgetting a customer, among 20,000 threads",
+    "trace": "the time of tracing a wrong answer among 10,000 threads of one turn",
+    "forget": "the calls and the CPU time of forgetting a customer, among 2,000 threads",
     "importing": "an import from PostgreSQL and its repeat",
     "failover": "how long writes are unavailable after the leader fails",
     "interference": "how much long reads and watchers slow other clients",
@@ -93,6 +93,8 @@ def _parser() -> argparse.ArgumentParser:
         default=Path("/var/tmp"),
         help="data directory (default: /var/tmp)",
     )
+    option("--stores", type=Path, help="memories, scan: keep the built stores here, and reuse them")
+    option("--build-only", action="store_true", help="memories, scan: only build missing --stores")
     option("--save", action="store_true", help="save each section's results and update the docs")
     option("--render", action="store_true", help="only update the docs from the saved results")
     option("--show", action="store_true", help="only print the saved results, with every row")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 import socket
 import subprocess
@@ -15,9 +14,9 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.memory import InMemoryStore
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.errors import TrimmedError
 from statehouse.integrations.langgraph import StatehouseSaver
@@ -26,14 +25,12 @@ from statehouse_server.core.keys import Table
 from statehouse_server.storage import compaction
 from statehouse_server.storage.database import Database
 
-from scripts.bench.loads import short_threads
+from scripts.bench.loads import support_threads
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run, log
 from statehouse import AsyncStatehouse, Statehouse, UnavailableError, _expiry
 
 ROUNDS: Final = 2
-TURNS: Final = 2
-CONCURRENT_RUNS: Final = 25
 MAX_AGE: Final = timedelta(days=30)
 WAIT_S_MAX: Final = 1800
 _CLOCK_BEHIND: Final = (
@@ -42,7 +39,7 @@ _CLOCK_BEHIND: Final = (
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--threads", type=int, default=0, help="default: 10,000")
+    parser.add_argument("--threads", type=int, default=0, help="default: 500")
 
 
 @contextmanager
@@ -71,24 +68,6 @@ def _is_serving(url: str) -> bool:
         client.head()
         return True
     return False
-
-
-async def _answer(state: MessagesState) -> dict[str, Any]:
-    return {"messages": [("ai", f"{state['messages'][-1].text} It is in transit. " * 8)]}
-
-
-async def _fill(url: str, count: int) -> None:
-    async with AsyncStatehouse(url) as client:
-        builder = StateGraph(MessagesState).add_node("answer", _answer).add_edge(START, "answer")
-        graph = builder.compile(checkpointer=StatehouseSaver(client))
-
-        async def chat(number: int) -> None:
-            config = {"configurable": {"thread_id": f"thread-{number}", "user_id": f"u{number}"}}
-            for turn in range(TURNS):
-                await graph.ainvoke({"messages": [f"Where is order {number}-{turn}?"]}, config)
-
-        for first in range(0, count, CONCURRENT_RUNS):
-            await asyncio.gather(*map(chat, range(first, min(first + CONCURRENT_RUNS, count))))
 
 
 def _expire(url: str, count: int) -> str:
@@ -150,7 +129,7 @@ def _compacted_bytes(directory: Path) -> tuple[int, int]:
 
 def _sample_erasure(directory: Path, count: int) -> dict[str, float]:
     """Do what `expire --erase` does. The command itself takes no thread younger than an hour."""
-    with short_threads.idle_copy(directory) as node, Statehouse(node.url, credentials="") as client:
+    with support_threads.idle_copy(directory) as node, Statehouse(node.url, credentials="") as client:
         started_s = time.monotonic()
         plan = _expiry.preview(client, datetime.now(UTC), ThreadFilter(), len, erase=True)
         outcome = _expiry.expire(client, plan, len, wait_s=300, actor="", reason="idle")
@@ -160,8 +139,8 @@ def _sample_erasure(directory: Path, count: int) -> dict[str, float]:
 
 
 def _measure_erasure(run: Run) -> Iterator[Row]:
-    count, directory = 20 if run.quick else 1000, run.directory / "threads"
-    short_threads.grow(directory, range(count))
+    count, directory = 10 if run.quick else 200, run.directory / "threads"
+    support_threads.grow(directory, range(count))
     samplers = {STATEHOUSE: partial(_sample_erasure, directory, count)}
     samples = run.paired(samplers, at_full_load=True)["time"]
     name = f"Expire --erase of {count:,} threads: time, with the preview and the purge"
@@ -170,13 +149,13 @@ def _measure_erasure(run: Run) -> Iterator[Row]:
 
 def measure(run: Run) -> Iterator[Row]:
     yield from _measure_erasure(run)
-    count = run.options.threads or (50 if run.quick else 10_000)
+    count = run.options.threads or (10 if run.quick else 500)
     directory = Path(run.enter(tempfile.TemporaryDirectory()))
     with _node(directory, is_in_the_past=True) as url:
-        log(f"writing {count:,} threads")
         with Statehouse(url) as client:
             client.put("first", "commit", 1)  # Retention never trims this one.
-        asyncio.run(_fill(url, count))
+            # Memories outlive their threads, so they would count as space that is not freed.
+            support_threads.write(StatehouseSaver(client), InMemoryStore(), range(count))
     before_bytes, _ = _compacted_bytes(directory)
     with _node(directory, is_in_the_past=True) as url:
         log("expiring them")
@@ -185,7 +164,7 @@ def measure(run: Run) -> Iterator[Row]:
         log("waiting for retention")
         _trim(url, last)
     after_bytes, key_rows = _compacted_bytes(directory)
-    title = f"After {count:,} threads of {TURNS} turns have expired"
+    title = f"After {count:,} threads have expired"
     yield Row.single(
         f"{title}: compacted database, to before", "%", 100 * after_bytes / before_bytes
     )

@@ -16,7 +16,7 @@ from langgraph.store.base import BaseStore
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 
 from scripts.bench import checkout, machine
-from scripts.bench.loads import short_threads
+from scripts.bench.loads import support_threads
 from scripts.bench.results import STATEHOUSE, Row, Target
 from scripts.bench.run import Run
 from scripts.bench.servers.base import copy_directory
@@ -74,7 +74,7 @@ def _cpu_to_forget(node: SingleNode, user: str, *options: str) -> float:
 
 
 def _sample_without_check(directory: Path) -> dict[str, float]:
-    with short_threads.idle_copy(directory) as node:
+    with support_threads.idle_copy(directory) as node:
         forget = partial(_cpu_to_forget, node)
         return {
             "the first after a start, which builds the index": forget("u1"),
@@ -84,16 +84,16 @@ def _sample_without_check(directory: Path) -> dict[str, float]:
 
 
 def _sample_with_check(directory: Path) -> dict[str, float]:
-    with short_threads.idle_copy(directory) as node:
+    with support_threads.idle_copy(directory) as node:
         return {"cpu": _cpu_to_forget(node, "u1", "--check=ada@example.com")}
 
 
 def _measure_cpu(run: Run) -> Iterator[Row]:
-    few, many = (20, 60) if run.quick else (2000, 20_000)
+    few, many = (18, 36) if run.quick else (200, 2000)
     small, large = run.directory / "small", run.directory / "large"
-    short_threads.grow(small, range(few))
+    support_threads.grow(small, range(few))
     copy_directory(small, large)
-    short_threads.grow(large, range(few, many))
+    support_threads.grow(large, range(few, many))
 
     baseline = f"{few:,} threads"
     sizes = {STATEHOUSE: large, baseline: small}

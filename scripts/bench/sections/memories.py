@@ -23,7 +23,7 @@ from scripts.bench.loads.memories import (
 from scripts.bench.loads.support_agent import support_agents
 from scripts.bench.machine import peak_memory_mib
 from scripts.bench.results import STATEHOUSE, Row, Target
-from scripts.bench.run import ROOT, Run, Samples, log
+from scripts.bench.run import Run, Samples, log
 from scripts.bench.servers import start_peers, start_statehouse
 from scripts.bench.servers.base import Server
 from scripts.bench.servers.postgresql import PostgresqlServer
@@ -42,8 +42,6 @@ VERIFY_TIMEOUT_S: Final = 1800.0
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     option = parser.add_argument
     option("--memories", type=int, help="memories: the size of the store (default: 1,000,000)")
-    option("--stores", type=Path, help="memories: keep the built stores here, and reuse them")
-    option("--build-only", action="store_true", help="memories: only build the missing --stores")
 
 
 def _start(run: Run, system: str, copy_of: Path | None = None) -> dict[str, Server]:
@@ -59,7 +57,7 @@ def _build(run: Run, system: str, count: int) -> Path | None:
     if target.exists():
         return target
     for server in _start(run, system).values():
-        with Worker(ROOT) as worker:
+        with Worker() as worker:
             load = Load([worker], memories, server.endpoint())
             customers = in_random_order(count // MEMORIES_PER_CUSTOMER)
             for first in range(0, len(customers), CUSTOMERS_PER_CALL):
