@@ -168,23 +168,24 @@ _BASE64_CLASSES: Final = {
     **dict.fromkeys(string.ascii_lowercase + string.digits + "+/-_", "a"),
 }
 _BASE64_MASK: Final = bytes(ord(_BASE64_CLASSES.get(chr(byte), " ")) for byte in range(256))
-_FROM_INNER_CAPITAL: Final = re.compile(rb"A(?<=[aA]A)[^ ]*+")
-"""In data that was translated with `_BASE64_MASK`: a run from a capital inside it to its end. Such
-capitals are much rarer than long runs."""
 _RUN_BYTES_MIN: Final = 11
 """This many characters encode eight bytes."""
+_FROM_INNER_CAPITAL: Final = re.compile(rb"A(?<=[aA]A)[^ ]*+(?<=[^ ]{%d})" % _RUN_BYTES_MIN)
+"""In data that was translated with `_BASE64_MASK`: a long enough run, from a capital inside it to
+its end. Such capitals are much rarer than long runs."""
 _FROM_URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
 def base64_runs(data: bytes) -> tuple[bytes, ...]:
     """Returns the runs of base64 characters that have both cases, unlike ids and most words."""
     # An escaped line break may interrupt a run.
-    data = data.replace(b"\\n", b"\n")
+    if b"\\" in data:
+        data = data.replace(b"\\n", b"\n")
     mask = data.translate(_BASE64_MASK)
     runs = []
     for match in _FROM_INNER_CAPITAL.finditer(mask):
         run = data[mask.rfind(b" ", 0, match.start()) + 1 : match.end()]
-        if len(run) >= _RUN_BYTES_MIN and not run.isupper():
+        if not run.isupper():
             runs.append(run)
     return tuple(runs)
 
