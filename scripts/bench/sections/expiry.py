@@ -28,7 +28,7 @@ from statehouse_server.storage.database import Database
 from scripts.bench.loads import support_threads
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run, log
-from statehouse import AsyncStatehouse, Statehouse, UnavailableError, _expiry
+from statehouse import Statehouse, UnavailableError, _expiry
 
 ROUNDS: Final = 2
 MAX_AGE: Final = timedelta(days=30)
@@ -129,7 +129,10 @@ def _compacted_bytes(directory: Path) -> tuple[int, int]:
 
 def _sample_erasure(directory: Path, count: int) -> dict[str, float]:
     """Do what `expire --erase` does. The command itself takes no thread younger than an hour."""
-    with support_threads.idle_copy(directory) as node, Statehouse(node.url, credentials="") as client:
+    with (
+        support_threads.idle_copy(directory) as node,
+        Statehouse(node.url, credentials="") as client,
+    ):
         started_s = time.monotonic()
         plan = _expiry.preview(client, datetime.now(UTC), ThreadFilter(), len, erase=True)
         outcome = _expiry.expire(client, plan, len, wait_s=300, actor="", reason="idle")
@@ -151,11 +154,10 @@ def measure(run: Run) -> Iterator[Row]:
     yield from _measure_erasure(run)
     count = run.options.threads or (10 if run.quick else 500)
     directory = Path(run.enter(tempfile.TemporaryDirectory()))
-    with _node(directory, is_in_the_past=True) as url:
-        with Statehouse(url) as client:
-            client.put("first", "commit", 1)  # Retention never trims this one.
-            # Memories outlive their threads, so they would count as space that is not freed.
-            support_threads.write(StatehouseSaver(client), InMemoryStore(), range(count))
+    with _node(directory, is_in_the_past=True) as url, Statehouse(url) as client:
+        client.put("first", "commit", 1)  # Retention never trims this one.
+        # Memories outlive their threads, so they would count as space that is not freed.
+        support_threads.write(StatehouseSaver(client), InMemoryStore(), range(count))
     before_bytes, _ = _compacted_bytes(directory)
     with _node(directory, is_in_the_past=True) as url:
         log("expiring them")
