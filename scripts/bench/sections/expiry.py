@@ -113,7 +113,7 @@ def _wait(is_done: Callable[[], bool]) -> None:
 
 def _compacted_bytes(directory: Path) -> tuple[int, int]:
     """Compact a stopped node's database. Return its size, and the rows that name a thread's key."""
-    (current,) = (directory / "data").rglob("CURRENT")
+    (current,) = (directory / "data").rglob("db-1/CURRENT")  # Not the text for searches.
     database = Database(current.parent)
     try:
         compaction.flush(database)
@@ -168,7 +168,7 @@ def measure(run: Run) -> Iterator[Row]:
     after_bytes, key_rows = _compacted_bytes(directory)
     title = f"After {count:,} threads have expired"
     yield Row.single(
-        f"{title}: compacted database, to before", "%", 100 * after_bytes / before_bytes
+        f"{title}: compacted history, to before", "%", 100 * after_bytes / before_bytes
     )
-    yield Row.single(f"{title}: database per thread", "bytes", after_bytes / count)
+    yield Row.single(f"{title}: history per thread", "bytes", after_bytes / count)
     yield Row.single(f"{title}: rows of their keys", "rows", key_rows)
