@@ -7,9 +7,11 @@ from datetime import datetime
 from typing import Any, Final
 from urllib.parse import quote
 
+import msgspec
 from markupsafe import Markup, escape
 
 from statehouse import ReplayEvent
+from statehouse._text_matching import is_json_document
 from statehouse.conversations import Placeholder
 from statehouse.models import ABSENT, FieldChange, Metadata, Preview
 from statehouse.models.diff import first_changes
@@ -106,6 +108,21 @@ def text(value: Any) -> str:
     if isinstance(value, bytes):
         return value.hex(" ")
     return json.dumps(value, ensure_ascii=False, indent=2)
+
+
+def indented_json(value: Any) -> str:
+    """Indent a JSON object or array, or a text that is one. Return "" if it is not, or is short.
+
+    A text is not parsed and written again, which would turn `10.50` into `10.5`.
+    """
+    document = json.dumps(value, ensure_ascii=False) if isinstance(value, dict | list) else value
+    is_long_text = isinstance(document, str) and len(document) > LINE_WIDTH
+    if not is_long_text or not is_json_document(document):
+        return ""
+    try:
+        return msgspec.json.format(document, indent=2)
+    except (msgspec.DecodeError, RecursionError, UnicodeError):  # Such as NaN, which Python allows.
+        return ""
 
 
 def full_value(value: Any) -> str:

@@ -2,7 +2,9 @@
 
 import re
 from collections import Counter
+from collections.abc import Sequence
 from difflib import Match, SequenceMatcher
+from itertools import groupby
 from typing import Any, Final
 
 from markupsafe import Markup, escape
@@ -15,6 +17,7 @@ from statehouse.models import ABSENT
 from statehouse.provenance._verdicts.matching import Matcher
 
 _TOKEN: Final = re.compile(r"\w+|\W")
+_PUNCTUATION_AROUND_WORDS: Final = ".,:;!?…*_`'\"“”()[]{}"
 _COMPARISONS_PER_STEP: Final = 16
 """How many pairs of tokens are compared in the time of one step of a `budget`."""
 
@@ -127,3 +130,27 @@ def _html(pieces: list[_Piece], width: int) -> Markup:
         if (room := room - len(text)) < 0:
             break
     return html
+
+
+def words_to_trace(excerpt: Sequence[tuple[str, bool]], query: str) -> str:
+    """Return the words with which a trace can start at a search's hit, or "" if there are none.
+
+    A search also finds parts of words, in any order, whereas a trace needs a phrase of whole words.
+    So unless the hit has the query as such a phrase, this is its longest run of matching words. For
+    the query `refund 90 day`, that is `90 days` in "A refund takes 90 days."
+
+    Args:
+        excerpt: The pieces of the hit's text, each with whether it matches.
+        query: What was searched for.
+    """
+    text = "".join(piece for piece, _ in excerpt)
+    is_matched = [is_match for piece, is_match in excerpt for _ in piece]
+    runs = []
+    words = re.finditer(r"\S+", text)
+    for is_match, run in groupby(words, lambda word: any(is_matched[word.start() : word.end()])):
+        if is_match:
+            runs.append(" ".join(word[0] for word in run).strip(_PUNCTUATION_AROUND_WORDS))
+    for phrase in (query.replace('"', "").strip(), max(runs, key=len, default="")):
+        if phrase.strip() and Wording(phrase).spans(text):
+            return phrase
+    return ""
