@@ -104,7 +104,7 @@ async def test_langmem_after_invoke_records_each_calls_own_reads_and_turn(
         assert key.startswith(f"{user}/")
         writer = conversations.written_by(statehouse, "store/notes", key)
         assert writer.agent_id == user
-        assert causes.question_before(statehouse, writer) == f"{user} wants tea"
+        assert causes.turn_inputs(statehouse, writer).question == f"{user} wants tea"
     assert not warnings_in(caplog)
 
 

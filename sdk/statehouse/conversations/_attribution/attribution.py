@@ -6,24 +6,27 @@ conversations. This module translates, in three parts:
 1. Versions. Replacing a key's attachment, such as a memory's vector, makes a new version with the
    same value. We call that an *attach*, and treat a write and the attaches after it as one value.
 2. Commits. Each is assigned to one agent, and decoded into the steps of that agent's framework.
-3. Answers. From a step that read the value, we follow the conversation to the end of its turn.
-   The rule of the chat history chooses the answer among those steps.
+3. Answers. `turns.py` finds the turn of a step that read the value, and that turn's answers.
 """
 
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+import functools
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final, NamedTuple, cast
 
-from statehouse.conversations._chat_history.answers import answers_in
-from statehouse.conversations._chat_history.turn_order import (
-    has_question,
-    in_start_order,
-    starts_turn,
+from statehouse._search.text import text_of
+from statehouse.conversations._attribution.turns import (
+    RecordedTurn,
+    group_into_turns,
+    is_from_langgraph,
+    with_own_id,
 )
-from statehouse.conversations._decoding.decoders import Decoder, decoder_of, installed
+from statehouse.conversations._decoding.decoders import Decoder, decoder_of
+from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._threads.detection import framework_keys
+from statehouse.conversations._threads.generations import commits_by_generation
 from statehouse.conversations._threads.reading import check_positive, decode_keys
 from statehouse.conversations.clients import Client, each, for_both_clients, resolved
 from statehouse.conversations.model import (
@@ -53,10 +56,6 @@ CORRECTION: Final = "provenance.correction"
 
 _LINKED_COMMITS_MAX: Final = 64
 """The maximum number of linked commits to fetch. Each attempt of a step may make several."""
-
-_FOLLOWING_COMMITS_PER_PAGE: Final = 16
-_FOLLOWING_COMMITS_MAX: Final = 1024
-"""How far to follow a run for its answer."""
 
 _READ_ERRORS: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
 """Raised for data that was deleted, that the caller may not read, or that retention removed."""
@@ -147,16 +146,14 @@ async def impact(
             break
         after = page.next
 
-    answered_readers = []
-    for reader in _with_steps(readers, await _decode(client, readers)):
-        answered_readers.append(replace(reader, answer=await _answer(client, reader)))
+    readers = _with_steps(readers, await _decode(client, readers))
     return Impact(
         namespace=address.namespace,
         agent_id=agent_id,
         key=key,
         version=write.requested_version,
         commit_ts=write.commit_ts,
-        readers=tuple(answered_readers),
+        readers=tuple(await _with_answers(client, readers)),
         next=page.next,
         trimmed=is_trimmed,
         served_at=page.served_at,
@@ -600,227 +597,93 @@ def _with_steps(
     return result
 
 
-async def _steps_of_events(
-    client: Client, agent_id: str, events: Sequence[ReplayEvent]
-) -> list[Step]:
-    """Return the steps that some of an agent's commits recorded, in commit order."""
-    keys_by_commit = {}
-    for event in events:
-        keys_by_commit[event.commit_ts] = [operation.key for operation in event.operations]
-    steps: list[Step] = []
-    for commit in (await decode_keys(client, agent_id, keys_by_commit)).values():
-        steps.extend(commit.steps)
-    return steps
-
-
 # -- The answer that followed a read
 
 
-async def _answer(client: Client, reader: AgentCommit) -> Message | None:
-    """Return the answer of a reader's turn, unless that was written before the reader's step."""
-    if not reader.steps:
-        return None
-    if _turns_can_overlap(reader):
-        turn = _rest_of_overlapping_turn(client, reader)
-    else:
-        turn = _rest_of_turn(client, reader)
-    steps: list[Step] = []
-    with suppress(*_READ_ERRORS):
-        async with aclosing(turn):
-            async for step in turn:
-                steps.append(step)
-        if _commits_in_background(reader) and _first_answer(steps, reader) is None:
-            # The checkpoint that ended the run may have overtaken the reader's own commit.
-            steps += await _steps_committed_before(client, reader)
-    return _first_answer(steps, reader)
+async def _with_answers(client: Client, readers: Sequence[AgentCommit]) -> list[AgentCommit]:
+    """Return the readers with the answers of their turns. Each thread is read once."""
+    by_thread: dict[tuple[str, str], list[AgentCommit]] = {}
+    for reader in readers:
+        if reader.steps:
+            by_thread.setdefault((reader.namespace, reader.agent_id), []).append(reader)
+
+    answer_tools: dict[str, frozenset[str]] = {}
+    answers: dict[int, Message | None] = {}
+    for (namespace, agent_id), own_readers in by_thread.items():
+        scoped = client.with_options(namespace=namespace)
+        if namespace not in answer_tools:
+            answer_tools[namespace] = frozenset()
+            with suppress(PermissionDeniedError):
+                answer_tools[namespace] = await read_answer_tools(scoped) or frozenset()
+        with suppress(*_READ_ERRORS):
+            for events in await commits_by_generation(scoped, agent_id):
+                for reader, turn in await _turns_of(scoped, own_readers, events):
+                    answers[reader.commit_ts] = _answer_after(reader, turn, answer_tools[namespace])
+    return [replace(reader, answer=answers.get(reader.commit_ts)) for reader in readers]
 
 
-def _commits_in_background(reader: AgentCommit) -> bool:
-    """Return whether a reader is from LangGraph, whose commits may be out of order."""
-    resume = reader.steps[-1].resume
-    return resume is not None and bool(resume.checkpoint_id)
+async def _turns_of(
+    client: Client, readers: Sequence[AgentCommit], events: Sequence[ReplayEvent]
+) -> list[tuple[AgentCommit, RecordedTurn]]:
+    """Return each reader that is among the commits of a thread's generation, with its turn."""
+    commit_times = {event.commit_ts: event.committed_at for event in events}
+    readers = [reader for reader in readers if reader.commit_ts in commit_times]
+    if not readers:
+        return []
+    agent_id = readers[0].agent_id
+    keys = {event.commit_ts: [row.key for row in event.operations if row.key] for event in events}
+    decoded = await decode_keys(client, agent_id, keys)
+    steps = {at: list(map(with_own_id, commit.steps)) for at, commit in decoded.items()}
+
+    @functools.cache
+    def turns_before(end_ts: int) -> dict[tuple[str, str], RecordedTurn]:
+        earlier = {at: steps[at] for at in steps if at < end_ts}
+        turns = group_into_turns(agent_id, earlier, commit_times)
+        return {(step.path, step.id): turn for turn in turns for step in turn.steps}
+
+    found = []
+    for reader in readers:
+        step = reader.steps[-1]
+        # Once the reader's step is removed, no later answer is based on it.
+        end_ts = _removed_at(reader, events) or events[-1].commit_ts + 1
+        if turn := turns_before(end_ts).get((step.path, step.id)):
+            found.append((reader, turn))
+    return found
 
 
-async def _steps_committed_before(client: Client, reader: AgentCommit) -> list[Step]:
-    """Return the steps of the last few commits up to a reader's."""
-    client = client.with_options(namespace=reader.namespace)
-    stream = client.replay(
-        reader.agent_id, None, reader.commit_ts, last=_FOLLOWING_COMMITS_PER_PAGE, preview_bytes=0
-    )
-    return await _steps_of_events(client, reader.agent_id, [event async for event in each(stream)])
+def _removed_at(reader: AgentCommit, events: Sequence[ReplayEvent]) -> int | None:
+    """Return the commit that removed a reader's step. In a session, a step's id is its key."""
+    key = reader.steps[-1].id
+    for event in events:
+        is_later = event.commit_ts > reader.commit_ts
+        if is_later and any(row.deleted and row.key == key for row in event.operations):
+            return event.commit_ts
+    return None
 
 
-def _first_answer(steps: Sequence[Step], reader: AgentCommit) -> Message | None:
-    steps = [step for step in steps if not step.path]  # A subgraph answers only its caller.
-    if _commits_in_background(reader):
-        steps = [step for step in in_start_order(steps, {}) if not _ended_before(step, reader)]
-    answers = answers_in(steps)
-    return answers[0].message if answers else None
+def _answer_after(
+    reader: AgentCommit, turn: RecordedTurn, answer_tools: frozenset[str]
+) -> Message | None:
+    """Return what a turn sent with an answer tool after a read, or else what it returned."""
+    for outcome in turn.calls:
+        call, step = outcome.call, outcome.step
+        if outcome.status == "ran" and call.name in answer_tools and _follows(step, reader):
+            text = text_of(call.arguments)
+            return Message(
+                "assistant", text, name=call.name, commit_ts=step.commit_ts, step_id=step.id
+            )
+    for answer in turn.answers:
+        if _follows(answer.writer, reader):
+            return answer.message
+    return None
 
 
-def _ended_before(step: Step, reader: AgentCommit) -> bool:
-    """Return whether a step had ended when a reader's began."""
-    started_at = reader.steps[0].started_at
-    if started_at is None or any(step.id == own.id for own in reader.steps):
-        return False
+def _follows(step: Step, reader: AgentCommit) -> bool:
+    """Return whether a step is a reader's, or had not ended when that began."""
+    if any(step.id == own.id for own in reader.steps):
+        return True
+    read_at = reader.steps[0].started_at
     ended_at = step.ended_at or step.started_at
-    return ended_at is None or ended_at < started_at
-
-
-def _turns_can_overlap(reader: AgentCommit) -> bool:
-    """Return whether steps of other turns can follow a reader's, and a run id tells them apart."""
-    step = reader.steps[-1]
-    if not step.run_id:
-        return False
-    for decoder in installed():
-        if decoder.turns_overlap and decoder.owns(reader.agent_id, step.id):
-            return True
-    return False
-
-
-async def _rest_of_turn(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
-    """Yield a reader's steps and those that follow, until the next turn starts."""
-    async with aclosing(_steps_from(client, reader)) as steps:
-        async for step in steps:
-            if starts_turn(step) and _is_after(step, reader):
-                return
-            yield step
-
-
-async def _rest_of_overlapping_turn(
-    client: Client, reader: AgentCommit
-) -> AsyncGenerator[Step, None]:
-    """Yield the steps of a reader's turn, where those of other turns are stored in between.
-
-    The rule: the steps of the reader's run belong to the turn. So do those of another run that
-    appears while the turn is unanswered, because an approval or a retry continues a turn under a
-    new run id. But a run is not such a continuation if it has a question of its own, or if a later
-    question was asked before it appeared.
-
-    For example, run A asks for a refund, reads a memory and waits for approval. Run B has no
-    question, and answers "Refunded". B's steps belong to A's turn. Had the user asked something
-    else before B appeared, they would not.
-    """
-    own_runs = {reader.steps[-1].run_id}
-    other_runs: set[str] = set()
-    is_answered = False
-    has_later_question = False
-    async with aclosing(_steps_from(client, reader)) as steps:
-        async for step in steps:
-            is_new_run = step.run_id not in own_runs and step.run_id not in other_runs
-            if has_question(step) and _is_after(step, reader):
-                if is_answered or step.run_id in own_runs:
-                    return
-                has_later_question = True
-            elif is_new_run and not is_answered and not has_later_question:
-                if await _run_has_question(client, reader, step.run_id):
-                    other_runs.add(step.run_id)
-                else:
-                    own_runs.add(step.run_id)
-
-            if step.run_id not in own_runs:
-                continue
-            yield step
-            if step.messages:
-                is_answered = _is_final_answer(step.messages[-1])
-                if is_answered and has_later_question:
-                    return
-
-
-def _is_final_answer(message: Message) -> bool:
-    """Return whether a message is the assistant's text, without a tool call to wait for."""
-    return message.role == "assistant" and bool(message.text) and not message.tool_calls
-
-
-async def _run_has_question(client: Client, reader: AgentCommit, run_id: str) -> bool:
-    """Return whether a run in the reader's conversation began with a question, before the read."""
-    if not run_id:
-        return False
-    client = client.with_options(namespace=reader.namespace)
-    first_commit = client.replay(
-        reader.agent_id, None, reader.commit_ts, run_id=run_id, limit=1, preview_bytes=0
-    )
-    events = [event async for event in each(first_commit)]
-    steps = await _steps_of_events(client, reader.agent_id, events)
-    return any(has_question(step) for step in steps)
-
-
-def _is_after(step: Step, reader: AgentCommit) -> bool:
-    """Return whether a step, which was committed with or after a reader's, also ran after it.
-
-    LangGraph may commit a run's input after the steps that follow it, so compare start times.
-    """
-    reader_started_at = reader.steps[-1].started_at
-    if step.started_at and reader_started_at and step.started_at < reader_started_at:
-        return False
-    return all(step.id != own.id for own in reader.steps)
-
-
-async def _steps_from(client: Client, reader: AgentCommit) -> AsyncGenerator[Step, None]:
-    """Yield a reader's steps, then the later steps of its graph and of the graphs that called it.
-
-    It stops at a commit that removes the reader's step, because no later answer is based on that.
-    """
-    for step in reader.steps:
-        yield step
-    client = client.with_options(namespace=reader.namespace)
-    reader_step = reader.steps[-1]
-    async with aclosing(_pages_after(client, reader)) as pages:
-        async for page in pages:
-            events = []
-            is_removed = False
-            for event in page:
-                is_removed = _deletes(event, reader_step.id)
-                if is_removed:
-                    break
-                events.append(event)
-            for step in await _steps_of_events(client, reader.agent_id, events):
-                if _is_or_encloses(step.path, reader_step.path):
-                    yield step
-            if is_removed:
-                return
-
-
-def _is_or_encloses(outer_path: str, path: str) -> bool:
-    """Return whether a graph is another or one of its callers, as `a:1` is for `a:1|b:2`."""
-    return outer_path in ("", path) or path.startswith(f"{outer_path}|")
-
-
-def _deletes(event: ReplayEvent, key: str) -> bool:
-    return any(operation.deleted and operation.key == key for operation in event.operations)
-
-
-async def _pages_after(
-    client: Client, commit: AgentCommit
-) -> AsyncGenerator[list[ReplayEvent], None]:
-    """Yield the later events of a commit's agent, but not those of one that reused its name."""
-    # In a session, a step's id is its key, such as `items/000007`. Replay only such keys: retention
-    # trims a session's attributes but not its items, so their replay stays complete.
-    prefix = ""
-    step_id = commit.steps[-1].id
-    if step_id in commit.keys and "/" in step_id:
-        prefix = step_id.partition("/")[0] + "/"
-
-    start = commit.commit_ts
-    end = None
-    for _ in range(_FOLLOWING_COMMITS_MAX // _FOLLOWING_COMMITS_PER_PAGE):
-        # Each request begins with an event that we already have, to show that nothing is missing.
-        stream = client.replay(
-            commit.agent_id,
-            start,
-            end,
-            prefix=prefix,
-            limit=_FOLLOWING_COMMITS_PER_PAGE + 1,
-            preview_bytes=0,
-        )
-        events = [event async for event in each(stream)]
-        if events and events[0].commit_ts != start:
-            # These belong to a later agent of the same name. A replay shows the agent that has
-            # the name at its end, so end it earlier.
-            end = events[0].commit_ts - 1
-            continue
-        new_events = events[1:]
-        yield new_events
-        if len(new_events) < _FOLLOWING_COMMITS_PER_PAGE:
-            return
-        start = new_events[-1].commit_ts
+    if is_from_langgraph(step) and read_at and ended_at:
+        return ended_at >= read_at
+    return step.commit_ts >= reader.commit_ts

@@ -363,19 +363,8 @@ async def replaced_value(client: Client, read: Read) -> Any:
 
 
 @for_both_clients
-async def question_before(client: Client, commit: AgentCommit) -> str:
-    """Return the text of the user's last message before a commit's step, or "" if there is none."""
-    inputs = await _turn_inputs(client, commit)
-    return inputs.question
-
-
-@for_both_clients
 async def turn_inputs(client: Client, commit: AgentCommit) -> TurnInputs:
     """Return the user's last message before a commit's step, and the tool results since."""
-    return await _turn_inputs(client, commit)
-
-
-async def _turn_inputs(client: Client, commit: AgentCommit) -> TurnInputs:
     inputs = TurnInputs()
     if not commit.steps:
         return inputs

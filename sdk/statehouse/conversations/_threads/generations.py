@@ -5,11 +5,13 @@ An agent's id can be used again after the agent was removed. Each use is a *gene
 """
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 from statehouse.conversations.clients import Client, each, resolved
-from statehouse.models.events import ReplayEvent
+from statehouse.conversations.model import THREAD_DELETED
+from statehouse.errors import NotFoundError
+from statehouse.models.events import AttributesChange, RemovalChange, ReplayEvent
 from statehouse.models.state import StateResult
 
 
@@ -29,6 +31,38 @@ async def replay_generations(
                 if event.commit_ts not in yielded_commits:
                     yielded_commits.add(event.commit_ts)
                     yield event
+
+
+async def commits_by_generation(
+    client: Client, agent_id: str, end_ts: int | None = None
+) -> list[list[ReplayEvent]]:
+    """Return the commits of each generation of a thread, with their reads but without values."""
+    generations: list[list[ReplayEvent]] = []
+    current: list[ReplayEvent] = []
+    replay = replay_generations(client, agent_id, end_ts, with_reads=True, preview_bytes=0)
+    with suppress(NotFoundError):
+        async with aclosing(replay) as events:
+            async for event in events:
+                current.append(event)
+                if ends_generation(event):
+                    generations.append(current)
+                    current = []
+    if current:
+        generations.append(current)
+    return generations
+
+
+def ends_generation(event: ReplayEvent) -> bool:
+    """Return whether a commit is the last of a thread, whose id may then be used again."""
+    for operation in event.operations:
+        if isinstance(operation.system_change, RemovalChange):
+            return True
+        # Deleting a thread does not remove an agent that has a claim or other keys. The last
+        # commit of such a deletion removes the thread's attributes instead.
+        changes_attributes = isinstance(operation.system_change, AttributesChange)
+        if changes_attributes and event.metadata.reason == THREAD_DELETED:
+            return True
+    return False
 
 
 async def _generation_ends(

@@ -1,21 +1,19 @@
 """Reads everything that ever happened in a thread: on all branches, and before it was deleted."""
 
 from collections.abc import Sequence
-from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 from statehouse.conversations._decoding.decoders import decoder_of, fits_any_layout
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels
-from statehouse.conversations._threads.generations import replay_generations
+from statehouse.conversations._threads.generations import commits_by_generation, ends_generation
 from statehouse.conversations._threads.reading import decode_keys
 from statehouse.conversations._threads.threads import labels_at
 from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
 from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
-from statehouse.integrations.langgraph._format.layout import THREAD_DELETED
-from statehouse.models.events import AttributesChange, ErasureChange, RemovalChange, ReplayEvent
+from statehouse.models.events import ErasureChange, ReplayEvent
 from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, split_into_turns
 
 
@@ -29,38 +27,12 @@ class ThreadIdentity(NamedTuple):
 async def read_generations(client: Client, agent: Agent, end_ts: int) -> list[ThreadHistory]:
     """Return the generations of a thread, oldest first. There are none if it is not a thread."""
     client = client.with_options(namespace=agent.namespace)
-    generations: list[list[ReplayEvent]] = []
-    current: list[ReplayEvent] = []
-    replay = replay_generations(client, agent.agent_id, end_ts, with_reads=True, preview_bytes=0)
-    with suppress(NotFoundError):
-        async with aclosing(replay) as events:
-            async for event in events:
-                current.append(event)
-                if _ends_generation(event):
-                    generations.append(current)
-                    current = []
-    if current:
-        generations.append(current)
-
     histories = []
-    for commits in generations:
+    for commits in await commits_by_generation(client, agent.agent_id, end_ts):
         history = await _decode_generation(client, agent, commits)
         if history is not None:
             histories.append(history)
     return histories
-
-
-def _ends_generation(event: ReplayEvent) -> bool:
-    """Return whether a commit is the last of a thread, whose id may then be used again."""
-    for operation in event.operations:
-        if isinstance(operation.system_change, RemovalChange):
-            return True
-        # Deleting a thread does not remove an agent that has a claim or other keys. The last
-        # commit of such a deletion removes the thread's attributes instead.
-        changes_attributes = isinstance(operation.system_change, AttributesChange)
-        if changes_attributes and event.metadata.reason == THREAD_DELETED:
-            return True
-    return False
 
 
 async def _decode_generation(
@@ -109,7 +81,7 @@ async def _decode_generation(
         fork=fork,
         forks=lineage.forks,
         losses=losses,
-        is_deleted=_ends_generation(events[-1]),
+        is_deleted=ends_generation(events[-1]),
     )
 
 

@@ -1,4 +1,4 @@
-"""Splits the decoded commits of a thread into turns, and marks what `answers.py` has chosen.
+"""Gives the turns of `conversations/_attribution/turns.py` their messages, reads and writes.
 
 A turn lasts from one input of the user to the next. It is the unit that a trace follows: whatever
 a turn read may be in anything that it said or wrote. Nothing here does I/O.
@@ -13,9 +13,15 @@ from typing import Any, Final, NamedTuple
 
 from statehouse._search.text import text_of
 from statehouse.conversations._attribution.causes import has_unknown_sources
-from statehouse.conversations._chat_history.answers import answers_in
+from statehouse.conversations._attribution.turns import (
+    begins_turn,
+    group_into_turns,
+    is_from_langgraph,
+    with_own_id,
+)
+from statehouse.conversations._chat_history.answers import Item
+from statehouse.conversations._chat_history.tool_outcomes import CallOutcome
 from statehouse.conversations._chat_history.tool_reviews import review_request_in
-from statehouse.conversations._chat_history.turn_order import in_start_order, starts_turn
 from statehouse.conversations._formats.content import as_list
 from statehouse.conversations.model import (
     CALLING_THREAD,
@@ -122,6 +128,7 @@ class ThreadTurn:
         imported_commits: The commits of its thread that an import made.
         steps: Its steps, including those of subgraphs, in the order in which they started.
         messages: Its messages, in order.
+        calls: The tool calls whose outcome came about in it.
         reads: What it read, other than its thread's own keys.
         reads_by_commit: The same reads, with the steps that may have made them.
         checkpoints: Its LangGraph checkpoints.
@@ -139,6 +146,7 @@ class ThreadTurn:
     imported_commits: frozenset[int] = field(default=frozenset(), repr=False)
     steps: list[Step] = field(default_factory=list)
     messages: list[TurnMessage] = field(default_factory=list)
+    calls: list[CallOutcome] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
     reads_by_commit: list[CommitReads] = field(default_factory=list)
     checkpoints: list[CheckpointVersion] = field(default_factory=list)
@@ -232,7 +240,7 @@ def split_into_turns(
         events: Its commits, oldest first, with their reads.
         steps_by_commit: The steps that each of them recorded, by commit_ts.
     """
-    steps_by_commit = {at: tuple(map(_with_own_id, steps)) for at, steps in steps_by_commit.items()}
+    steps_by_commit = {at: tuple(map(with_own_id, steps)) for at, steps in steps_by_commit.items()}
     commit_times = {event.commit_ts: event.committed_at for event in events}
     imported = frozenset(item.commit_ts for item in events if item.metadata.reason == IMPORT_REASON)
     # The messages from before a pruned thread's oldest checkpoint have no start time. With the
@@ -245,17 +253,19 @@ def split_into_turns(
     turn_by_step: dict[tuple[str, str], ThreadTurn] = {}
     seen_messages: set[_MessageIdentity] = set()
     previous = None
-    for steps in _group_steps(steps_by_commit, commit_times):
+    for group in group_into_turns(agent.agent_id, steps_by_commit, commit_times):
+        steps = group.steps
         turn = ThreadTurn(agent, previous=previous, commit_times=commit_times, steps=steps)
+        turn.calls = group.calls
         turn.imported_commits = imported
         turn.is_imported = any(step.commit_ts in imported for step in steps)
         _add_messages(turn, seen_messages)
+        _mark_answers(turn, group.answers)
         for step in steps:
             turn_by_step[step.path, step.id] = turn
         turns.append(turn)
         previous = turn
     _link_replies(turns)
-    _mark_answers(turns)
 
     # A commit belongs to the turn of its last step. One without steps, which is bookkeeping,
     # belongs to the same turn as the commit before it.
@@ -300,43 +310,7 @@ def _link_replies(turns: list[ThreadTurn]) -> None:
                 last_answer = item.message.text
 
 
-# -- Which steps make up a turn
-
-
-def _with_own_id(step: Step) -> Step:
-    """Keep the deletion of a session's item apart from the step that wrote it under the same id."""
-    is_deletion = bool(step.removed) and not step.messages and step.resume is None
-    return replace(step, id=f"{step.id}/deleted") if is_deletion else step
-
-
-def _group_steps(
-    steps_by_commit: Mapping[int, tuple[Step, ...]], commit_times: Mapping[int, datetime | None]
-) -> list[list[Step]]:
-    """Return the steps of each turn."""
-    recorded = [step for steps in steps_by_commit.values() for step in steps]
-    groups = []
-    current: list[Step] = []
-    for step in in_start_order(recorded, commit_times):
-        if current and _begins_turn(step):
-            groups.append(current)
-            current = []
-        current.append(step)
-    groups.append(current)
-    return groups
-
-
-def _begins_turn(step: Step) -> bool:
-    if step.path:
-        return False  # A subgraph's input comes from its parent, not from the user.
-    if starts_turn(step):
-        return True
-    # Sessions of other frameworks have unnamed steps and may not mark their runs, so there a
-    # user's message begins a turn. But a step that also removes messages is a summary, which may
-    # be written in the user's name. Example: a step replaces 40 messages with the single user
-    # message "Summary of the conversation: ...". The user did not write that.
-    if step.name or step.removed or not step.messages:
-        return False
-    return step.messages[0].role == "user"
+# -- The order of a turn's steps
 
 
 def _in_message_order(turn: ThreadTurn) -> list[Step]:
@@ -360,7 +334,7 @@ def _in_message_order(turn: ThreadTurn) -> list[Step]:
     inputs = []
     others = []
     for step in steps:
-        if _begins_turn(step):
+        if begins_turn(step):
             inputs.append(step)
         else:
             others.append(step)
@@ -375,8 +349,7 @@ def _with_results_in_order(steps: list[Step]) -> list[Step]:
     """
     results = []
     for place, step in enumerate(steps):
-        is_from_langgraph = step.resume is not None and bool(step.resume.checkpoint_id)
-        if is_from_langgraph and step.status == "completed" and step.ended_at is not None:
+        if is_from_langgraph(step) and step.status == "completed" and step.ended_at is not None:
             results.append((step.ended_at, place))
     ordered = list(steps)
     for (_, place), (_, source) in zip(results, sorted(results), strict=True):
@@ -432,7 +405,7 @@ def _new_messages(
         seen.add(identity)
 
         item = TurnMessage(message, step, committed_at)
-        if is_input_step or (message.role == "user" and _begins_turn(step)):
+        if is_input_step or (message.role == "user" and begins_turn(step)):
             item.is_input = True
         elif message.role == "assistant" and step.name != INPUT:
             item.may_be_shown = True  # It may have been streamed, even from a subgraph.
@@ -485,16 +458,14 @@ def _is_callers_input(step: Step) -> bool:
     return step.name == INPUT and not step.path
 
 
-def _mark_answers(turns: list[ThreadTurn]) -> None:
+def _mark_answers(turn: ThreadTurn, answers: list[Item]) -> None:
     """Set `is_answer` on the messages that a chat history has as answers, on any branch."""
-    steps = [step for turn in turns for step in turn.steps if not step.path]
-    answers = {(item.writer.id, item.message.text) for item in answers_in(steps)}
-    for turn in turns:
-        for item in turn.messages:
-            is_reply = item.message.role in ("assistant", "tool")
-            if is_reply and (item.step.id, item.message.text) in answers:
-                item.is_answer = True
-                item.may_be_shown = False
+    identities = {(answer.writer.id, answer.message.text) for answer in answers}
+    for item in turn.messages:
+        is_reply = item.message.role in ("assistant", "tool")
+        if is_reply and (item.step.id, item.message.text) in identities:
+            item.is_answer = True
+            item.may_be_shown = False
 
 
 # -- The reads and writes of a turn

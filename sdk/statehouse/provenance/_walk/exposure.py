@@ -12,7 +12,6 @@ from statehouse._search.text import text_of
 from statehouse.conversations._chat_history.tool_outcomes import (
     CallOutcome,
     CallStatus,
-    call_outcomes,
 )
 from statehouse.conversations.model import EARLIER, Step, ToolCall
 from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn
@@ -55,27 +54,11 @@ async def examine_thread(
     """Return what the given turns of a thread showed of the text."""
     answer_tools = await cache.answer_tools(history.agent.namespace)
     examination = _Examination(cache, history, answer_tools)
-    outcomes = _outcomes_by_turn(history)
     for turn in turns:
-        await examination.add_messages(turn, outcomes[turn])
-        for outcome in outcomes[turn]:
+        await examination.add_messages(turn)
+        for outcome in turn.calls:
             await examination.add_call(turn, outcome)
     return examination.result
-
-
-def _outcomes_by_turn(history: ThreadHistory) -> dict[ThreadTurn, list[CallOutcome]]:
-    """Return the outcomes of a thread's tool calls, each with the turn in which it came about."""
-    steps = []
-    turn_by_step = {}
-    outcomes: dict[ThreadTurn, list[CallOutcome]] = {}
-    for turn in history.turns:
-        outcomes[turn] = []
-        for step in turn.steps:
-            steps.append(step)
-            turn_by_step[step.path, step.id] = turn
-    for outcome in call_outcomes(steps):
-        outcomes[turn_by_step[outcome.step.path, outcome.step.id]].append(outcome)
-    return outcomes
 
 
 def _arguments_in_context(call: ToolCall, turn: ThreadTurn) -> Reply:
@@ -97,15 +80,13 @@ class _Examination:
         self._cache = cache
         self._history = history
         self._answer_tools = answer_tools
-        # Only LangGraph's history shows whether a reviewer was asked about a call.
-        self._records_approvals = any(turn.checkpoints for turn in history.turns)
         self.result = ThreadExposure(may_have_been_shown=bool(history.losses))
 
-    async def add_messages(self, turn: ThreadTurn, outcomes: list[CallOutcome]) -> None:
+    async def add_messages(self, turn: ThreadTurn) -> None:
         # An application shows its user something in every turn. If that is neither an answer
         # nor a call of an answer tool, it may be anything that the turn produced.
         # Example: a graph ends by setting state["reply"], or with structured output.
-        calls_answer_tool = any(self._is_answer_tool(outcome) for outcome in outcomes)
+        calls_answer_tool = any(self._is_answer_tool(outcome) for outcome in turn.calls)
         is_output_known = turn.ends_with_answer or calls_answer_tool or turn.is_subagent
 
         for mention in self._cache.mentions(turn):
@@ -149,8 +130,6 @@ class _Examination:
         return self._answer_tools is not None and outcome.call.name in self._answer_tools
 
     def _status_of(self, outcome: CallOutcome) -> CallStatus:
-        if not self._records_approvals:
-            return "unknown"
         if outcome.status == "waiting" and self._history.is_deleted:
             return "not_run"
         return outcome.status

@@ -1,11 +1,11 @@
 """Turns that overlap keep their own questions and answers, and approvals make a chat wait."""
 
 import pytest
-from statehouse.conversations._attribution.causes import question_before
+from statehouse.conversations._attribution.causes import turn_inputs
 from statehouse.conversations._threads.overview import stop_of
 from statehouse.integrations.chat import Chat
 
-from statehouse import conversations
+from statehouse import conversations, provenance
 
 
 def play(client, events):
@@ -40,7 +40,10 @@ def test_a_read_has_the_question_and_answer_of_its_own_turn(statehouse, events, 
     play(statehouse, events)
     (reader,) = conversations.impact(statehouse, "policy", "limit").readers
     assert (reader.answer and reader.answer.text) == answer
-    assert question_before(statehouse, reader) == "Q1"
+    assert turn_inputs(statehouse, reader).question == "Q1"
+    if answer:
+        (origin,) = provenance.trace(statehouse, answer, thread="chat/ben").origins
+        assert (origin.question, [read.key for read in origin.reads]) == ("Q1", ["limit"])
 
 
 def test_each_turn_reads_in_one_piece_also_in_a_fork(statehouse):

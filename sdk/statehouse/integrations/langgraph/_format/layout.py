@@ -32,8 +32,6 @@ if TYPE_CHECKING:  # The decoder uses this module without LangGraph.
 BACKGROUND_TASKS: Final = "after_tasks"
 """In the `extra` metadata of a store write that outlived its task: the ids of that task and of
 those that ran its subgraph, separated by spaces."""
-THREAD_DELETED: Final = "thread deleted"
-"""The reason of the commits that delete a thread."""
 THREAD_CORRECTED: Final = "thread corrected"
 """The reason of the checkpoints that `correct_threads` writes."""
 

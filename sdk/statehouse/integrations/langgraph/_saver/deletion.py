@@ -14,6 +14,7 @@ from statehouse import (
     StaleOwnerError,
     StatehouseError,
 )
+from statehouse.conversations.model import THREAD_DELETED
 from statehouse.integrations._base.batching import OPERATIONS_MAX
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import remove_if_empty
@@ -22,7 +23,6 @@ from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     LATEST_LABELS,
     NEWEST,
-    THREAD_DELETED,
     THREAD_KEYS,
     WRITES,
     GraphKeys,

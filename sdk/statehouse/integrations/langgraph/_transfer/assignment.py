@@ -15,10 +15,10 @@ from typing import Final
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels, attribute_value
 from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
-from statehouse.conversations.model import ASSIGNMENT_REASON
+from statehouse.conversations.model import ASSIGNMENT_REASON, THREAD_DELETED
 from statehouse.errors import ConflictError, NotFoundError
 from statehouse.integrations.langgraph._decoder.users import read_state_users
-from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_DELETED
+from statehouse.integrations.langgraph._format.layout import CHECKPOINTS
 from statehouse.integrations.langgraph._format.user_field import UserField, state_user_name
 from statehouse.integrations.langgraph._transfer.user_table import UserTable
 from statehouse.limits import ATTRIBUTES_MAX

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from statehouse import AsyncStatehouse, StateResult
+from statehouse.conversations.model import THREAD_DELETED
 from statehouse.errors import AgentNotFoundError
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
-    THREAD_DELETED,
     THREAD_KEYS,
     GraphKeys,
 )
