@@ -1,6 +1,7 @@
 """The `trace` command, and the lines that `memory repair` and `impact` share with it."""
 
 import sys
+import textwrap
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
@@ -15,7 +16,16 @@ from statehouse.cli.model import load_judge, model_option
 from statehouse.cli.settings import Point, Settings, at_option, command, key_address
 from statehouse.conversations._attribution.causes import UNRECORDED_NOTICE
 from statehouse.conversations.users import no_user_notice
-from statehouse.provenance import Appearance, Copy, Customer, Gap, MemoryVersion, TextOrigin, Trace
+from statehouse.provenance import (
+    Appearance,
+    Copy,
+    Customer,
+    Gap,
+    LikelySource,
+    MemoryVersion,
+    TextOrigin,
+    Trace,
+)
 from statehouse.provenance.model import FIRST_SEARCH_LIMIT
 
 _QUESTIONS_SHOWN_MAX: Final = 5
@@ -34,11 +44,13 @@ _APPEARANCES: Final = {
     "message": "wrote it",
     "tool": "from a tool",
     "answer": "told",
+    "same_words": "same words",
     "other": "in a thread",
     "memory": "in a memory",
 }
 _EXPOSURES: Final = {
     "told": "told",
+    "same_words": "same words",
     "unknown": "unknown",
     "waiting": "waiting",
     "read": "only read",
@@ -92,6 +104,9 @@ def trace(
 
     START is a thread or a memory that has the wrong words. With KEY, it is any agent.
 
+    It follows recorded reads, and searches all threads for the words. Answers that only the search
+    finds are counted apart until you confirm them.
+
     Models reword, so it asks which of the texts on the recorded paths say the same, and
     follows each yes. The verdicts are stored for the console, for `memory repair` and for the
     next trace of the same words.
@@ -109,8 +124,7 @@ def trace(
         provenance.clear_verdicts(settings.client, text, actor=settings.metadata["actor"])
 
     began = time.monotonic()
-    # A CSV has no place to say that it is partial.
-    limit = None if lists_all or as_csv else FIRST_SEARCH_LIMIT
+    limit = None if lists_all else FIRST_SEARCH_LIMIT
     first = run_trace(settings, start, key, text, at=at, version=version, search_limit=limit)
     decisions = questions.Decisions(settings, first, judge)
     is_slow = questions.is_slow_since(began)
@@ -122,6 +136,9 @@ def trace(
 
     result = decisions.trace
     if as_csv:
+        # A CSV has no place to say that it is partial.
+        with output.stage_progress() as report:
+            result = provenance.with_all_customers(settings.client, result, progress=report)
         output.line(result.to_csv().replace("\r\n", "\n").removesuffix("\n"))
     else:
         lines = [*trace_lines(result), "", *_sentence_lines(result, lists_all=lists_all)]
@@ -130,7 +147,7 @@ def trace(
     if judge:
         notes.insert(0, one_line(judge.summary()))
     if as_csv:
-        notes.insert(0, f"sentences: {result.counts}")
+        notes[:0] = [f"sentences: {result.counts}", summary(result)]
     has_readers = any(thread.read for thread in result.threads)
     if result.copies and not has_readers and not result.timeline:
         notes.append(UNRECORDED_NOTICE)
@@ -172,33 +189,66 @@ def run_trace(
 
 
 def trace_lines(trace: Trace) -> Iterator[str]:
-    """Yield the waiting drafts, the timeline, the origins, the copies and the customers."""
+    """Yield the waiting drafts, likely sources, timeline, origins, copies and customers."""
     if trace.totals["drafts"]:
         yield from draft_lines(trace)
+        yield ""
+    for source in trace.likely_sources:
+        yield from source_lines(source, trace)
         yield ""
     yield from _timeline_lines(trace)
     for origin in trace.origins:
         yield from origin_lines(origin, trace)
     if not trace.is_only_imported:
         versions = counted(len(trace.copies), "version")
-        yield f"\ncopies: {versions}, {trace.totals['memories']:,} current"
+        if trace.timeline or trace.origins:
+            yield ""
+        yield f"copies: {versions}, {trace.totals['memories']:,} current"
         yield from map(_copy_line, trace.copies)
     if unlinked := [copy for copy in trace.unlinked if not (copy.is_imported and trace.timeline)]:
         yield "\nalso found by a search, although no recorded read leads there:"
         yield from map(_copy_line, unlinked)
     yield f"\n{summary(trace)}"
     known_origins = {origin.thread for origin in trace.origins if origin.kind != "unknown"}
-    on_timeline = {item.place.commit_ts for item in trace.timeline if item.kind == "answer"}
+    on_timeline = {item.place.commit_ts for item in trace.timeline if item.is_answer}
     for customer in trace.customers:
-        is_listed_as_told = any(answer.commit_ts in on_timeline for answer in customer.answers)
-        if not is_listed_as_told:
+        answer = customer.first_answer
+        if answer is None or answer.commit_ts not in on_timeline:
             yield _customer_line(customer, known_origins)
+    if trace.totals["unconfirmed_answers"]:
+        yield (
+            "  same words: only a search found the answer, which may mean something else."
+            " Confirm its sentence to count it as told"
+        )
     if trace.counts.unchecked and trace.totals["threads_read"]:
-        who = "the others" if trace.timeline else "those who only read it"
+        who = "the others" if _has_mere_mentions(trace) else "those who only read it"
         yield f"  {who} may have been told in a sentence that is unchecked"
     if trace.unread_threads:
-        unread = counted(trace.unread_threads, "later thread")
-        yield f"this list is partial: {unread} may have the words too. To read all, add --all"
+        unread = counted(trace.unread_threads, "more thread")
+        yield (
+            f"this list is partial: it has the earliest and the latest, and {unread} may have the"
+            " words too. To read all, add --csv or --all"
+        )
+
+
+def _has_mere_mentions(trace: Trace) -> bool:
+    return bool(trace.timeline) or any(customer.is_only_mentioned for customer in trace.customers)
+
+
+def source_lines(source: LikelySource, trace: Trace) -> Iterator[str]:
+    """Yield where to look, and the first and the latest answer that have the text from there."""
+    scope = ", going by the threads that were read" if trace.unread_threads else ""
+    yield one_line(f"likely source: {source.title}{scope}")
+    yield from textwrap.wrap(source.notice, 100, initial_indent="  ", subsequent_indent="  ")
+    places = {
+        "first seen:": source.first_seen,
+        "first answer:": source.first_answer,
+        "latest answer:": source.latest_answer,
+    }
+    for label, item in places.items():
+        if item is not None:
+            yield f"  {label:<14} {_appearance_line(item)}"
+            yield f"      {excerpt(item.text, trace)}"
 
 
 def _timeline_lines(trace: Trace) -> Iterator[str]:
@@ -301,8 +351,9 @@ def summary(trace: Trace) -> str:
         occurs = totals[f"threads_{exposure}"] or totals[f"customers_{exposure}"]
         if occurs or exposure in ("told", "read"):
             exposures.append(exposure)
-    # Nothing shows that an imported thread read it.
-    labels = _EXPOSURES | {"read": "other"} if trace.timeline else _EXPOSURES
+    labels = _EXPOSURES | {"same_words": "with the same words"}
+    if _has_mere_mentions(trace):
+        labels["read"] = "other"
     parts = []
     for kind in ("customers", "threads"):
         counts = [f"{totals[f'{kind}_{name}']:,} {labels[name]}" for name in exposures]
@@ -390,9 +441,9 @@ def _customer_line(customer: Customer, known_origins: set[str]) -> str:
     """Return a customer's line. `known_origins` are the threads whose origin is not unknown."""
     threads = [row.agent_id for row in customer.threads if row.exposure == customer.exposure]
     label = _EXPOSURES[customer.exposure]
-    if customer.exposure == "read" and customer.first_appearance:
+    if customer.is_only_mentioned:
         label = "mentioned"
-    parts = [f"{label:<9}", customer.user or "(no user)"]
+    parts = [f"{label:<10}", customer.user or "(no user)"]
     parts.append(", ".join(threads[:_NAMES_SHOWN_MAX]))
     others = len(customer.threads) - len(threads[:_NAMES_SHOWN_MAX])
     if others:

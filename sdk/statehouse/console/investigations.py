@@ -137,6 +137,7 @@ class Investigation:
     error: str = ""
     verdict_error: str = ""
     worker: WorkerLoop = field(default_factory=WorkerLoop)
+    _with_all_customers: Trace | None = None
     _task: asyncio.Task[None] | None = None
     _model_task: asyncio.Task[None] | None = None
     _follower: asyncio.Task[None] | None = None
@@ -156,6 +157,14 @@ class Investigation:
     def is_following(self) -> bool:
         """Whether the readers of confirmed memories are being looked for."""
         return self._follower is not None and not self._follower.done()
+
+    @property
+    def with_all_customers(self) -> Trace | None:
+        """The result of `start_full_csv`, unless the verdicts have changed since."""
+        full, trace = self._with_all_customers, self.trace
+        if full is None or trace is None or full.matcher.verdicts != trace.matcher.verdicts:
+            return None
+        return full
 
     async def wait(self, timeout_s: float | None) -> None:
         """Wait until the task has ended, or the time is up."""
@@ -241,8 +250,18 @@ class Investigation:
 
     def start_trace(self, client: AsyncStatehouse) -> None:
         """Trace the text, in place of an earlier result."""
-        self.trace = None
+        self.trace = self._with_all_customers = None
         self._start(lambda: self._trace(client))
+
+    def start_full_csv(self, client: AsyncStatehouse, trace: Trace) -> None:
+        """Find the customers of the threads that the present trace has not read."""
+
+        async def read() -> None:
+            self._with_all_customers = await self.worker.run(
+                provenance.with_all_customers(client, trace, progress=self._report)
+            )
+
+        self._start(read)
 
     def start_model(self, client: AsyncStatehouse, new_judge: NewJudge) -> None:
         """Let a model guess at the texts that nobody has decided."""
@@ -332,6 +351,7 @@ class Investigation:
         )
         self.trace, self.traced_at, self.checked_ts = trace, self.now(), trace.commit_ts
         self.is_seen, self.has_news = False, True
+        self._with_all_customers = None
         if self.repairs:
             self.remaining = await self.worker.run(
                 provenance.find_remaining(client, trace, progress=self._report)

@@ -27,6 +27,7 @@ from statehouse.provenance.model import (
     Counts,
     Customer,
     Gap,
+    LikelySource,
     MemoryVersion,
     Place,
     Question,
@@ -36,7 +37,7 @@ from statehouse.provenance.model import (
     Trace,
 )
 from statehouse.provenance.readers import Reader, describe_readers
-from statehouse.provenance.tracing import continue_trace, store_verdicts, trace
+from statehouse.provenance.tracing import continue_trace, store_verdicts, trace, with_all_customers
 
 __all__ = [
     "SCOPE",
@@ -51,6 +52,7 @@ __all__ = [
     "Gap",
     "Judge",
     "JudgedText",
+    "LikelySource",
     "MemoryVersion",
     "Place",
     "Question",
@@ -74,4 +76,5 @@ __all__ = [
     "revert_repair",
     "store_verdicts",
     "trace",
+    "with_all_customers",
 ]

@@ -10,14 +10,16 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
+from statehouse._values.formatting import counted
 from statehouse.conversations.model import Message
 from statehouse.errors import InvalidRequestError
 from statehouse.models.state import Model, as_json, value_to_dict
 from statehouse.provenance._verdicts.matching import DecidedBy, Matcher
 
-Exposure = Literal["told", "unknown", "waiting", "read"]
+Exposure = Literal["told", "same_words", "unknown", "waiting", "read"]
 OriginKind = Literal["message", "tool", "model", "write", "unknown"]
-AppearanceKind = Literal["message", "tool", "answer", "other", "memory"]
+AppearanceKind = Literal["message", "tool", "answer", "same_words", "other", "memory"]
+SourceKind = Literal["tool", "state", "prompt"]
 GapReason = Literal[
     "retention",
     "erasure",
@@ -25,14 +27,13 @@ GapReason = Literal[
     "encryption",
     "unrecorded",
     "imported",
-    "unlinked",
     "partial",
     "pending",
 ]
 
 SCOPE: Final = (
-    "A trace follows recorded reads, and other words only once they are confirmed: to find threads"
-    " that no read leads to, use a search, such as statehousectl threads --search."
+    "A trace follows recorded reads, and searches the threads for the words and the confirmed"
+    " sentences. It misses a thread that has the fact only in other words, if no read leads there."
 )
 """What holds for every trace. Show it with the result."""
 NOES_TO_STOP: Final = 20
@@ -41,7 +42,7 @@ NOES_TO_STOP: Final = 20
 FIRST_SEARCH_LIMIT: Final = 100
 """The `search_limit` with which the console and the CLI begin."""
 
-_EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "unknown", "waiting", "read")
+_EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "same_words", "unknown", "waiting", "read")
 """From the most serious to the least. A customer gets the most serious of their threads."""
 _CSV_COLUMNS: Final = (
     "user",
@@ -55,6 +56,7 @@ _CSV_COLUMNS: Final = (
     "is_guess",
     "appeared_at",
     "appeared_in",
+    "unconfirmed_answers",
 )
 _FORMULA_SIGNS: Final = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 """A spreadsheet runs a cell that begins with one of these. The last four are full-width forms."""
@@ -197,22 +199,26 @@ def answer_order(answer: Answer) -> tuple[datetime, int]:
 
 @dataclass(frozen=True, slots=True)
 class AffectedThread(Model):
-    """A thread that the text reached.
+    """A thread that the text reached, or in which a search found it.
 
     Attributes:
         namespace: Its namespace.
         agent_id: Its agent.
         thread_id: The framework's id for it.
         users: The ids of its users. A job's thread may have none.
-        exposure: `told` if an answer contains the text. Otherwise `unknown` if some of its messages
-            cannot be read, or if the text is in something else that the user may have seen, such
-            as the state in a turn without an answer, or a call that may have run. Otherwise
-            `waiting` if it has `drafts`, and `read` if it does not.
-        answers: The answers that contain the text, oldest first, including abandoned ones.
+        exposure: `told` if it has `answers`, or else `same_words` if it has `unconfirmed_answers`.
+            Otherwise `unknown` if some of its messages cannot be read, or if the text is in
+            something else that the user may have seen, such as the state in a turn without an
+            answer, or a call that may have run. Otherwise `waiting` if it has `drafts`, and `read`
+            if it does not: it only read the text, or has it in a message that is no answer.
+        answers: The answers with the text that a recorded read or a verdict connects to the trace,
+            oldest first, including abandoned ones.
         drafts: The calls of answer tools that have the text and wait for approval.
         read: The commit_ts of each copy that it read.
         is_origin: Whether the earliest known copy is in it. See `TextOrigin.unchecked`.
-        is_uncertain: As for a `Copy`.
+        is_uncertain: As for a `Copy`. It is always True if only a search found the text in a turn.
+        unconfirmed_answers: The answers that only a search found. They have the same words, but
+            may mean something else.
     """
 
     namespace: str
@@ -225,6 +231,7 @@ class AffectedThread(Model):
     read: tuple[int, ...]
     is_origin: bool
     is_uncertain: bool
+    unconfirmed_answers: tuple[Answer, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +240,8 @@ class Customer:
 
     Attributes:
         user: The user's id, or empty.
-        exposure: The first of `told`, `unknown`, `waiting` and `read` that one of the threads has.
+        exposure: The first of `told`, `same_words`, `unknown`, `waiting` and `read` that one of the
+            threads has.
         threads: The threads, each with only the answers to this user. One in which only someone
             else was told is `unknown`: the application may show its users each other's turns.
         first_appearance: Their first entry in the trace's `timeline`, if they have one.
@@ -253,6 +261,23 @@ class Customer:
         return tuple(sorted(answers, key=answer_order))
 
     @property
+    def unconfirmed_answers(self) -> tuple[Answer, ...]:
+        """The answers in all their threads that only have the same words, oldest first."""
+        answers = [answer for thread in self.threads for answer in thread.unconfirmed_answers]
+        return tuple(sorted(answers, key=answer_order))
+
+    @property
+    def first_answer(self) -> Answer | None:
+        """The first of `answers`, or else of `unconfirmed_answers`."""
+        return next(iter(self.answers or self.unconfirmed_answers), None)
+
+    @property
+    def is_only_mentioned(self) -> bool:
+        """Whether their threads have the text in no answer, and are not known to have read it."""
+        has_read = any(thread.read or thread.is_origin for thread in self.threads)
+        return self.exposure == "read" and not has_read
+
+    @property
     def is_guess(self) -> bool:
         """Whether they count as told only because of a judge."""
         answers = self.answers
@@ -270,7 +295,7 @@ class Gap(Model):
 
     Attributes:
         reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded`, `imported`,
-            `unlinked`, `partial` or `pending`.
+            `partial` or `pending`.
         message: A sentence for a person.
         names: The threads or memories concerned, if they are known.
     """
@@ -307,15 +332,16 @@ class Place(Model):
 
 @dataclass(frozen=True, slots=True)
 class Appearance(Model):
-    """A place in imported history that has the text. Nothing shows where it got the text from.
+    """A place that has the text. Nothing shows where it got the text from.
 
     Attributes:
         kind: `message` for a user's input, `tool` for a tool's result, `answer` if the user was
-            told it, `other` for anything else in a thread, or `memory`.
+            told it, `same_words` for an unconfirmed answer, `other` for anything else in a thread,
+            or `memory`.
         place: Where it is.
         user: The id of the turn's user. Empty if that is unknown, and for a memory.
         text: The whole message or memory.
-        time: Its time in the source, or None if that is unknown.
+        time: Its time, or None if that is unknown. If it is imported, the time in the source.
         may_be_older: Whether `time` is only the latest possible. The source keeps just the last
             update of a memory, and may have pruned the checkpoint that added a message.
         is_guess: Whether only a judge says that it states the claim.
@@ -328,6 +354,78 @@ class Appearance(Model):
     time: datetime | None
     may_be_older: bool
     is_guess: bool
+
+    @property
+    def is_answer(self) -> bool:
+        """Whether it is an answer, confirmed or not."""
+        return self.kind in ("answer", "same_words")
+
+
+@dataclass(frozen=True, slots=True)
+class LikelySource(Model):
+    """Something other than a memory from which threads seem to have the text. It is a guess.
+
+    If the trace has `unread_threads`, this describes only those that were read.
+
+    Attributes:
+        kind: `tool` if a tool returned the words. `state` if a field of the state had them first.
+            `prompt` if answers have them, and nothing before those does except a system message.
+        name: The tool or the field. Empty for the prompt, or if it is not stored.
+        threads: The number of threads that have the text from it.
+        first_seen: The first result, value or system message with the text. None if the threads do
+            not store the prompt.
+        first_answer: The first answer with the text in those threads, confirmed or not.
+        latest_answer: The latest one. After a fix, a new trace should show no later one.
+        may_be_memory: Whether a memory may be behind it after all. Each of the threads read one
+            that is unchecked, or the tool's reads were not recorded and a memory has the text.
+    """
+
+    kind: SourceKind
+    name: str
+    threads: int
+    first_seen: Appearance | None
+    first_answer: Appearance | None
+    latest_answer: Appearance | None
+    may_be_memory: bool
+
+    @property
+    def title(self) -> str:
+        """What to call it, such as "the tool search_docs"."""
+        if self.kind == "tool":
+            return f"the tool {self.name}" if self.name else "a tool"
+        if self.kind == "state":
+            return f"the step that writes the field {self.name}"
+        if self.first_seen:
+            return "the prompt"
+        if self.may_be_memory:
+            return "a reworded memory, the prompt or the model"
+        return "the prompt or the model"
+
+    @property
+    def notice(self) -> str:
+        """Why it is suspected, and what to do. Show it with the source."""
+        threads = counted(self.threads, "thread")
+        if self.kind == "tool":
+            reason = f"It returned the words in {threads}."
+        elif self.kind == "state":
+            reason = f"In {threads}, that field had the words before any message."
+        elif self.first_seen:
+            reason = f"Answers in {threads} have the words, and so does a system message."
+        else:
+            reason = (
+                f"Answers in {threads} have the words, but nothing that they are known to have"
+                " read does. Statehouse has no record of the prompt, unless your bot stores it in"
+                " the thread."
+            )
+        advice = "Repairing memories will not stop it"
+        if self.may_be_memory and self.kind == "tool":
+            advice = "Unless the tool reads them from a memory, repairing memories will not stop it"
+        elif self.may_be_memory:
+            advice = (
+                "First answer the questions about the memories that were read. If none says it in"
+                " other words, repairing memories will not stop it"
+            )
+        return f"{reason} {advice}: fix the source, trace again, and check the latest answer."
 
 
 @dataclass(frozen=True, slots=True)
@@ -480,13 +578,15 @@ class Trace(Model):
         claim: The sentence in which the trace's start has them.
         claim_replies_to: The message that it answers, if any, which tells what it is about.
         origins: Where it came from, oldest first. There may be several, but none is imported.
+        likely_sources: The tools, or the prompt, from which threads seem to have it. One of
+            several threads takes the place of their origins.
         timeline: Where imported history has it, oldest first by the source's times: its first
             appearance in each thread and memory, and a thread's first answer to each user.
         unread_threads: How many more threads may have the words, beyond the `search_limit`. If
             there are any, the lists and totals are partial, and there is the gap `partial`.
         copies: The versions that recorded reads lead to, oldest first.
         unlinked: The other versions of memories that contain the text.
-        threads: The threads that it reached, those that were told first.
+        threads: The threads that it reached or that have its words, those that were told first.
         gaps: Why it may be incomplete.
         commit_ts: The latest commit when it began.
         answer_tools: The tools whose arguments reach a customer. None if they were never named, or
@@ -496,7 +596,7 @@ class Trace(Model):
             is unchecked, only has the words, or has a judge's guess on which something depends.
         decided: The sentences with a verdict of a person or a judge.
         counts: The numbers of confirmed, rejected and unchecked sentences.
-        pending: The number of confirmed versions whose readers have not been followed yet. See
+        pending: The number of confirmed versions and wordings that have not been followed yet. See
             `continue_trace`.
         matcher: Finds the claim in any value, by this trace's verdicts.
     """
@@ -505,6 +605,7 @@ class Trace(Model):
     claim: str
     claim_replies_to: str
     origins: tuple[TextOrigin, ...]
+    likely_sources: tuple[LikelySource, ...]
     timeline: tuple[Appearance, ...]
     unread_threads: int
     copies: tuple[Copy, ...]
@@ -521,6 +622,7 @@ class Trace(Model):
     matcher: Matcher = field(repr=False, compare=False)
     # A `tracing.Session`. That module builds on this one, so it cannot be named here.
     _session: Any = field(repr=False, compare=False)
+    _unread: tuple[tuple[str, str], ...] = field(default=(), repr=False, compare=False)
 
     @property
     def verdicts(self) -> dict[str, bool]:
@@ -536,9 +638,10 @@ class Trace(Model):
         """Whether the `timeline` shows all: no origin, read, copy or told customer came later."""
         if self.origins or not all(copy.is_imported for copy in self.copies):
             return False
-        told = {(item.place.agent_id, item.user) for item in self.timeline if item.kind == "answer"}
+        told = {(item.place.agent_id, item.user) for item in self.timeline if item.is_answer}
         for thread in self.threads:
-            told_later = any((thread.agent_id, item.user) not in told for item in thread.answers)
+            answers = (*thread.answers, *thread.unconfirmed_answers)
+            told_later = any((thread.agent_id, item.user) not in told for item in answers)
             if thread.read or told_later:
                 return False
         return bool(self.timeline)
@@ -550,7 +653,7 @@ class Trace(Model):
         rule = f"Stop after about {NOES_TO_STOP} noes in a row"
         if self.counts.guessed and not self.counts.unchecked:
             rule = "You confirm guesses in the repair's preview, so you can stop"
-        if self.is_only_imported:  # It has no origin, so no question is marked.
+        if not self.origins:  # Then no question is marked.
             return f"{rule}."
         return f'{rule}, once no question is marked "may be the source" (now: {marked:,}).'
 
@@ -613,7 +716,7 @@ class Trace(Model):
     def _users_of(self, thread: AffectedThread) -> set[str]:
         """Return a thread's users, including earlier ones that the thread no longer lists."""
         users = set(thread.users)
-        for answer in (*thread.answers, *thread.drafts):
+        for answer in (*thread.answers, *thread.unconfirmed_answers, *thread.drafts):
             if answer.user:
                 users.add(answer.user)
         return users | self._origin_users(thread)
@@ -630,17 +733,23 @@ class Trace(Model):
     def _part_of(self, thread: AffectedThread, user: str) -> AffectedThread:
         """Return a shared thread as it concerns one of its users."""
         answers = tuple(answer for answer in thread.answers if answer.user == user)
+        unconfirmed = tuple(item for item in thread.unconfirmed_answers if item.user == user)
         drafts = tuple(draft for draft in thread.drafts if draft.user in (user, ""))
         exposure = thread.exposure
         if exposure == "waiting" and not drafts:
             exposure = "read"
         # Only the application knows whether its users see each other's turns. Example: Ada and
         # Bob share a thread, and the answer to Ada has the text. Ada was told; Bob is unknown.
-        if thread.answers and not answers:
-            exposure = "unknown"
+        if exposure in ("told", "same_words") and not answers:
+            exposure = "same_words" if unconfirmed else "unknown"
         is_origin = user in self._origin_users(thread)
         return replace(
-            thread, exposure=exposure, answers=answers, drafts=drafts, is_origin=is_origin
+            thread,
+            exposure=exposure,
+            answers=answers,
+            unconfirmed_answers=unconfirmed,
+            drafts=drafts,
+            is_origin=is_origin,
         )
 
     @property
@@ -657,7 +766,8 @@ class Trace(Model):
         """The numbers for a summary.
 
         They are `customers_` and `threads_` with each exposure, `threads_without_user`, `answers`,
-        waiting `drafts`, and the `memories` and `unlinked_memories` that have the text now.
+        `unconfirmed_answers`, waiting `drafts`, and the `memories` and `unlinked_memories` that
+        have the text now.
         """
         customers = Counter(customer.exposure for customer in self.customers if customer.user)
         threads = Counter(thread.exposure for thread in self.threads)
@@ -668,6 +778,7 @@ class Trace(Model):
             totals[f"threads_{exposure}"] = threads[exposure]
         totals["threads_without_user"] = len([item for item in self.threads if not item.users])
         totals["answers"] = sum(len(thread.answers) for thread in self.threads)
+        totals["unconfirmed_answers"] = sum(len(item.unconfirmed_answers) for item in self.threads)
         totals["drafts"] = sum(len(thread.drafts) for thread in self.threads)
         totals["memories"] = len([copy for copy in self.copies if copy.is_current])
         totals["unlinked_memories"] = len([copy for copy in self.unlinked if copy.is_current])
@@ -677,7 +788,7 @@ class Trace(Model):
         """Return all fields, `customers`, `totals` and `scope`, as a JSON-compatible dict."""
         fields = {}
         for name in self.__slots__:
-            if name not in ("matcher", "_session"):
+            if name not in ("matcher", "_session", "_unread"):
                 fields[name] = as_json(getattr(self, name))
         customers = [customer.to_dict() for customer in self.customers]
         return fields | {"customers": customers, "totals": self.totals, "scope": SCOPE}
@@ -693,6 +804,7 @@ class Trace(Model):
     def to_csv(self) -> str:
         """Return one row per customer, with the first answer that contains the text.
 
+        If the `exposure` is `same_words`, that answer is unconfirmed.
         `is_origin` is `unknown` if the text first appears in their turn, but its source is unknown.
         It is empty for a customer on the `timeline`, whose first entry there gives `appeared_at`
         and `appeared_in`. The rows do not show the trace's `gaps`, so pass those on with them.
@@ -714,8 +826,8 @@ def _customer(user: str, threads: list[AffectedThread]) -> Customer:
 
 
 def _customer_order(customer: Customer) -> datetime:
-    if answers := customer.answers:
-        return time_order(answers[0].committed_at)
+    if answer := customer.first_answer:
+        return time_order(answer.committed_at)
     return time_order(customer.first_appearance.time if customer.first_appearance else None)
 
 
@@ -731,6 +843,7 @@ def _csv_row(customer: Customer, is_origin_known: bool) -> dict[str, str]:
         "is_origin": is_origin,
         "threads": " ".join(thread.thread_id for thread in customer.threads),
         "answers": str(len(customer.answers)),
+        "unconfirmed_answers": str(len(customer.unconfirmed_answers)),
         "waiting_drafts": str(sum(len(thread.drafts) for thread in customer.threads)),
         "is_guess": str(customer.is_guess).lower(),
     }
@@ -738,8 +851,7 @@ def _csv_row(customer: Customer, is_origin_known: bool) -> dict[str, str]:
         row["appeared_in"] = appearance.kind
         if appearance.time is not None and not appearance.may_be_older:
             row["appeared_at"] = appearance.time.isoformat()
-    if customer.answers:
-        first = customer.answers[0]
+    if first := customer.first_answer:
         row["answer"] = first.text
         if first.committed_at is not None:
             row["told_at"] = first.committed_at.isoformat()

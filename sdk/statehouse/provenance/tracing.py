@@ -15,8 +15,10 @@ threads that they come across:
 1. The node searches the store's history for the words (`_history/cache.py`, `trace_cache.py`).
 2. `OriginSearch` goes back from the answer or memory to the origins (`origins.py`).
 3. `SpreadSearch` goes forward to all readers, and on to what they wrote (`spread.py`).
-4. Both repeat from the other texts that a person has confirmed (`walk.py`).
-5. `paths.py` lists the texts on the way, including those at which the walk stopped.
+4. The node searches the threads for the words, to find what no read leads to (`word_search.py`).
+5. These repeat from the other texts that a person has confirmed (`walk.py`).
+6. `likely_sources.py` names the tools, or the prompt, from which threads have the text.
+7. `paths.py` lists the texts on the way, including those at which the walk stopped.
 
 A verdict on one of those texts can open or close a path. Then the walk is simply repeated: what it
 has read is cached, so it reads only what is new. A judge is asked after each walk, until a walk
@@ -43,11 +45,16 @@ from statehouse.provenance._verdicts.store import read_verdicts, write_verdicts
 from statehouse.provenance._walk.confirmed import ConfirmedTexts
 from statehouse.provenance._walk.findings import Findings
 from statehouse.provenance._walk.origins import (
+    OriginPoint,
     describe_origin,
     unchecked_sources,
     unconfirmed_words,
 )
-from statehouse.provenance._walk.paths import texts_found_by_search, texts_left_by_repairs
+from statehouse.provenance._walk.paths import (
+    PlacedText,
+    texts_found_by_search,
+    texts_left_by_repairs,
+)
 from statehouse.provenance._walk.questions import (
     count_sentences,
     list_questions,
@@ -68,9 +75,10 @@ from statehouse.provenance._walk.start import (
 from statehouse.provenance._walk.timeline import list_appearances
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
 from statehouse.provenance._walk.trimming import note_trimmed_history
+from statehouse.provenance._walk.unread import with_unread_threads
 from statehouse.provenance._walk.walk import Walk
 from statehouse.provenance.model import TextOrigin, Trace
-from statehouse.provenance.progress import StageProgress
+from statehouse.provenance.progress import StageProgress, ignore_progress
 
 
 @for_both_clients
@@ -90,6 +98,7 @@ async def trace(
     """Follow a wrong fact from an answer or a memory to its origin, its copies and its readers.
 
     It follows recorded reads through the texts that have the words, or that a verdict confirms.
+    It also searches the threads for the words, and counts what only that finds apart.
     The stored verdicts about these words apply. Nothing is written.
 
     Args:
@@ -100,11 +109,12 @@ async def trace(
         memory: Start at this memory: a name such as `faq/returns`, or any agent and key.
         version: With `memory`, the version. Defaults to the last one with the words.
         judge: Says which sentences state the claim; see `Judge`. It is asked only about texts on
-            the recorded paths, and once about each. Without it, the words decide.
+            the recorded paths and answers with the words, and once about each. Without it, the
+            words decide.
         verdicts: A person's verdicts on sentences, as for `continue_trace`.
-        search_limit: If the trace has to search for the words, as in imported history, read only
-            this many of the LangGraph threads that it finds, the earliest. `unread_threads` counts
-            the others. By default, it reads all.
+        search_limit: Of the threads that only a search finds, read just this many: the earliest
+            and the latest. `unread_threads` counts the others. By default, it reads all, and keeps
+            them in memory; see `with_all_customers`.
         progress: Called with the stage, the amount done, and the total or 0 if that is unknown.
 
     Returns:
@@ -160,9 +170,9 @@ async def continue_trace(
             override a judge's. With the `id` of one of the trace's questions, False rejects its
             text, and True confirms its `suggested` sentences and rejects the others.
         judge: As for `trace`.
-        follow: False to leave the readers of newly confirmed memories for a later call, and count
-            those as `pending`. Finding readers takes a scan of the later commits, which one call
-            can do for many verdicts.
+        follow: False to leave the readers of newly confirmed memories, and the search for newly
+            confirmed wordings, for a later call, and count those as `pending`. Each takes a scan,
+            which one call can do for many verdicts.
         progress: As for `trace`.
 
     Raises:
@@ -172,6 +182,26 @@ async def continue_trace(
     session.history.use(client, progress)
     await session.take_verdicts(_by_sentence(trace, verdicts or {}))
     return await session.run(judge, may_scan=follow)
+
+
+@for_both_clients
+async def with_all_customers(
+    client: Client, trace: Trace, *, progress: StageProgress | None = None
+) -> Trace:
+    """Add the customers of a trace's `unread_threads`, as for a complete `to_csv`.
+
+    Of each thread, it keeps only the answers with the text. The trace's verdicts apply to them, but
+    they add no questions, copies or sources, and `continue_trace` leaves them out again.
+
+    Args:
+        client: The client.
+        trace: A trace with a `search_limit`. Any other is returned as it is.
+        progress: As for `trace`.
+    """
+    if not trace.unread_threads:
+        return trace
+    agents = [Agent(*agent) for agent in trace._unread]  # noqa: SLF001
+    return await with_unread_threads(client, trace, agents, progress or ignore_progress)
 
 
 def _by_sentence(trace: Trace, verdicts: Mapping[str, bool | None]) -> dict[str, bool | None]:
@@ -381,7 +411,12 @@ class Session:
         matcher = walk.cache.matcher
         unjudged: dict[Unjudged, str] = {}
         matching: dict[Unjudged, str] = {}
-        for text in (*walk.texts, *await texts_left_by_repairs(walk.cache, walk.forward)):
+        texts = [text for text in walk.texts if not walk.likely_sources.is_background(text)]
+        texts += await texts_left_by_repairs(walk.cache, walk.forward)
+        for excerpt in walk.search.excerpts():
+            if excerpt.place.role == "assistant" and "words" in matcher.deciders_of(excerpt.value):
+                texts.append(excerpt)
+        for text in texts:
             key = Unjudged.of(text.value, self._splitter)
             is_judged = all(map(matcher.is_judged, key.strings, key.replies_to))
             if is_judged or key in self._asked or key in unjudged:
@@ -397,40 +432,39 @@ class Session:
 
     async def _describe(self, walk: Walk) -> Trace:
         cache = walk.cache
-        origins, source_ids = await _describe_origins(walk)
+        points = walk.likely_sources.separate_origins(walk.backward.recorded_origins)
+        origins, source_ids = await _describe_origins(walk, points)
         sources = Sources(cache)
         await sources.load(walk.forward.linked)
-        origin_turns = {item.turn for item in walk.backward.recorded_origins if item.turn}
-        findings = Findings(cache, walk.forward, origin_turns)
+        origin_turns = {item.turn for item in points if item.turn}
+        findings = Findings(cache, walk.forward, walk.search, origin_turns)
         await findings.mark_uncertain(sources, walk.start)
         copies, unlinked = await findings.copies()
         by_history = await findings.threads()
         threads = tuple(by_history.values())
-        timeline = await list_appearances(walk, by_history, (*copies, *unlinked))
+        timeline = await list_appearances(walk.search, by_history, (*copies, *unlinked))
         answer_tools = await cache.answer_tools(self._namespace)
 
-        off_paths = []
+        off_paths = walk.search.excerpts()
+        on_paths, source_ids = _without_background(walk, source_ids, off_paths)
         for text in await texts_found_by_search(cache):
             if cache.has_text(text.value) or sentences_with_words(cache.matcher, text.value):
                 off_paths.append(text)
-        sentences = list_sentences(walk.texts, off_paths, source_ids)
+        sentences = list_sentences(on_paths, off_paths, source_ids)
         is_any_uncertain = any(copy.is_uncertain for copy in (*copies, *unlinked))
         is_any_uncertain |= any(thread.is_uncertain for thread in threads)
+        unread = walk.search.unread
         claim = self._claim(cache.matcher)
         ranking = Ranking(
-            cache.matcher, walk.texts, sentences, claim=claim, origin_ids=self._origin_ids(walk)
+            cache.matcher, on_paths, sentences, claim=claim, origin_ids=self._origin_ids(walk)
         )
         settled_ids = self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain)
-        texts = [*walk.texts, *off_paths]
+        texts = [*on_paths, *off_paths]
         sentences = without_mere_questions(texts, sentences)
         questions = list_questions(cache.matcher, texts, sentences, ranking, settled_ids)
 
         cache.gaps.update(self.history.gaps.result())
-        if timeline:
-            # Without this gap, the timeline would suggest that the text stopped at the import.
-            for agent in walk.forward.unlinked_threads():
-                cache.gaps.add("unlinked", agent.agent_id)
-        if walk.forward.unread:
+        if unread:
             cache.gaps.add("partial")
         if not self._may_read_stored:
             cache.gaps.add("permissions", SETTINGS_AGENT)
@@ -439,8 +473,9 @@ class Session:
             claim=str(claim),
             claim_replies_to=claim.replies_to,
             origins=origins,
+            likely_sources=await walk.likely_sources.describe(by_history),
             timeline=timeline,
-            unread_threads=len(walk.forward.unread),
+            unread_threads=len(unread),
             copies=copies,
             unlinked=unlinked,
             threads=threads,
@@ -454,6 +489,7 @@ class Session:
             pending=walk.pending,
             matcher=cache.matcher,
             _session=self,
+            _unread=tuple(unread),
         )
 
     def _settled_ids(self, matcher: Matcher, *, is_any_uncertain: bool) -> set[str]:
@@ -478,11 +514,33 @@ class Session:
         return {item.span.id for item in sentences_with_words(matcher, self.start.value)}
 
 
-async def _describe_origins(walk: Walk) -> tuple[tuple[TextOrigin, ...], set[str]]:
+def _without_background(
+    walk: Walk, source_ids: set[str], excerpts: list[PlacedText]
+) -> tuple[list[PlacedText], set[str]]:
+    """Return the texts on the paths to ask about, and the sentences to mark "may be the source".
+
+    Background is left out; see `LikelySources.is_background`. If an origin depends on it, it
+    returns unmarked once all that the search found is decided, so that the origin can be settled.
+    """
+    is_search_decided = not any(excerpt.sentences[0].states for excerpt in excerpts)
+    texts, marked_ids = [], set[str]()
+    for text in walk.texts:
+        own_source_ids = source_ids.intersection(item.span.id for item in text.sentences)
+        if not walk.likely_sources.is_background(text):
+            texts.append(text)
+            marked_ids |= own_source_ids
+        elif own_source_ids and is_search_decided:
+            texts.append(text)
+    return texts, marked_ids
+
+
+async def _describe_origins(
+    walk: Walk, points: list[OriginPoint]
+) -> tuple[tuple[TextOrigin, ...], set[str]]:
     """Return the origins, oldest first, and the ids of the sentences that they may reword."""
     origins = []
     source_ids: set[str] = set()
-    for point in walk.backward.recorded_origins:
+    for point in points:
         unchecked = await unchecked_sources(walk.cache, point, walk.start, walk.backward.visited)
         origin = await describe_origin(walk.cache, point, unchecked)
         if origin.kind != "unknown" and (unchecked := unconfirmed_words(walk.cache, point)):

@@ -74,6 +74,7 @@ async def show(context: RequestContext) -> Response:
         SENTENCES_MAX=SENTENCES_MAX,
         columns=diagram.columns_of(trace) if trace else [],
         correction=_correction(investigation),
+        full=investigation.with_all_customers,
         is_following=investigation.is_following,
         is_reworded=trace is not None and _is_reworded(trace),
         last_decision=_last_decision(investigation),
@@ -162,7 +163,10 @@ async def download(context: RequestContext) -> Response:
     finished = await finished_trace(context, investigation)
     if finished is None:
         return redirect(context, investigation)
-    return await run_in_threadpool(_as_file, finished, as_json=context.text("as") == "json")
+    as_json = context.text("as") == "json"
+    if not as_json:
+        finished = investigation.with_all_customers or finished
+    return await run_in_threadpool(_as_file, finished, as_json=as_json)
 
 
 def _as_file(finished: Trace, *, as_json: bool) -> Response:

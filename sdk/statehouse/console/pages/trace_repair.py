@@ -28,16 +28,19 @@ class _Choices(NamedTuple):
 
 
 async def repair(context: RequestContext) -> Response:
-    """Preview, apply or revert a repair, or trace and search again."""
+    """Preview, apply or revert a repair, trace and search again, or prepare the full CSV."""
     investigation, action = trace_page.find(context), context.text("do")
     if context.request.method != "POST":
         return trace_page.redirect(context, investigation)
-    form = {} if action == "check" else await read_form(context, _FIELDS_MAX)
+    form = {} if action in ("check", "csv") else await read_form(context, _FIELDS_MAX)
     await trace_page.until_idle(investigation)
     if action == "check":
         if context.text("all"):
             investigation.search_limit = None
         investigation.start_trace(context.client)
+    elif action == "csv":
+        if trace := await trace_page.finished_trace(context, investigation):
+            investigation.start_full_csv(context.client, trace)
     elif action == "revert":
         if begun := investigation.repairs.get(form.get("repair", "")):
             investigation.start_revert(context.client, begun, **metadata(context, form))

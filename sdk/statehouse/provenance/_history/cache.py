@@ -8,20 +8,23 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from statehouse.conversations._attribution.attribution import Key
+from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations.langgraph._format import store_layout as layout
+from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.provenance._history.gaps import Gaps
-from statehouse.provenance._history.source_times import earliest_first, read_update_time
+from statehouse.provenance._history.source_times import earliest_and_latest, read_update_time
 from statehouse.provenance._history.thread_cache import ThreadCache
 from statehouse.provenance._history.turns import Agent
 from statehouse.provenance._history.versions import (
@@ -40,6 +43,21 @@ class TrimmedHistory(NamedTuple):
 
     complete_from: int
     complete_since: datetime | None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SearchHits:
+    """Where the node has found some texts, outside the store. They are only candidates.
+
+    Attributes:
+        threads: The threads.
+        beyond_limit: Those of them that the `search_limit` leaves out.
+        other_versions: The versions that are no part of a thread, such as ADK's memories.
+    """
+
+    threads: list[Agent]
+    beyond_limit: set[Agent]
+    other_versions: list[Read]
 
 
 class HistoryCache:
@@ -64,8 +82,7 @@ class HistoryCache:
         self.threads = ThreadCache(client, end_ts=end_ts, gaps=self.gaps, progress=self.progress)
         self.followed: set[Read] = set()
         self._answer_tools: dict[str, frozenset[str] | None] = {}
-        self._agents_with_words: dict[str, dict[Agent, list[Read]]] = {}
-        self._beyond_limit: dict[str, set[Agent]] = {}
+        self._hits: dict[tuple[str, str], SearchHits] = {}
         self._update_times: dict[Read, datetime | None] = {}
         self._trimmed: dict[tuple[str, str], TrimmedHistory | None] = {}
         self._versions_with_words: dict[str, set[tuple[int, Key]]] = {}
@@ -102,19 +119,41 @@ class HistoryCache:
 
     # -- Searching for the words
 
-    async def agents_with_words(self, namespace: str) -> dict[Agent, list[Read]]:
-        """Return the agents outside the store that may ever have had the words, and where."""
-        if namespace in self._agents_with_words:
-            return self._agents_with_words[namespace]
+    def known_hits(self, namespace: str, text: str) -> SearchHits | None:
+        """Return the result of the search that included a text, or None if none has."""
+        return self._hits.get((namespace, text))
+
+    async def search_threads(self, namespace: str, texts: Iterable[str]) -> None:
+        """Search for the texts that have no `known_hits`, in as few requests as possible."""
+        new_texts = [text for text in texts if (namespace, text) not in self._hits]
+        for start in range(0, len(new_texts), SEARCH_TEXTS_MAX):
+            batch = new_texts[start : start + SEARCH_TEXTS_MAX]
+            threads: dict[Agent, list[Read]] = {}
+            other_versions = []
+            for agent, versions in (await self._agents_with(namespace, Wording(batch))).items():
+                for version in versions:
+                    if version.commit_ts > self.end_ts:
+                        continue
+                    if fits_any_layout(agent.agent_id, version.key):
+                        threads.setdefault(agent, []).append(version)
+                    else:
+                        other_versions.append(version)
+            beyond_limit = await self._beyond_limit(namespace, threads)
+            hits = SearchHits(sorted(threads), beyond_limit, other_versions)
+            for text in batch:
+                self._hits.setdefault((namespace, text), hits)
+
+    async def _agents_with(self, namespace: str, wording: Wording) -> dict[Agent, list[Read]]:
+        """Return the agents outside the store that may ever have had some words, and where."""
         found: dict[Agent, list[Read]] = defaultdict(list)
         searched = 0
         search = self.client(namespace).find_text(
-            self._wording.texts,
+            wording.texts,
             history=True,
             thread_text=True,
             commits=False,
             plain_only=True,
-            ignore_punctuation=self._wording.ignores_punctuation,
+            ignore_punctuation=wording.ignores_punctuation,
         )
         async with aclosing(each(search)) as pages:
             async for page in pages:
@@ -129,20 +168,16 @@ class HistoryCache:
                     is_in_store = skipped.agent_id.startswith(layout.AGENTS)
                     if skipped.reason == "opaque" and not is_in_store:
                         self.gaps.add("encryption", skipped.agent_id)
-        agents = {agent: found[agent] for agent in sorted(found)}
-        self._agents_with_words[namespace] = agents
-        return agents
+        return found
 
-    async def threads_beyond_limit(self, namespace: str) -> set[Agent]:
-        """Return the threads of `agents_with_words` that come after the earliest `search_limit`."""
-        agents = await self.agents_with_words(namespace)
-        if self._search_limit is None or len(agents) <= self._search_limit:
+    async def _beyond_limit(self, namespace: str, threads: dict[Agent, list[Read]]) -> set[Agent]:
+        # The limit only saves reading, so it does not apply to a thread that a read has led to.
+        unread = {agent: found for agent, found in threads.items() if agent not in self.threads}
+        if self._search_limit is None or len(unread) <= self._search_limit:
             return set()
-        if namespace not in self._beyond_limit:
-            self.progress("finding the earliest threads", 0, len(agents))
-            in_order = await earliest_first(self.client(namespace), agents)
-            self._beyond_limit[namespace] = set(in_order[self._search_limit :])
-        return self._beyond_limit[namespace]
+        self.progress("finding the earliest and the latest threads", 0, len(unread))
+        chosen = await earliest_and_latest(self.client(namespace), unread, self._search_limit)
+        return unread.keys() - chosen
 
     async def versions_with_words(self, namespace: str) -> set[tuple[int, Key]]:
         """Return the commit_ts and key of each memory's version in which the node finds them."""

@@ -22,12 +22,11 @@ _MESSAGES: Final[dict[GapReason, str]] = {
         " origin. For turns after the switch to Statehouse, it also finds the origin and reworded"
         " copies."
     ),
-    "unlinked": (
-        "Some threads got the words after the import, but no recorded read leads to them, so their"
-        " customers may be missing. Trace from one of them to see its source."
+    "partial": (
+        "Only the earliest and the latest threads with the words were read, so customers may be"
+        " missing."
     ),
-    "partial": "Only the earliest threads with the words were read, so customers may be missing.",
-    "pending": "The readers of some memories have not been followed yet.",
+    "pending": "The readers or the wordings of some confirmed texts have not been followed yet.",
 }
 
 

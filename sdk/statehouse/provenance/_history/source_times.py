@@ -1,5 +1,6 @@
 """Finds out when imported data was written in its source. Its commits have the import's time."""
 
+import math
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final
@@ -12,6 +13,7 @@ from statehouse.integrations.langgraph._format import layout, store_layout
 from statehouse.models import Get
 from statehouse.models.events import Read
 from statehouse.provenance._history.turns import Agent
+from statehouse.provenance.model import time_order
 
 _KEYS_OF_A_GRAPH: Final = (layout.CHANNELS, layout.CHECKPOINTS, layout.TRANSCRIPTS, layout.WRITES)
 """In these keys, the next segment names the outer graph or a subgraph."""
@@ -29,32 +31,50 @@ async def read_update_time(client: Client, version: Read) -> datetime | None:
         return None
 
 
-async def earliest_first(client: Client, matches: Mapping[Agent, Sequence[Read]]) -> list[Agent]:
-    """Order LangGraph threads by the time of their first match, without decoding them.
-
-    That is the time in the id of the checkpoint that was the newest when the match was written.
-    Agents without such an id, such as the sessions of other frameworks, are left out.
+async def earliest_and_latest(
+    client: Client, matches: Mapping[Agent, Sequence[Read]], count: int
+) -> set[Agent]:
+    """Choose threads without decoding them: half by the earliest match, and half by the latest.
 
     Args:
         client: A client for the agents' namespace.
-        matches: The versions in which a search found some words, by agent.
+        matches: The versions in which a search found some words, by thread.
+        count: How many to choose.
+    """
+    moments = await _moments_of(client, matches)
+    in_order = sorted(moments, key=lambda agent: min(moments[agent]))
+    earliest_count = math.ceil(count / 2)
+    others = sorted(in_order[earliest_count:], key=lambda agent: max(moments[agent]), reverse=True)
+    return {*in_order[:earliest_count], *others[: count - earliest_count]}
+
+
+async def _moments_of(
+    client: Client, matches: Mapping[Agent, Sequence[Read]]
+) -> dict[Agent, list[tuple[datetime, int]]]:
+    """Return a time and a commit_ts for the first and the last match in each thread's graphs.
+
+    The time is in the id of the checkpoint that was the newest when the match was written. The
+    threads of other frameworks have no such id, so they come last, in the order of their commits.
     """
     # An import copies one graph after the other, so commits are in order only within a graph.
-    first_commits: dict[tuple[Agent, str], int] = {}
+    commits: dict[tuple[Agent, str], list[int]] = {}
     for agent, versions in matches.items():
-        for version in sorted(versions, key=lambda version: version.commit_ts):
+        for version in versions:
             if version.key.startswith(_KEYS_OF_A_GRAPH):
                 graph = version.key.split("/")[2]
-                first_commits.setdefault((agent, graph), version.commit_ts)
+                commits.setdefault((agent, graph), []).append(version.commit_ts)
+    points = []
+    for (agent, graph), in_graph in commits.items():
+        points += [(agent, graph, commit_ts) for commit_ts in {min(in_graph), max(in_graph)}]
 
-    queries = [
-        Get(agent.agent_id, layout.NEWEST + graph, at=commit_ts)
-        for (agent, graph), commit_ts in first_commits.items()
-    ]
+    queries = [Get(agent.agent_id, layout.NEWEST + graph, at=at) for agent, graph, at in points]
     rows = await Source(client, "", 0).versions(queries)
-    times: dict[Agent, datetime] = {}
-    for (agent, _), row in zip(first_commits, rows, strict=True):
+    moments: dict[Agent, list[tuple[datetime, int]]] = {}
+    for (agent, _, commit_ts), row in zip(points, rows, strict=True):
         time = None if isinstance(row, Placeholder) else layout.time_of_id(str(row.value))
         if time is not None:
-            times[agent] = min(time, times.get(agent, time))
-    return sorted(times, key=lambda agent: times[agent])
+            moments.setdefault(agent, []).append((time, commit_ts))
+    for agent, versions in matches.items():
+        if agent not in moments:
+            moments[agent] = [(time_order(None), version.commit_ts) for version in versions]
+    return moments

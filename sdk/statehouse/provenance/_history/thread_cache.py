@@ -82,6 +82,9 @@ class ThreadCache:
         self._background_writes: dict[tuple[ThreadHistory, str], dict[ThreadTurn, list[Read]]] = {}
         self._written: dict[tuple[str, int], list[Read]] = {}
 
+    def __contains__(self, agent: Agent) -> bool:
+        return agent in self._generations
+
     def use(self, client: Client) -> None:
         """Make the next reads with this client."""
         self._client = client

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any
 
-from statehouse._text_matching import WORD, is_only_punctuation
+from statehouse._text_matching import is_only_punctuation
 from statehouse.conversations._decoding.decoders import decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._text.wording import Wording
@@ -22,12 +22,15 @@ from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.thread_history import ThreadIdentity, identify_thread
 from statehouse.provenance._history.turns import Agent
 from statehouse.provenance._history.versions import read_values
-from statehouse.provenance._verdicts.matching import Matcher, Reply, Splitter, Verdicts
+from statehouse.provenance._verdicts.matching import (
+    Matcher,
+    Reply,
+    Splitter,
+    Verdicts,
+    searched_part,
+)
 from statehouse.provenance.model import Gap, MemoryVersion, Sentence, Trace
 from statehouse.provenance.progress import StageProgress, ignore_progress
-
-_SEARCHED_CHARS_MAX: Final = 60
-"""The node gets only the beginning of a sentence, as it limits the size of a searched text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,9 +141,7 @@ def _wordings_of(trace: Trace) -> list[Wording]:
     beginnings = []
     for sentence in trace.decided:
         if sentence.states and not words.spans(sentence.text):
-            first = WORD.search(sentence.text)
-            start = first.start() if first else 0
-            beginnings.append(sentence.text[start : start + _SEARCHED_CHARS_MAX])
+            beginnings.append(searched_part(sentence.text))
     texts = list(dict.fromkeys(beginnings))
     # Words that are only punctuation need a search of their own, which does not ignore it.
     wordings = [words]

@@ -17,6 +17,10 @@ field beside it. If no message is given, as in a note that quotes the answer, a 
 in any reply counts like the traced words. For that, the ids of one sentence in all replies have the
 same ending. In turn, a yes to a memory's sentence counts like the traced words in a reply that
 repeats it. Otherwise, one FAQ entry would take a decision for each customer who was told it.
+
+The search of the threads also finds a confirmed sentence in replies to other messages. There it has
+one id for all of them, so that it takes one decision. A yes to that id holds in every reply without
+a verdict of its own. A no holds only for what the search found, and so hides nothing on a path.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
-from statehouse._text_matching import is_json_document
+from statehouse._text_matching import WORD, is_json_document
 from statehouse.conversations._text.sentences import is_question, split_sentences
 from statehouse.conversations._text.wording import Wording, texts_in
 from statehouse.conversations.model import Message, Placeholder
@@ -44,8 +48,12 @@ SENTENCES_MAX: Final = 1000
 """A string with more, such as a pasted log, is not decided sentence by sentence."""
 _REPLY_ID_CHARS: Final = 10
 """So much of the id of a sentence in a reply stands for the message that it replies to."""
-_QUOTATION_CHARS_MIN: Final = 20
+QUOTATION_CHARS_MIN: Final = 20
 """A shorter sentence, such as "Yes, it can.", recurs in answers that have not copied it."""
+_SEARCHED_CHARS_MAX: Final = 60
+"""The node gets only the beginning of a sentence, as it limits the size of a searched text."""
+_ANY_MESSAGE: Final = "\0"
+"""Stands for the message in the id that a sentence has in all replies."""
 _LABEL_FIELD: Final = re.compile(
     r"(?:\A|_)(?:tags?|labels?|keywords?|topics?|category|categories|kind|type|ids?|at)\Z",
     re.IGNORECASE,
@@ -362,14 +370,21 @@ class Matcher:
         verdicts: The verdicts. They must not change afterwards.
         start_ids: The sentences at which the trace starts. They count by their words, unless a
             person has confirmed them.
+        is_for_search: See `for_search`.
     """
 
     def __init__(
-        self, splitter: Splitter, verdicts: Verdicts, start_ids: frozenset[str] = frozenset()
+        self,
+        splitter: Splitter,
+        verdicts: Verdicts,
+        start_ids: frozenset[str] = frozenset(),
+        *,
+        is_for_search: bool = False,
     ) -> None:
         self.splitter = splitter
         self.verdicts = verdicts
         self.start_ids = start_ids
+        self._is_for_search = is_for_search
         self._confirmed_by_judge = frozenset[str]().union(*verdicts.by_judge.values())
         self._in_any_reply: dict[str, bool] = {}
         for sentence_id, states in verdicts.of_people().items():
@@ -381,6 +396,16 @@ class Matcher:
         """Return a matcher under which a person has also rejected these sentences."""
         verdicts = self.verdicts.updated_with(Verdicts(dict.fromkeys(sentence_ids, False)))
         return Matcher(self.splitter, verdicts, self.start_ids)
+
+    def for_search(self) -> Matcher:
+        """Return the matcher for the turns that only the search of the threads has found.
+
+        There, a sentence that is confirmed in another context counts like the traced words. And the
+        start's own sentence can be rejected, as "That costs nothing" may be true for others.
+        """
+        by_person = self.verdicts.by_person
+        start_ids = frozenset(name for name in self.start_ids if by_person.get(name) is not False)
+        return Matcher(self.splitter, self.verdicts, start_ids, is_for_search=True)
 
     def is_in(self, value: Any) -> bool:
         """Return whether a JSON value or a `Message` states the claim."""
@@ -433,6 +458,11 @@ class Matcher:
         if by_person is None:
             # A repair's right sentence is rejected by its plain id, whatever comes before it.
             by_person = self.verdicts.by_person.get(plain_id)
+        if by_person is None and replies_to and self._is_confirmed_somewhere(span):
+            in_any_reply = self.splitter.in_context(span, _ANY_MESSAGE)
+            verdict = self.verdicts.by_person.get(in_any_reply.id)
+            if verdict or self._is_for_search:
+                span, by_person, elsewhere = in_any_reply, verdict, True
         states: bool | None
         by: DecidedBy
         if by_person is not None:
@@ -450,9 +480,15 @@ class Matcher:
             states, by = True, "words"
         return JudgedSentence(string, span, states, by)
 
+    def _is_confirmed_somewhere(self, span: SentenceSpan) -> bool:
+        """Return whether a person has confirmed a sentence without the words, in any context."""
+        is_long_enough = span.end - span.start >= QUOTATION_CHARS_MIN
+        shared_part = span.id_in_context[_REPLY_ID_CHARS:]
+        return is_long_enough and self._in_any_reply.get(shared_part, False)
+
     def _quotes_confirmed_memory(self, span: SentenceSpan) -> bool:
         """Return whether a person has confirmed a reply's sentence where it replied to nothing."""
-        is_long_enough = span.end - span.start >= _QUOTATION_CHARS_MIN
+        is_long_enough = span.end - span.start >= QUOTATION_CHARS_MIN
         return is_long_enough and self.verdicts.by_person.get(span.id_in_context) is True
 
     def spans(self, text: str) -> list[tuple[int, int]]:
@@ -474,6 +510,13 @@ class Matcher:
             words = self.splitter.wording.spans(text[start:end])
             spans += [(start + first, start + last) for first, last in words] or [(start, end)]
         return spans
+
+
+def searched_part(sentence: str) -> str:
+    """Return what to ask the node for in order to find a sentence."""
+    first = WORD.search(sentence)
+    start = first.start() if first else 0
+    return sentence[start : start + _SEARCHED_CHARS_MAX]
 
 
 def _normalized(text: str) -> str:

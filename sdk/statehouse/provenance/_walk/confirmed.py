@@ -61,7 +61,9 @@ class ConfirmedTexts:
                 namespace, texts = place.namespace, [(place.commit_ts, value)]
             for commit_ts, text in texts:
                 for sentence in matcher.stating(text):
-                    if verdicts.get(sentence.span.id):
+                    # Thousands of threads may have it, and the search finds them within its limit.
+                    is_searched_for = isinstance(place, ThreadTurn) and sentence.span.occurrences
+                    if verdicts.get(sentence.span.id) and not is_searched_for:
                         commits.setdefault(sentence.span.id, set()).add((namespace, commit_ts))
         return {name: sorted(found)[:_COMMITS_PER_SENTENCE_MAX] for name, found in commits.items()}
 

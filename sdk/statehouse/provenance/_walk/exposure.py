@@ -7,6 +7,7 @@ with a draft that may have been streamed, the result is `unknown`.
 """
 
 from dataclasses import dataclass, field
+from typing import Self
 
 from statehouse._search.text import text_of
 from statehouse.conversations._chat_history.tool_outcomes import (
@@ -26,12 +27,14 @@ class ThreadExposure:
 
     Attributes:
         answers: The messages and calls in which the user got it.
+        unconfirmed_answers: The same, in turns that only a search for the words has found.
         drafts: The calls with it that wait for approval.
         may_have_been_shown: Whether it is, or may be, in anything else that the user may have seen.
         other_tools: The tools that were called with it, and are not answer tools.
     """
 
     answers: list[Answer] = field(default_factory=list)
+    unconfirmed_answers: list[Answer] = field(default_factory=list)
     drafts: list[Answer] = field(default_factory=list)
     may_have_been_shown: bool = False
     other_tools: set[str] = field(default_factory=set)
@@ -41,11 +44,20 @@ class ThreadExposure:
         """The most serious thing that holds."""
         if self.answers:
             return "told"
+        if self.unconfirmed_answers:
+            return "same_words"
         if self.may_have_been_shown:
             return "unknown"
         if self.drafts:
             return "waiting"
         return "read"
+
+    def add_unconnected(self, other: Self) -> None:
+        """Add what was shown in the turns that only a search has found."""
+        self.unconfirmed_answers += other.answers
+        self.drafts += other.drafts
+        self.may_have_been_shown |= other.may_have_been_shown
+        self.other_tools |= other.other_tools
 
 
 async def examine_thread(

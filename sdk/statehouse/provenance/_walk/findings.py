@@ -11,6 +11,7 @@ from statehouse.provenance._walk.exposure import examine_thread
 from statehouse.provenance._walk.sources import Sources
 from statehouse.provenance._walk.spread import SpreadSearch
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance._walk.word_search import WordSearch
 from statehouse.provenance.model import AffectedThread, Copy, answer_order
 
 
@@ -20,6 +21,7 @@ class Findings:
     Args:
         cache: What the trace has read.
         spread: The search from the origins forward.
+        search: The search of the threads for the words.
         origin_turns: The turns that contain an origin.
 
     Attributes:
@@ -27,10 +29,16 @@ class Findings:
     """
 
     def __init__(
-        self, cache: TraceCache, spread: SpreadSearch, origin_turns: set[ThreadTurn]
+        self,
+        cache: TraceCache,
+        spread: SpreadSearch,
+        search: WordSearch,
+        origin_turns: set[ThreadTurn],
     ) -> None:
         self._cache = cache
         self._spread = spread
+        self._search = search
+        self._unconnected = search.unconnected()
         self._origin_turns = origin_turns
         self.other_tools: set[str] = set()
         self._uncertain: set[MatchingVersion | ThreadHistory] = set()
@@ -115,9 +123,9 @@ class Findings:
                     self._cache, version, deciders, hops=None, is_uncertain="words" in deciders
                 )
                 unlinked.append(copy)
-                was_searched = copy.namespace in self._cache.namespaces_with_searched_threads
-                is_on_timeline = version.is_imported and was_searched
-                if not is_on_timeline:
+                if version.is_imported:
+                    self._cache.gaps.add("imported")
+                else:
                     self._cache.gaps.add("unrecorded", version.name)
         return tuple(linked.values()), tuple(unlinked)
 
@@ -165,9 +173,10 @@ class Findings:
         return seen
 
     async def threads(self) -> dict[ThreadHistory, AffectedThread]:
-        """Return the threads that were reached, with those that were told first."""
+        """Return the threads that were reached or found, with those that were told first."""
         threads = []
-        for history, turns in self._reached_by_thread.items():
+        for history in self._reached_by_thread | self._unconnected:
+            turns = self._reached_by_thread.get(history, [])
             threads.append((history, await self._affected_thread(history, turns)))
         threads.sort(key=lambda pair: (pair[1].exposure != "told", pair[1].agent_id))
         return dict(threads)
@@ -181,6 +190,10 @@ class Findings:
         for loss in history.losses:
             self._cache.gaps.add_loss(loss, history.agent.agent_id)
         shown = await examine_thread(self._cache, history, turns)
+        if unconnected := self._unconnected.get(history):
+            shown.add_unconnected(await examine_thread(self._search.cache, history, unconnected))
+            if unconnected[0].has_unknown_reads:
+                self._cache.note_unknown_reads(unconnected[0])
         self.other_tools.update(shown.other_tools)
         return AffectedThread(
             namespace=history.agent.namespace,
@@ -192,7 +205,8 @@ class Findings:
             drafts=tuple(shown.drafts),
             read=tuple(sorted(versions_read)),
             is_origin=not self._origin_turns.isdisjoint(turns),
-            is_uncertain=history in self._uncertain,
+            is_uncertain=history in self._uncertain or history in self._unconnected,
+            unconfirmed_answers=tuple(sorted(shown.unconfirmed_answers, key=answer_order)),
         )
 
 

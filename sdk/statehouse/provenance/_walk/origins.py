@@ -525,7 +525,8 @@ async def _values_before(cache: TraceCache, point: OriginPoint) -> list[Any]:
 
     earlier_reads = [read for read in reads if read.commit_ts < point.commit_ts]
     versions = await cache.history.read_values(earlier_reads)
-    return [item.content for item in messages] + [version.value for version in versions]
+    said = [item.content for item in messages if not cache.is_mere_option(item)]
+    return said + [version.value for version in versions]
 
 
 async def describe_origin(

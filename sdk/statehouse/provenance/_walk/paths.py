@@ -4,8 +4,9 @@ On the way back, these are all that the turns and writes had read or been told. 
 they are all that the reached turns said and wrote. A memory that once stated the claim may go on
 doing so in other words, so its later versions count too, and so does the one before.
 
-Apart from the answers that `walk.py` adds, nothing else is sent to a judge. That keeps the work
-small, and it is why a wrong guess about an unrelated memory cannot become the origin.
+Apart from the answers that `walk.py` and `word_search.py` add, nothing else is sent to a judge.
+That keeps the work small, and it is why a wrong guess about an unrelated memory cannot become the
+origin.
 """
 
 from typing import Any, NamedTuple
@@ -30,12 +31,14 @@ class PlacedText(NamedTuple):
         value: The message or the value.
         sentences: Its sentences, with the verdicts of that walk.
         turn: Its turn, if the walk knows that.
+        is_excerpt: Whether it is just one sentence of a message, which only a search has found.
     """
 
     place: Place
     value: Any
     sentences: list[JudgedSentence]
     turn: ThreadTurn | None = None
+    is_excerpt: bool = False
 
     @property
     def replies_to(self) -> str:
@@ -51,7 +54,9 @@ async def texts_on_paths(
     """Return the messages and versions that a walk came across, each once."""
     texts: list[PlacedText] = []
     for turn in backward.turns | forward.reached:
-        texts.extend(_placed(cache, turn, item) for item in turn.messages)
+        for item in turn.messages:
+            if not cache.is_mere_option(item):
+                texts.append(placed_message(cache, turn, item))
 
     values: dict[Place, Any] = {}
     for version in await cache.history.read_values([*backward.reads, *forward.written]):
@@ -94,11 +99,12 @@ def answers_of(cache: TraceCache, turn: ThreadTurn) -> list[PlacedText]:
     for item in turn.messages:
         is_from_assistant = item.message.role == "assistant" and not item.is_input
         if is_from_assistant or item.is_answer or item.may_be_shown:
-            answers.append(_placed(cache, turn, item))
+            answers.append(placed_message(cache, turn, item))
     return answers
 
 
-def _placed(cache: TraceCache, turn: ThreadTurn, item: TurnMessage) -> PlacedText:
+def placed_message(cache: TraceCache, turn: ThreadTurn, item: TurnMessage) -> PlacedText:
+    """Return a message of a turn, with its place and its sentences."""
     thread_id = cache.threads.history_of(turn).thread_id
     place = Place("message", thread_id, *turn.thread, item.commit_ts, item.message.role)
     sentences = list(cache.matcher.sentences_in(item.content))

@@ -49,7 +49,7 @@ def list_sentences(
             _add_occurrence(by_id, sentence, text)
     for text in found_by_search:
         for sentence in text.sentences:
-            if sentence.states or sentence.span.occurrences:
+            if sentence.states or sentence.span.occurrences or text.is_excerpt:
                 _add_occurrence(by_id, sentence, text)
 
     sentences = []
@@ -177,7 +177,10 @@ def list_questions(
             may_be_source=any(sentence.may_be_source for sentence in undecided),
             is_disputed=any(sentence.is_disputed for sentence in undecided),
         )
-        ranked.append((ranking.priority(undecided), question))
+        if any(equal.is_excerpt for equal in by_place.values()):
+            ranked.append((ranking.priority_of_excerpt(undecided[0]), question))
+        else:
+            ranked.append((ranking.priority(undecided), question))
     ranked.sort(key=lambda pair: pair[0], reverse=True)
     return tuple(question for _, question in ranked)
 
@@ -186,15 +189,7 @@ def _as_one_text(
     matcher: Matcher, text: PlacedText, ranking: Ranking, settled_ids: set[str]
 ) -> tuple[str, tuple[QuestionSentence, ...]]:
     """Return the strings of a message or a value as the lines of one text, and its sentences."""
-    strings, sentences, starts = [], [], []
-    offset = 0
-    for string, replies_to in matcher.splitter.strings_in_context(text.value):
-        for sentence in matcher.sentences_of(string, replies_to):
-            sentences.append(sentence)
-            starts.append(offset + sentence.span.start)
-        strings.append(string)
-        offset += len(string) + len("\n")
-
+    whole_text, sentences, starts = _joined_strings(matcher, text)
     suggested_ids = ranking.likely_wrong(sentences, is_answer=text.place.role == "assistant")
     parts = []
     for sentence, start in zip(sentences, starts, strict=True):
@@ -208,4 +203,21 @@ def _as_one_text(
             is_suggested=sentence.span.id in suggested_ids,
         )
         parts.append(part)
-    return "\n".join(strings), tuple(parts)
+    return whole_text, tuple(parts)
+
+
+def _joined_strings(
+    matcher: Matcher, text: PlacedText
+) -> tuple[str, list[JudgedSentence], list[int]]:
+    """Return a question's text, its sentences, and where each of them starts."""
+    if text.is_excerpt:
+        return text.sentences[0].text, text.sentences, [0]
+    strings, sentences, starts = [], [], []
+    offset = 0
+    for string, replies_to in matcher.splitter.strings_in_context(text.value):
+        for sentence in matcher.sentences_of(string, replies_to):
+            sentences.append(sentence)
+            starts.append(offset + sentence.span.start)
+        strings.append(string)
+        offset += len(string) + len("\n")
+    return "\n".join(strings), sentences, starts

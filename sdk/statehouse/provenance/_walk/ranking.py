@@ -117,6 +117,16 @@ class Ranking:
         # Of two versions of a growing memory, the longer one also settles the other.
         return urgency, score, len(undecided)
 
+    def priority_of_excerpt(self, sentence: Sentence) -> tuple[int, float, int]:
+        """Return the `priority` of a sentence that a search has found in unconnected turns.
+
+        It waits while an origin is unknown, since a reworded memory may yet connect those turns.
+        Otherwise it comes first, and the more places one answer settles, the sooner.
+        """
+        if self._is_origin_open or sentence.by == "judge" or sentence.place.role == "user":
+            return _urgency(sentence), self._likelihoods[sentence.id] * _WAITING_FACTOR, 1
+        return 2, sentence.count, 1
+
     def _score(self, sentence: Sentence) -> float:
         value = self._likelihoods[sentence.id]
         if sentence.states and (sentence.id in self._origin_ids or sentence.place.role == "user"):

@@ -10,8 +10,7 @@ The search keeps a queue of versions and a queue of turns, and each feeds the ot
 A version that the search arrives at is *linked*, and a turn is *reached*. The readers of a version
 that a judge has confirmed are followed too, even if it is not linked.
 
-Imported history has no recorded reads, and neither have the threads of some frameworks. If the text
-is there, `search_unrecorded` finds by a search what the reads would have led to.
+`word_search.py` finds the threads that no recorded read leads to.
 """
 
 from collections import deque
@@ -23,7 +22,7 @@ from statehouse.conversations._attribution.causes import has_unknown_sources
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Read, ReplayEvent
-from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn
+from statehouse.provenance._history.turns import Agent, ThreadTurn
 from statehouse.provenance._history.versions import versions_written_by
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
 
@@ -50,7 +49,6 @@ class SpreadSearch:
         pending: The versions at which it stopped, because it may not scan.
         written: All that the turns and commits on its way wrote, whether or not it has the text.
         writers: The reached turn that wrote each of those, if one did, by namespace and commit_ts.
-        unread: The threads that may have the words, and that the limit of the search left out.
     """
 
     def __init__(self, cache: TraceCache, *, may_scan: bool) -> None:
@@ -63,8 +61,6 @@ class SpreadSearch:
         self.pending: set[MatchingVersion] = set()
         self.written: list[Read] = []
         self.writers: dict[tuple[str, int], ThreadTurn] = {}
-        self.unread: set[Agent] = set()
-        self._found_by_search: list[ThreadHistory] = []
         self._pending_versions: deque[MatchingVersion] = deque()
         self._pending_turns: deque[_PendingTurn] = deque()
         self._examined_for_forks: set[tuple[Agent, int]] = set()
@@ -105,80 +101,6 @@ class SpreadSearch:
                 if "judge" in self._cache.matcher.deciders_of(version.stored.value):
                     self._pending_versions.append(version)
             await self.run()
-
-    async def search_unrecorded(self) -> None:
-        """Search for the words, if the trace met the text in history that has no recorded reads.
-
-        For example, a bot on PostgreSQL told Ada and Bob the wrong limit, and was then imported.
-        Nothing leads from Ada's thread to Bob's, or to the memory that both had read. Without this
-        search, a trace from her answer would name only her.
-        """
-        searched = self._cache.namespaces_with_searched_threads
-        while True:
-            namespaces = self._namespaces_to_search() - searched
-            # The limit only saves reading, so it does not apply to a thread that a read led to.
-            reached = self.unread.intersection(turn.thread for turn in self.reached)
-            if not namespaces and not reached:
-                return
-            searched.update(namespaces)
-            self.unread -= reached
-            for namespace in sorted(namespaces):
-                await self._search(namespace)
-            for agent in sorted(reached):
-                for history in await self._cache.threads.generations(agent):
-                    self._queue_first_unrecorded_mention(history.turns)
-            await self.run()
-
-    def unlinked_threads(self) -> list[Agent]:
-        """Return the threads in which the search found the text, in a turn that was not reached.
-
-        For example, a tool that gave imported threads the wrong limit still gives it to new ones.
-        """
-        return [
-            history.agent
-            for history in self._found_by_search
-            if any(self._cache.mentions(turn) for turn in history.turns if turn not in self.reached)
-        ]
-
-    async def _search(self, namespace: str) -> None:
-        cache = self._cache
-        # Only their readers are followed. They stay unlinked, as no read leads to them.
-        await cache.search_store(namespace)
-        for version in cache.matches:
-            is_in_namespace = version.address.namespace == namespace
-            if is_in_namespace and version.is_imported and version not in self.linked:
-                self._pending_versions.append(version)
-
-        matches = await cache.history.agents_with_words(namespace)
-        self.unread |= await cache.history.threads_beyond_limit(namespace)
-        agents = [agent for agent in matches if agent not in self.unread]
-        cache.threads.expect(agents)
-        for agent in agents:
-            generations = await cache.threads.generations(agent)
-            self._found_by_search.extend(generations)
-            for history in generations:
-                self._queue_first_unrecorded_mention(history.turns)
-            if not generations:  # It may be another kind of memory, such as that of ADK.
-                await cache.matching_among(matches[agent])
-
-    def _namespaces_to_search(self) -> set[str]:
-        namespaces = set(self._cache.unrecorded_namespaces)
-        for version in self.linked:
-            if version.is_imported:
-                namespaces.add(version.address.namespace)
-        for turn in self.reached:
-            if turn.is_imported and self._cache.mentions(turn):
-                namespaces.add(turn.thread.namespace)
-        return namespaces
-
-    def _queue_first_unrecorded_mention(self, turns: list[ThreadTurn]) -> None:
-        for turn in turns:
-            mentions = self._cache.mentions(turn)
-            if mentions and (turn.is_imported or not turn.records_reads):
-                self._cache.note_unknown_reads(turn)
-                if turn not in self.reached:
-                    self.add_turn(turn, has_text_from=mentions[0].commit_ts)
-                return
 
     async def _visit_version(self, version: MatchingVersion) -> None:
         if version in self.followed or version in self.pending:

@@ -11,7 +11,7 @@ from statehouse.conversations._attribution.causes import text_of
 from statehouse.conversations.model import EARLIER
 from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn, TurnMessage
 from statehouse.provenance._walk.trace_cache import TraceCache
-from statehouse.provenance._walk.walk import Walk
+from statehouse.provenance._walk.word_search import WordSearch
 from statehouse.provenance.model import (
     AffectedThread,
     Answer,
@@ -24,22 +24,19 @@ from statehouse.provenance.model import (
 
 
 async def list_appearances(
-    walk: Walk, threads: Mapping[ThreadHistory, AffectedThread], copies: Iterable[Copy]
+    search: WordSearch, threads: Mapping[ThreadHistory, AffectedThread], copies: Iterable[Copy]
 ) -> tuple[Appearance, ...]:
     """Return the first appearance in each thread and memory, and each first answer to a user."""
-    cache = walk.cache
-    found = []
-    for copy in copies:
-        # Without the search of the threads, a memory would wrongly seem to be the first.
-        if copy.is_imported and copy.namespace in cache.namespaces_with_searched_threads:
-            found.append(_in_memory(copy))
+    found = [_in_memory(copy) for copy in copies if copy.is_imported]
     for history, thread in threads.items():
         imported_commits = history.turns[0].imported_commits
-        answers = [answer for answer in thread.answers if answer.commit_ts in imported_commits]
-        turns = [turn for turn in history.turns if turn in walk.forward.reached]
-        if first := await _before_answers(cache, turns, answers):
+        if not imported_commits:
+            continue
+        answers = [*thread.unconfirmed_answers, *thread.answers]
+        answers = [answer for answer in answers if answer.commit_ts in imported_commits]
+        if first := await _before_answers(search, history.turns, answers):
             found.append(first)
-        found.extend(_in_answer(history, answer) for answer in answers)
+        found.extend(appearance_of_answer(thread, answer) for answer in answers)
     return _without_repeats(sorted(found, key=lambda item: time_order(item.time)))
 
 
@@ -47,32 +44,31 @@ def _without_repeats(appearances: list[Appearance]) -> tuple[Appearance, ...]:
     """A repeated import may also have copied a thread or a memory again."""
     kept = []
     seen: set[tuple[str, ...]] = set()
-    told: set[tuple[str, ...]] = set()
+    answered: set[tuple[str, ...]] = set()
     for item in appearances:
         identity = (item.place.namespace, item.place.agent_id, item.place.key, item.user)
-        is_answer = item.kind == "answer"
-        if identity not in (told if is_answer else seen):
+        is_first_answer = item.is_answer and (*identity, item.kind) not in answered
+        if identity not in seen or is_first_answer:
             kept.append(item)
         seen.add(identity)
-        if is_answer:
-            told.add(identity)
+        answered.add((*identity, item.kind))
     return tuple(kept)
 
 
 async def _before_answers(
-    cache: TraceCache, turns: Sequence[ThreadTurn], answers: Sequence[Answer]
+    search: WordSearch, turns: Sequence[ThreadTurn], answers: Sequence[Answer]
 ) -> Appearance | None:
     """Return a thread's first imported message with the text, unless an answer stands for it."""
     for turn in turns:
-        history = cache.threads.history_of(turn)
-        for mention in cache.mentions(turn):
+        history = search.cache.threads.history_of(turn)
+        for mention in search.mentions(turn):
             commit_ts = mention.commit_ts
             if commit_ts not in turn.imported_commits or history.is_inherited(commit_ts):
                 continue
             is_answered = any(answer.commit_ts in turn.commits for answer in answers)
             if _kind_of(mention) == "other" and is_answered:
                 return None  # It is that answer, or a draft of it.
-            return await _in_message(cache, turn, mention)
+            return await appearance_of_message(search.cache, turn, mention)
     return None
 
 
@@ -83,7 +79,10 @@ def _kind_of(mention: TurnMessage) -> AppearanceKind:
     return "tool" if mention.message.role == "tool" and not mention.is_answer else "other"
 
 
-async def _in_message(cache: TraceCache, turn: ThreadTurn, mention: TurnMessage) -> Appearance:
+async def appearance_of_message(
+    cache: TraceCache, turn: ThreadTurn, mention: TurnMessage
+) -> Appearance:
+    """Return a message with the text that is no answer."""
     message = mention.message
     users = await cache.threads.users_of(turn)
     thread_id = cache.threads.history_of(turn).thread_id
@@ -99,10 +98,12 @@ async def _in_message(cache: TraceCache, turn: ThreadTurn, mention: TurnMessage)
     )
 
 
-def _in_answer(history: ThreadHistory, answer: Answer) -> Appearance:
+def appearance_of_answer(thread: AffectedThread, answer: Answer) -> Appearance:
+    """Return one of a thread's answers, confirmed or not."""
+    address = thread.namespace, thread.agent_id, answer.commit_ts
     return Appearance(
-        kind="answer",
-        place=Place("message", history.thread_id, *history.agent, answer.commit_ts, "assistant"),
+        kind="answer" if answer in thread.answers else "same_words",
+        place=Place("message", thread.thread_id, *address, "assistant"),
         user=answer.user,
         text=answer.text,
         time=answer.committed_at,

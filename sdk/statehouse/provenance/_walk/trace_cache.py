@@ -13,6 +13,7 @@ from typing import Any
 
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._text.sentences import is_label
 from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import PermissionDeniedError
 from statehouse.integrations.langgraph._format import store_layout as layout
@@ -82,7 +83,6 @@ class TraceCache:
         gaps: Why this walk may be incomplete, apart from the gaps of `history`.
         matches: The matching versions that are known so far.
         searched_namespaces: The namespaces whose store has been searched.
-        namespaces_with_searched_threads: Those whose threads have been searched too.
         unrecorded_namespaces: Those in which the walk met a framework that records no reads.
     """
 
@@ -94,7 +94,6 @@ class TraceCache:
         self.gaps = Gaps()
         self.matches: list[MatchingVersion] = []
         self.searched_namespaces: set[str] = set()
-        self.namespaces_with_searched_threads: set[str] = set()
         self.unrecorded_namespaces: set[str] = set()
         # Every version that was examined, by its key and commit_ts. None if it lacks the text.
         self._examined: dict[tuple[Key, int], MatchingVersion | None] = {}
@@ -117,6 +116,15 @@ class TraceCache:
         if turn not in self._mentions:
             self._mentions[turn] = [item for item in turn.messages if self.has_text(item.content)]
         return self._mentions[turn]
+
+    def is_mere_option(self, item: TurnMessage) -> bool:
+        """Return whether an item is an input's field that states nothing, as `role="buyer"` is."""
+        if not (item.is_input and item.is_state):
+            return False
+        for sentence in self.matcher.sentences_in(item.content):
+            if sentence.by != "nobody" or not is_label(sentence.string):
+                return False
+        return True
 
     def note_unknown_reads(self, turn: ThreadTurn) -> None:
         """Add the gap for a turn that may have read more than was recorded."""

@@ -8,8 +8,9 @@ these steps:
 2. Do the same from each text that a person has confirmed, unless the walk already explains it.
 3. If a model made the fact up, list the answers of the others who read what it had read. They are
    only questions: the words alone do not count there, because that memory is true.
+4. Search the threads for the words, and for the confirmed wordings.
 
-Steps 2 and 3 can each give the other more to do, so they repeat until nothing is added.
+Steps 2 to 4 can each give the others more to do, so they repeat until nothing is added.
 """
 
 from collections.abc import Iterable
@@ -17,10 +18,12 @@ from itertools import islice
 
 from statehouse.models.events import Read
 from statehouse.provenance._history.turns import ThreadTurn, TurnMessage
+from statehouse.provenance._walk.likely_sources import LikelySources
 from statehouse.provenance._walk.origins import OriginSearch, misread_memories
 from statehouse.provenance._walk.paths import PlacedText, answers_of, texts_on_paths
 from statehouse.provenance._walk.spread import SpreadSearch, turns_behind
 from statehouse.provenance._walk.trace_cache import MatchingVersion, TraceCache
+from statehouse.provenance._walk.word_search import WordSearch
 
 
 class Walk:
@@ -34,6 +37,8 @@ class Walk:
     Attributes:
         backward: The ways back.
         forward: The ways forward.
+        search: The threads that have the words.
+        likely_sources: After `run`, the tools and the prompt from which threads have the text.
         texts: After `run`, the messages and versions that it came across.
     """
 
@@ -44,6 +49,8 @@ class Walk:
         self.start = start
         self.backward = OriginSearch(cache)
         self.forward = SpreadSearch(cache, may_scan=may_scan)
+        self.search = WordSearch(cache, self.forward, may_scan=may_scan)
+        self.likely_sources = LikelySources(cache, self.forward, self.search)
         self.texts: list[PlacedText] = []
         self._may_scan = may_scan
         self._considered: set[TurnMessage | MatchingVersion] = set()
@@ -53,8 +60,8 @@ class Walk:
 
     @property
     def pending(self) -> int:
-        """The number of versions whose readers were left for a walk that may scan."""
-        return len(self.forward.pending) + len(self._pending_misread)
+        """The number of versions and wordings that were left for a walk that may scan."""
+        return len(self.forward.pending) + len(self._pending_misread) + len(self.search.pending)
 
     async def run(self, confirmed: Iterable[ThreadTurn | Read]) -> None:
         """Fill in the attributes.
@@ -70,14 +77,15 @@ class Walk:
         await self._follow(self.start)
         has_grown = True
         while has_grown:
-            await self.forward.search_unrecorded()
             # Guesses come last, so that none of them explains a text that a person has confirmed.
             has_grown = (
                 await self._follow_confirmed(turns)
                 or await self._find_other_readers()
+                or await self.search.run()
                 or await self._follow_guesses()
             )
 
+        await self.likely_sources.load()
         self.texts = await texts_on_paths(self.cache, self.backward, self.forward)
         for turn in self._other_readers:
             if turn not in self.backward.turns and turn not in self.forward.reached:
@@ -107,7 +115,8 @@ class Walk:
         texts: dict[TurnMessage | MatchingVersion, ThreadTurn | MatchingVersion] = {
             item: item for item in self.cache.matches if self._is_confirmed(item.stored.value)
         }
-        for turn in (*self.forward.reached, *self._other_readers, *earlier_turns):
+        unconnected = self.search.unconnected_turns()
+        for turn in (*self.forward.reached, *self._other_readers, *earlier_turns, *unconnected):
             for mention in self.cache.mentions(turn):
                 if self._is_confirmed(mention.content):
                     texts[mention] = turn
@@ -169,7 +178,7 @@ class Walk:
         """Go forward from what only a judge has confirmed. Return whether that led anywhere."""
         forward = self.forward
         size_before = len(forward.reached), len(forward.linked)
-        for turn in self._other_readers:
+        for turn in (*self._other_readers, *self.search.unconnected_turns()):
             for answer in answers_of(self.cache, turn):
                 if "judge" in self.cache.matcher.deciders_of(answer.value):
                     forward.add_turn(turn, has_text_from=answer.place.commit_ts)

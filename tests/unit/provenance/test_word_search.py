@@ -1,0 +1,171 @@
+"""A trace finds the threads that no read leads to, and takes their words for no proof."""
+
+import csv
+import gc
+import json
+
+import pytest
+from langchain_core.messages import AIMessage
+from statehouse.integrations.chat import Chat
+from statehouse.provenance import (
+    continue_trace,
+    find_remaining,
+    plan_repair,
+    store_verdicts,
+    trace,
+    with_all_customers,
+)
+from statehouse.provenance._history.turns import ThreadHistory
+
+WORDS = "90 days"
+WRONG, HONEST = "A refund takes 90 days.", "Your voucher is valid for 90 days."
+REWORDED = "You will wait about three months."
+RECORD = json.dumps({"dob": "1990-04-05", "name": "Mia Li"})
+
+
+def exposures(result):
+    return {thread.thread_id: thread.exposure for thread in result.threads}
+
+
+def decide(client, result, text, verdict, **options):
+    (question,) = [question for question in result.questions if question.text == text]
+    return continue_trace(client, result, {question.id: verdict}, **options)
+
+
+def correctable(client, result):
+    return [row.thread_id for row in find_remaining(client, result).threads if row.is_traced]
+
+
+@pytest.fixture
+def prompted(app):
+    for name in ("ada", "ben", "cy"):
+        app.turn(name, f"My user id is {name}_3668.", tool=RECORD, say=f"Dear {name}! {WRONG}")
+    app.turn("dee", say=HONEST, write={"notes/dee": HONEST})
+    return app
+
+
+def test_the_same_words_count_apart_and_equal_sentences_take_one_decision(prompted, client):
+    result = trace(client, WORDS, thread="ben")
+    assert exposures(result) == {"ben": "told"} | dict.fromkeys(["ada", "cy", "dee"], "same_words")
+    totals = result.to_dict()["totals"]
+    assert (totals["customers_told"], totals["customers_same_words"]) == (1, 3)
+    row = list(csv.DictReader(result.to_csv().splitlines()))[-1]
+    assert (row["answers"], row["unconfirmed_answers"], row["answer"]) == ("0", "1", HONEST)
+    assert correctable(client, result) == ["ben"]
+
+    result = decide(client, result, WRONG, True)
+    assert exposures(result) == dict.fromkeys(["ada", "ben", "cy"], "told") | {"dee": "same_words"}
+    assert correctable(client, result) == ["ada", "ben", "cy"]
+    assert [change.action for change in plan_repair(client, result, "5 days").changes] == ["skip"]
+    assert "dee" not in exposures(decide(client, result, HONEST, False))
+
+
+def test_the_traced_sentence_can_be_rejected_for_the_others(prompted, client):
+    result = decide(client, trace(client, WORDS, thread="ben"), WRONG, False)
+    assert exposures(result) == {"ben": "told", "dee": "same_words"}
+
+
+def test_a_fact_from_the_prompt_asks_nothing_about_the_customer(prompted, client):
+    first = trace(client, WORDS, thread="ben")
+    assert [question.text for question in first.questions[:2]] == [WRONG, HONEST]
+    for result in (first, decide(client, first, WRONG, True)):
+        assert all(WORDS in question.text for question in result.questions)
+        assert (result.origins, [source.kind for source in result.likely_sources]) == (
+            (),
+            ["prompt"],
+        )
+
+
+def test_an_unchecked_memory_is_asked_about_before_the_prompt_is_blamed(app, client):
+    app.put("faq/refunds", REWORDED)
+    for name in ("ada", "ben"):
+        app.turn(name, read=["faq/refunds"], tool=RECORD, say=WRONG)
+    result = trace(client, WORDS, thread="ben")
+    assert [question.text for question in result.questions] == [REWORDED, WRONG]
+    assert result.likely_sources[0].title == "a reworded memory, the prompt or the model"
+    rejected = decide(client, result, REWORDED, False)
+    assert rejected.likely_sources[0].title == "the prompt or the model"
+    confirmed = decide(client, result, REWORDED, True)
+    assert (confirmed.likely_sources, confirmed.totals["threads_told"]) == ((), 2)
+
+
+@pytest.mark.parametrize(
+    ("update", "title"),
+    [
+        ({"data": [WRONG]}, "the step that writes the field data"),
+        ({"messages": [("system", WRONG)]}, "the prompt"),
+    ],
+)
+def test_what_the_threads_store_before_the_answer_is_shown(app, client, update, title):
+    for name in ("ada", "ben"):
+        app.run(name, update, {"messages": [AIMessage(WRONG)]})
+    (source,) = trace(client, WORDS, thread="ben").likely_sources
+    assert (source.title, source.first_seen.place.name) == (title, "ada")
+
+
+def test_a_confirmed_wording_is_searched_for_whatever_it_replies_to(app, client):
+    app.turn("ada", say=WRONG)
+    app.turn("ada", "Really?", say=REWORDED)
+    for name in ("ben", "cy"):
+        app.turn(name, f"When is {name} paid?", say=f"Sorry, {name}. {REWORDED}")
+    result = decide(client, trace(client, WORDS, thread="ada"), REWORDED, True, follow=False)
+    assert (result.pending, exposures(result)) == (1, {"ada": "told"})
+
+    result = continue_trace(client, result)
+    assert exposures(result) == {"ada": "told", "ben": "same_words", "cy": "same_words"}
+    assert correctable(client, result) == ["ada"]
+    (thread,) = decide(client, result, REWORDED, False).threads
+    assert [answer.text for answer in thread.answers] == [WRONG, REWORDED]
+    store_verdicts(client, decide(client, result, REWORDED, True))
+    assert correctable(client, trace(client, WORDS, thread="ada")) == ["ada", "ben", "cy"]
+
+
+def test_a_judge_decides_the_answers_as_guesses(app, client):
+    for name, answer in {"ada": WRONG, "ben": "Refunds need 90 days.", "cy": HONEST}.items():
+        app.turn(name, say=answer)
+
+    def judge(claim, texts):
+        return [[text] if "efund" in text else [] for text in texts]
+
+    customers = trace(client, WORDS, thread="ada", judge=judge).customers
+    found = [(row.user, row.exposure, row.is_guess) for row in customers]
+    assert found == [("user-ada", "told", False), ("user-ben", "told", True)]
+
+
+def test_the_options_of_an_input_are_no_questions(app, client):
+    graph = app.sequence({"messages": [AIMessage(WRONG)]}, checkpointer=app.saver)
+    graph.invoke({"messages": ["When?"], "data": "Dev User"}, {"configurable": {"thread_id": "a"}})
+    result = trace(client, WORDS, thread="a")
+    assert [question.text for question in result.questions] == ["When?"]
+    assert decide(client, result, "When?", False).origins[0].kind == "model"
+
+
+def test_the_first_page_has_the_first_and_the_latest_answer(app, client):
+    for name in ("zoe", "ben", "cy", "dee", "ada", "ben"):
+        app.turn(name, say=WRONG)
+    result = trace(client, WORDS, thread="cy", search_limit=2)
+    (source,) = result.likely_sources
+    assert (source.first_answer.user, source.latest_answer.user) == ("user-zoe", "user-ben")
+    assert (result.unread_threads, [gap.reason for gap in result.gaps]) == (2, ["partial"])
+
+    store_verdicts(client, decide(client, trace(client, WORDS, thread="cy"), WRONG, True))
+    assert trace(client, WORDS, thread="cy", search_limit=2).unread_threads == 2
+
+
+def test_all_customers_are_listed_without_keeping_their_threads(client):
+    for number in range(32):
+        answer = {"role": "assistant", "content": HONEST if number % 3 else WRONG}
+        Chat(f"t{number}", client, metadata={"user_id": f"u{number}"}).append(answer)
+    page = decide(client, trace(client, WORDS, thread="chat/t3", search_limit=2), WRONG, True)
+    kept = []
+
+    def count_threads(stage, done, total):
+        if done == total:
+            gc.collect()
+            threads = [item for item in gc.get_objects() if type(item) is ThreadHistory]
+            kept.append(sum(item.agent.namespace == client.namespace for item in threads))
+
+    full = with_all_customers(client, page, progress=count_threads)
+    assert kept[0] <= 22
+    assert (full.totals["customers_told"], full.totals["customers_same_words"]) == (11, 21)
+    assert full.to_csv() == trace(client, WORDS, thread="chat/t3", verdicts=page.verdicts).to_csv()
