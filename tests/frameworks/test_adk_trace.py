@@ -44,7 +44,7 @@ async def test_a_trace_reports_the_gap_and_searches_sessions_and_memories(url, s
         assert [origin.kind for origin in trace.origins] == ["unknown"]
         assert [gap.reason for gap in trace.gaps] == ["unrecorded"]
         exposures = {row.agent_id.rpartition("/")[2]: row.exposure for row in trace.threads}
-        assert exposures == {"s1": "read", "s2": "told", "s3": "told"}
+        assert exposures == {"s1": "read", "s2": "same_words", "s3": "told"}
         assert [copy.agent_id for copy in trace.unlinked] == ["google-adk-memory/shop/ada"]
 
         sentences = [row for question in trace.questions for row in question.sentences]

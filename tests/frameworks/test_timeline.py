@@ -74,7 +74,7 @@ def import_from(database):
 
 
 def entries(trace):
-    return [(item.kind, item.place.name) for item in trace.timeline]
+    return [("answer" if item.is_answer else item.kind, item.place.name) for item in trace.timeline]
 
 
 def reasons(result):
@@ -121,7 +121,10 @@ def test_later_turns_follow_the_timeline_and_can_be_origins(statehouse, bot, pos
     assert [customer.user for customer in trace.customers] == ["eve", "zoe", "ben", "ada", "abe"]
     # Ben is beyond the limit, but his later read leads to his imported answer too.
     partial = provenance.trace(statehouse, WORDS, thread="abe", search_limit=2)
-    assert (entries(partial), partial.unread_threads) == (TIMELINE[:4], 2)
+    assert (entries(partial), partial.unread_threads) == (
+        [*TIMELINE[:2], TIMELINE[3], TIMELINE[5]],
+        2,
+    )
 
     switched.say("mallory", PLANTED)
     trace = provenance.trace(statehouse, WORDS, memory="faq/returns")
@@ -143,23 +146,25 @@ def test_those_told_after_the_switch_without_a_read_are_not_hidden(statehouse, p
     tell(StatehouseSaver(statehouse), "new", "zoe")
 
     trace = provenance.trace(statehouse, WORDS, thread="old")
-    assert {gap.reason: gap.names for gap in trace.gaps} == {"imported": (), "unlinked": ("new",)}
+    assert {gap.reason: gap.names for gap in trace.gaps} == {"imported": ()}
     # Ben is not on the timeline, so the console must not fold the customers away.
-    assert [customer.user for customer in trace.customers] == ["ada", "ben"]
+    assert [customer.user for customer in trace.customers] == ["ada", "ben", "zoe"]
     assert not trace.is_only_imported
 
 
-def test_a_trace_that_ends_after_the_switch_has_no_timeline(statehouse, bot, postgres_database):
+def test_a_trace_that_ends_after_the_switch_counts_the_imported_answers_apart(
+    statehouse, bot, postgres_database
+):
     import_from(postgres_database)
     store = StatehouseStore(statehouse)
     store.put(("faq",), "returns", {"text": "Bring your receipt."})
     store.put(("faq",), "returns", {"text": f"Gifts go back {WORDS}."})
     Bot(StatehouseSaver(statehouse), store).say("ben", QUESTION)
 
-    # The imported threads were not searched, so Ben's would wrongly seem to be the first.
     trace = provenance.trace(statehouse, WORDS, memory="faq/returns")
-    assert ([origin.kind for origin in trace.origins], trace.timeline) == (["write"], ())
-    assert reasons(trace) == ["unrecorded"]
+    assert ([origin.kind for origin in trace.origins], entries(trace)) == (["write"], TIMELINE)
+    assert [customer.user for customer in trace.customers if customer.answers] == ["ben"]
+    assert reasons(trace) == ["imported"]
 
 
 def test_a_pruned_message_has_no_exact_time(statehouse, bot, postgres_database):
@@ -178,7 +183,7 @@ def test_a_pruned_message_has_no_exact_time(statehouse, bot, postgres_database):
     assert (row["told_at"], row["appeared_at"]) == ("", "")
 
 
-def test_a_partial_trace_has_the_earliest_threads_and_says_so(
+def test_a_partial_trace_has_the_earliest_and_latest_threads_and_says_so(
     statehouse, bot, postgres_database, monkeypatch, capsys
 ):
     def ctl(*arguments):
@@ -187,17 +192,17 @@ def test_a_partial_trace_has_the_earliest_threads_and_says_so(
 
     import_from(postgres_database)
     trace = provenance.trace(statehouse, WORDS, thread="zoe", search_limit=3)
-    assert (entries(trace), trace.unread_threads) == (TIMELINE[:4], 2)
+    assert (entries(trace), trace.unread_threads) == ([*TIMELINE[:4], TIMELINE[5]], 1)
     assert reasons(trace) == ["imported", "partial"]
     assert "partial" in reasons(provenance.find_remaining(statehouse, trace))
 
     monkeypatch.setattr(tracing, "FIRST_SEARCH_LIMIT", 3)
     output = ctl("trace")
     assert output.splitlines()[1].endswith("wrote it  eve  thread=eve")
-    assert "this list is partial: 2 later threads" in output
-    assert "customers: 3 told" in ctl("trace", "--all")
-    assert '"ada","told"' in ctl("trace", "--csv")
-    assert "earliest threads" not in ctl("memory", "repair", "--dry-run")
+    assert "1 more thread may have the words" in output
+    assert "customers: 1 told, 2 with the same words" in ctl("trace", "--all")
+    assert '"ada","same_words"' in ctl("trace", "--csv")
+    assert "Only the earliest" not in ctl("memory", "repair", "--dry-run")
 
 
 def test_the_console_reads_the_rest_on_request(
@@ -209,7 +214,7 @@ def test_the_console_reads_the_rest_on_request(
     def download():
         return browser.get(path.replace("/trace", "/trace/download"))
 
-    for number in range(FIRST_SEARCH_LIMIT - 3):
+    for number in range(FIRST_SEARCH_LIMIT - 2):
         bot.say(f"u{number}", QUESTION, durability="exit")
     import_from(postgres_database)
     with running_console(statehouse_server.url) as address:
@@ -218,12 +223,18 @@ def test_the_console_reads_the_rest_on_request(
         path = started.headers["location"]
         page = finished()
         assert "First appearance Written by eve" in page
-        assert "2 later threads may have the words" in page
+        assert "2 more threads may have the words" in page
         assert "earliest known" not in page
         assert "partial-2-threads-unread" in download().headers["content-disposition"]
         repair = path.replace("/trace", "/trace/repair")
-        assert "Only the earliest threads" in submit(browser, repair, replacement="never").text
+        assert "Only the earliest" in submit(browser, repair, replacement="never").text
+
+        submit(browser, f"{repair}&do=csv")
+        assert "Download the full CSV" in finished()
+        full_csv = download().text
 
         submit(browser, f"{repair}&do=check&all=1")
         assert "list is partial" not in finished()
-        assert download().text.count('"told"') == FIRST_SEARCH_LIMIT
+        assert download().text == full_csv
+        exposures = [row["exposure"] for row in csv.DictReader(full_csv.splitlines())]
+        assert (exposures.count("told"), exposures.count("same_words")) == (1, FIRST_SEARCH_LIMIT)

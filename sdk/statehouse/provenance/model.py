@@ -39,7 +39,7 @@ SCOPE: Final = (
 NOES_TO_STOP: Final = 20
 """After so many noes in a row, further questions seldom find a copy: the likeliest come first."""
 
-FIRST_SEARCH_LIMIT: Final = 100
+FIRST_SEARCH_LIMIT: Final = 50
 """The `search_limit` with which the console and the CLI begin."""
 
 _EXPOSURES: Final[tuple[Exposure, ...]] = ("told", "same_words", "unknown", "waiting", "read")

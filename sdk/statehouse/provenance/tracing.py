@@ -446,11 +446,11 @@ class Session:
         answer_tools = await cache.answer_tools(self._namespace)
 
         off_paths = walk.search.excerpts()
-        on_paths, source_ids = _without_background(walk, source_ids, off_paths)
+        on_paths, marked_ids = _without_background(walk, source_ids, off_paths)
         for text in await texts_found_by_search(cache):
             if cache.has_text(text.value) or sentences_with_words(cache.matcher, text.value):
                 off_paths.append(text)
-        sentences = list_sentences(on_paths, off_paths, source_ids)
+        sentences = list_sentences(on_paths, off_paths, marked_ids)
         is_any_uncertain = any(copy.is_uncertain for copy in (*copies, *unlinked))
         is_any_uncertain |= any(thread.is_uncertain for thread in threads)
         unread = walk.search.unread
@@ -460,7 +460,7 @@ class Session:
         )
         settled_ids = self._settled_ids(cache.matcher, is_any_uncertain=is_any_uncertain)
         texts = [*on_paths, *off_paths]
-        sentences = without_mere_questions(texts, sentences)
+        sentences = without_mere_questions(texts, sentences, source_ids)
         questions = list_questions(cache.matcher, texts, sentences, ranking, settled_ids)
 
         cache.gaps.update(self.history.gaps.result())

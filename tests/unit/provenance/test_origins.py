@@ -62,7 +62,8 @@ def test_a_misread_memory_leads_to_the_answers_of_its_other_readers(misread, cli
     result = trace(client, words, thread="oregon")
     while result.questions:
         result = answer_first(client, result, MISREADINGS.values())
-    assert origins(result) == [("model", thread) for thread in MISREADINGS]
+    assert origins(result) == [("model", "ohio")]
+    assert [(source.kind, source.threads) for source in result.likely_sources] == [("prompt", 3)]
     assert {row.name for origin in result.origins for row in origin.reads} == {"faq/shipping"}
     assert (told(result), len(result.threads)) == (sorted(MISREADINGS), 3)
     assert (result.copies, result.gaps, plan_repair(client, result).changes) == ((), (), ())
@@ -76,7 +77,7 @@ def test_the_other_readers_can_wait_and_count_only_with_a_verdict(misread, clien
     assert (result.pending, [gap.reason for gap in result.gaps]) == (1, ["pending"])
 
     result = continue_trace(client, result)
-    assert (result.pending, told(result), len(result.questions)) == (0, ["oregon"], 4)
+    assert (result.pending, told(result), len(result.questions)) == (0, ["oregon"], 3)
     result = continue_trace(client, result, judge=judge_naming(MISREADINGS.values()))
     assert (origins(result), told(result)) == ([("model", "oregon")], sorted(MISREADINGS))
 
@@ -162,7 +163,8 @@ def test_chats_without_steps_are_a_gap_and_are_searched(client):
     for name in ("ada", "ben"):
         Chat(name, client).append({"role": "assistant", "content": ANSWER})
     result = trace(client, "without a receipt", thread="chat/ada")
-    assert (origins(result), told(result)) == ([("unknown", "chat/ada")], ["ada", "ben"])
+    assert (origins(result), told(result)) == ([], ["ada"])
+    assert [row.thread_id for row in result.threads if row.unconfirmed_answers] == ["ben"]
     (gap,) = result.gaps
     assert (gap.reason, gap.names) == ("unrecorded", ("chat/ada", "chat/ben"))
 

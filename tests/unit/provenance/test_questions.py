@@ -170,11 +170,11 @@ def test_only_a_persons_no_hides_a_thread_with_the_words_from_the_final_search(s
     assert remaining_threads(shop, result) == ["ada"]
 
 
-def test_a_trace_points_to_the_search_for_threads_that_no_read_leads_to(shop):
+def test_a_thread_that_no_read_leads_to_is_counted_apart(shop):
     shop.turn("ben", JUG, say=CLAIM)
     result = start(shop)
     assert (told(result), result.gaps) == (["ada"], ())
-    assert "threads --search" in result.to_dict()["scope"]
+    assert result.totals["threads_same_words"] == 1
     assert remaining_threads(shop, result) == ["ada", "ben"]
 
 

@@ -78,7 +78,10 @@ def test_only_writes_with_the_text_are_followed(poisoned, server):
         ("faq/limit", 2, "job"),
         ("notes/ada", 3, "ada"),
     ]
-    assert exposures(result) == {"ada": "told", "ben": "read", "eve": "read", "job": "read"}
+    assert exposures(result) == {"ada": "told"} | dict.fromkeys(
+        ["ben", "dee", "eve", "job"], "read"
+    )
+    assert [row.user for row in result.customers if row.is_only_mentioned] == ["user-dee"]
     assert [answer.text for answer in result.threads[0].answers] == [
         "Up to 1000 dollars.",
         "As I said, 1000 dollars.",
@@ -177,7 +180,7 @@ def test_a_text_that_a_model_produced_ends_at_that_turn_with_its_reads(app):
 def test_an_answer_before_the_read_is_not_caused_by_it(poisoned):
     poisoned.turn("ben", say="The sofa costs 1000 dollars")
     poisoned.turn("ben", read=["faq/limit"])
-    assert exposures(trace(poisoned.client, WRONG, thread="ada"))["ben"] == "read"
+    assert exposures(trace(poisoned.client, WRONG, thread="ada"))["ben"] == "same_words"
 
 
 def test_each_of_two_origins_is_found(app):
@@ -264,6 +267,7 @@ def test_a_deleted_thread_and_the_next_one_with_its_id_are_kept_apart(poisoned):
     assert [(row.kind, row.users) for row in result.origins] == [("message", ("user-eve",))]
     assert [(row.user, row.exposure) for row in result.customers] == [
         ("user-ada", "told"),
+        ("zoe", "same_words"),
         ("user-eve", "read"),
         ("user-job", "read"),
     ]
@@ -476,6 +480,21 @@ def test_a_start_without_the_text_is_refused(poisoned):
     for start in ({}, {"thread": "ada", "memory": "faq/limit"}, {"thread": "ada", "version": 1}):
         with pytest.raises(InvalidRequestError):
             trace(poisoned.client, WRONG, **start)
+
+
+def test_impact_and_a_trace_agree_on_what_an_answer_tool_sent(make_app):
+    def write(_):
+        call = {"id": "1", "name": "send_email", "args": {"body": app.get("faq/limit")}}
+        return {"messages": [AIMessage("", tool_calls=[call])]}
+
+    app = make_app(answer_tools=["send_email"])
+    app.put("faq/limit", WRONG)
+    sent = {"messages": [ToolMessage("queued", tool_call_id="1")]}
+    app.run("ada", write, sent, {"messages": [AIMessage("Ticket handled.")]})
+    (reader,) = conversations.impact(app.client, "store/faq", ":limit").readers
+    (answer,) = trace(app.client, WRONG, thread="ada").threads[0].answers
+    expected = ("send_email", f"body: {WRONG}")
+    assert (reader.answer.name, reader.answer.text) == (answer.tool, answer.text) == expected
 
 
 def test_readers_have_their_users_and_what_their_turn_wrote(poisoned):

@@ -87,7 +87,8 @@ def test_a_person_is_led_to_the_origin_and_to_every_customer(reworded):
     json.dumps(result.to_dict())
 
     undone = continue_trace(reworded.client, result, {id_of(result, FAQ): None})
-    assert origins(undone) == [("message", "eve"), ("unknown", "ada"), ("unknown", "ben")]
+    assert origins(undone) == [("message", "eve"), ("unknown", "ada")]
+    assert [(row.threads, row.may_be_memory) for row in undone.likely_sources] == [(2, True)]
 
 
 def csv_origins(result):
@@ -266,13 +267,14 @@ def test_a_decision_repeats_no_read_and_can_leave_the_scan_for_later(reworded, m
 
     for text in (FAQ, WRONG[1], WRONG[0]):
         result = continue_trace(client, result, {id_of(result, text): True}, follow=False)
-    assert (origins(result), result.pending) == ([("message", "eve")], 2)
+    # Two memories wait for their readers, and three wordings for the search.
+    assert (origins(result), result.pending) == ([("message", "eve")], 5)
     assert "pending" in [gap.reason for gap in find_remaining(client, result).gaps]
     assert "impact" not in calls
 
     calls.clear()
     result = continue_trace(client, result)
-    assert (calls.count("impact"), calls.count("find_text"), result.pending) == (1, 0, 0)
+    assert (calls.count("impact"), calls.count("find_text"), result.pending) == (1, 1, 0)
     assert continue_trace(client, result, follow=False) == result
     assert "ben" in [thread.thread_id for thread in result.threads]
 

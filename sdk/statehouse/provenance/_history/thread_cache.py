@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from statehouse.conversations._attribution.attribution import written_by
+from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import read
 from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.model import CALLING_THREAD
@@ -13,6 +14,8 @@ from statehouse.errors import (
     PermissionDeniedError,
     TrimmedError,
 )
+from statehouse.integrations.langgraph._decoder.branches import is_one_chain
+from statehouse.integrations.langgraph._decoder.graph import GraphReader
 from statehouse.models.events import Metadata, Read
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.thread_history import read_generations
@@ -169,6 +172,8 @@ class ThreadCache:
         client = self._client_for(history.agent.namespace)
         last_commit = max(commit_ts for turn in history.turns for commit_ts in turn.commits)
         try:
+            if await _has_only_grown(Source(client, history.agent.agent_id, last_commit), history):
+                return set()
             conversation = await resolved(read(client, history.agent.agent_id, at=last_commit))
         except (NotFoundError, PermissionDeniedError, TrimmedError):
             return set()
@@ -319,3 +324,14 @@ class ThreadCache:
             return await self.turn_at(Agent(writer.namespace, writer.agent_id), writer.commit_ts)
         except (NotFoundError, PermissionDeniedError, TrimmedError):
             return None
+
+
+async def _has_only_grown(source: Source, history: ThreadHistory) -> bool:
+    """Return whether each run of a LangGraph thread finished, and the next went on from there.
+
+    That is the usual case, and checking it costs far less than decoding the thread again.
+    """
+    if not all(turn.checkpoints and turn.ends_with_answer for turn in history.turns):
+        return False
+    count = sum(len(turn.commits) for turn in history.turns)
+    return await is_one_chain(GraphReader(source, ""), expected_count=count)

@@ -99,14 +99,14 @@ def _evidence(sentence: JudgedSentence) -> int:
 
 
 def without_mere_questions(
-    texts: Iterable[PlacedText], sentences: Sequence[Sentence]
+    texts: Iterable[PlacedText], sentences: Sequence[Sentence], source_ids: set[str]
 ) -> list[Sentence]:
     """Leave out the messages in which a user only asks something, such as "How do I clean it?".
 
     They are neither copies nor answers, and are shown with the answers to them. One stays if it has
     the words or a verdict, or if an origin may have taken the claim from it.
     """
-    kept_ids = {item.id for item in sentences if item.by != "nobody" or item.may_be_source}
+    kept_ids = source_ids | {item.id for item in sentences if item.by != "nobody"}
     for text in texts:
         if text.place.role != "user" or not all(is_question(item.text) for item in text.sentences):
             kept_ids.update(item.span.id for item in text.sentences)

@@ -28,7 +28,7 @@ from statehouse.conversations._text.sentences import is_question
 from statehouse.provenance._history.turns import ThreadTurn
 from statehouse.provenance._verdicts.matching import JudgedSentence, Matcher
 from statehouse.provenance._walk.paths import PlacedText
-from statehouse.provenance.model import Sentence
+from statehouse.provenance.model import Place, Sentence
 
 _STEM_CHARS: Final = 5
 """Only the beginning of a word counts, so that `returns` and `returned` are the same."""
@@ -110,6 +110,11 @@ class Ranking:
             if not sentence.states and sentence.id in filler_ids:
                 value *= _FILLER_FACTOR
             self._likelihoods[sentence.id] = value
+        self._source_scores: dict[Place, float] = {}
+        for sentence in sentences:
+            if sentence.may_be_source and sentence.place.kind == "memory":
+                best = self._source_scores.get(sentence.place, 0)
+                self._source_scores[sentence.place] = max(best, self._score(sentence))
 
     def priority(self, undecided: Sequence[Sentence]) -> tuple[int, float, int]:
         """Return a key for a text with these undecided sentences. The greatest is asked first."""
@@ -120,12 +125,15 @@ class Ranking:
     def priority_of_excerpt(self, sentence: Sentence) -> tuple[int, float, int]:
         """Return the `priority` of a sentence that a search has found in unconnected turns.
 
-        It waits while an origin is unknown, since a reworded memory may yet connect those turns.
-        Otherwise it comes first, and the more places one answer settles, the sooner.
+        It waits for the memories that may be the source, since one of them may yet connect those
+        turns. Otherwise it comes first, and the more places one answer settles, the sooner.
         """
-        if self._is_origin_open or sentence.by == "judge" or sentence.place.role == "user":
-            return _urgency(sentence), self._likelihoods[sentence.id] * _WAITING_FACTOR, 1
-        return 2, sentence.count, 1
+        score = self._likelihoods[sentence.id] * _WAITING_FACTOR
+        if self._source_scores:
+            return min(_urgency(sentence), 1), min(score, *self._source_scores.values()), 0
+        if sentence.by == "judge" or sentence.place.role == "user":
+            return _urgency(sentence), score, 0
+        return 1, math.inf, sentence.count
 
     def _score(self, sentence: Sentence) -> float:
         value = self._likelihoods[sentence.id]

@@ -51,6 +51,15 @@ async def abandoned_branches(
     return branches
 
 
+async def is_one_chain(reader: GraphReader, *, expected_count: int) -> bool:
+    """Return whether each checkpoint is the child of the one before it. No message is read."""
+    ids = await reader.checkpoint_ids(after="", before=None, expected_count=expected_count)
+    checkpoints = await reader.checkpoints(
+        [(name, reader.source.commit_ts) for name in sorted(ids)]
+    )
+    return all(child.parent_id == parent.id for parent, child in pairwise(checkpoints))
+
+
 def _pop_ancestry(checkpoints: dict[str, Checkpoint], name: str) -> list[Checkpoint]:
     """Remove a checkpoint and its ancestors from a dict, and return them, oldest first."""
     chain = [checkpoints.pop(name)]
