@@ -1534,8 +1534,8 @@ export interface components {
          *     `verdicts` says, by the `id` of a sentence, whether it states the same claim. They apply to this
          *     request, over the verdicts that the console and the CLI have stored. Null ignores a stored one.
          *
-         *     Of the imported threads with the words, it reads only the earliest `search_limit`, if that is
-         *     set. The result's `unread_threads` counts the others.
+         *     Of the threads that only a search for the words finds, it reads just `search_limit`, if that is
+         *     set: the earliest and the latest. The result's `unread_threads` counts the others.
          */
         TraceRequest: {
             text: string;
@@ -1574,6 +1574,7 @@ export interface components {
             customers: components["schemas"]["Customer"][];
             decided: components["schemas"]["Sentence"][];
             gaps: components["schemas"]["Gap"][];
+            likely_sources: components["schemas"]["LikelySource"][];
             origins: components["schemas"]["Origin"][];
             other_tools: string[];
             pending: number;
@@ -1633,7 +1634,7 @@ export interface components {
          */
         Customer: {
             /** @enum {unknown} */
-            exposure: "read" | "told" | "unknown" | "waiting";
+            exposure: "read" | "same_words" | "told" | "unknown" | "waiting";
             threads: string[];
             user: string;
         };
@@ -1681,7 +1682,40 @@ export interface components {
             message: string;
             names: string[];
             /** @enum {unknown} */
-            reason: "encryption" | "erasure" | "imported" | "partial" | "pending" | "permissions" | "retention" | "unlinked" | "unrecorded";
+            reason: "encryption" | "erasure" | "imported" | "partial" | "pending" | "permissions" | "retention" | "unrecorded";
+        };
+        /**
+         * LikelySource
+         * @description A tool, a field of the state or the prompt, from which `threads` seem to have the text.
+         *
+         *     Repairing memories will not stop it, unless it `may_be_memory`. `first_seen` is null for a
+         *     prompt that the threads do not store.
+         */
+        LikelySource: {
+            first_answer: components["schemas"]["Appearance"] | null;
+            first_seen: components["schemas"]["Appearance"] | null;
+            /** @enum {unknown} */
+            kind: "prompt" | "state" | "tool";
+            latest_answer: components["schemas"]["Appearance"] | null;
+            may_be_memory: boolean;
+            name: string;
+            threads: number;
+        };
+        /**
+         * Appearance
+         * @description A place that has the text. If it is imported, `time` is its time in the source.
+         *
+         *     With `may_be_older`, that time is only the latest possible.
+         */
+        Appearance: {
+            is_guess: boolean;
+            /** @enum {unknown} */
+            kind: "answer" | "memory" | "message" | "other" | "same_words" | "tool";
+            may_be_older: boolean;
+            place: components["schemas"]["Place"];
+            text: string;
+            time: string | null;
+            user: string;
         };
         /**
          * Origin
@@ -1760,18 +1794,20 @@ export interface components {
          * @description A thread that the text reached. `read` has the commit_ts of each copy that it read.
          *
          *     `drafts` are the calls of answer tools that have the text and wait for approval.
+         *     `unconfirmed_answers` have the same words, but no recorded read or verdict connects them.
          */
         AffectedThread: {
             agent_id: string;
             answers: components["schemas"]["Answer"][];
             drafts: components["schemas"]["Answer"][];
             /** @enum {unknown} */
-            exposure: "read" | "told" | "unknown" | "waiting";
+            exposure: "read" | "same_words" | "told" | "unknown" | "waiting";
             is_origin: boolean;
             is_uncertain: boolean;
             namespace: string;
             read: number[];
             thread_id: string;
+            unconfirmed_answers: components["schemas"]["Answer"][];
             users: string[];
         };
         /**
@@ -1788,22 +1824,6 @@ export interface components {
             is_guess: boolean;
             text: string;
             tool: string;
-            user: string;
-        };
-        /**
-         * Appearance
-         * @description A place in imported history that has the text, with its `time` in the source.
-         *
-         *     With `may_be_older`, that time is only the latest possible.
-         */
-        Appearance: {
-            is_guess: boolean;
-            /** @enum {unknown} */
-            kind: "answer" | "memory" | "message" | "other" | "tool";
-            may_be_older: boolean;
-            place: components["schemas"]["Place"];
-            text: string;
-            time: string | null;
             user: string;
         };
         /**
