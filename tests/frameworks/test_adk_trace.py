@@ -41,7 +41,8 @@ async def test_a_trace_reports_the_gap_and_searches_sessions_and_memories(url, s
                 await memory.add_session_to_memory(session)
 
         trace = await provenance.trace(client, "365 days", thread="google-adk/shop/ada/s3")
-        assert [origin.kind for origin in trace.origins] == ["unknown"]
+        (source,) = trace.likely_sources
+        assert (trace.origins, source.name, source.may_be_memory) == ((), "load_memory", True)
         assert [gap.reason for gap in trace.gaps] == ["unrecorded"]
         exposures = {row.agent_id.rpartition("/")[2]: row.exposure for row in trace.threads}
         assert exposures == {"s1": "read", "s2": "same_words", "s3": "told"}
@@ -55,7 +56,7 @@ async def test_a_trace_reports_the_gap_and_searches_sessions_and_memories(url, s
 
         (copy,) = trace.copies
         trace = await provenance.trace(client, "365 days", memory=(copy.agent_id, copy.key))
-        assert ([row.kind for row in trace.origins], trace.totals["threads_told"]) == (
+        assert ([row.kind for row in trace.origins], trace.totals["threads_same_words"]) == (
             ["unknown"],
             2,
         )

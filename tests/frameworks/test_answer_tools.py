@@ -136,6 +136,10 @@ def test_an_application_that_was_imported_from_postgresql(statehouse, official, 
 
     cli("threads", "--answer-tools", "send_email")
     trace = provenance.trace(statehouse, MARKER, thread="accepted")
+    assert exposures(trace) == EXPECTED | {"edited": "same_words"}
+    yeses = {row.id: True for item in trace.questions for row in item.sentences if row.states}
+    trace = provenance.continue_trace(statehouse, trace, yeses)
+    provenance.store_verdicts(statehouse, trace)
     assert told(trace) == recipients(outbox)
     assert exposures(trace) == EXPECTED
     assert [gap.reason for gap in trace.gaps] == ["imported"]
@@ -173,7 +177,7 @@ def test_a_reply_that_postgresql_kept_for_another_question_is_not_used(
     graph = builder.compile(**persistence(statehouse, answer_tools=TOOLS))
     serve(graph, "native", "Hello", ACCEPT, IGNORE)
     for name, exposure in [("imported", "unknown"), ("native", "read")]:
-        assert exposures(provenance.trace(statehouse, MARKER, thread=name)) == {name: exposure}
+        assert exposures(provenance.trace(statehouse, MARKER, thread=name))[name] == exposure
 
 
 # -- LangChain's middleware

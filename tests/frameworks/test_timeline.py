@@ -118,7 +118,8 @@ def test_later_turns_follow_the_timeline_and_can_be_origins(statehouse, bot, pos
 
     trace = provenance.trace(statehouse, WORDS, thread="abe")
     assert (entries(trace), trace.origins, trace.is_only_imported) == (TIMELINE, (), False)
-    assert [customer.user for customer in trace.customers] == ["eve", "zoe", "ben", "ada", "abe"]
+    # Ben's imported answer is unconfirmed, so he counts as told only from his later one.
+    assert [customer.user for customer in trace.customers] == ["eve", "zoe", "ada", "abe", "ben"]
     # Ben is beyond the limit, but his later read leads to his imported answer too.
     partial = provenance.trace(statehouse, WORDS, thread="abe", search_limit=2)
     assert (entries(partial), partial.unread_threads) == (
