@@ -155,9 +155,10 @@ class LikelySources:
     async def describe(
         self, threads: dict[ThreadHistory, AffectedThread]
     ) -> tuple[LikelySource, ...]:
-        """Return the sources, that of the most threads first."""
+        """Return the sources: first those that led to an answer, and those of the most threads."""
         sources = [await self._describe(group, threads) for group in self._groups.values()]
-        return tuple(sorted(sources, key=lambda source: (-source.threads, source.name)))
+        sources.sort(key=lambda source: (source.first_answer is None, -source.threads, source.name))
+        return tuple(sources)
 
     async def _describe(
         self, group: _Group, threads: dict[ThreadHistory, AffectedThread]
