@@ -121,11 +121,8 @@ def test_later_turns_follow_the_timeline_and_can_be_origins(statehouse, bot, pos
     # Ben's imported answer is unconfirmed, so he counts as told only from his later one.
     assert [customer.user for customer in trace.customers] == ["eve", "zoe", "ada", "abe", "ben"]
     # Ben is beyond the limit, but his later read leads to his imported answer too.
-    partial = provenance.trace(statehouse, WORDS, thread="abe", search_limit=2)
-    assert (entries(partial), partial.unread_threads) == (
-        [*TIMELINE[:2], TIMELINE[3], TIMELINE[5]],
-        2,
-    )
+    partial = provenance.trace(statehouse, WORDS, thread="abe", search_limit=1)
+    assert (entries(partial), partial.unread_threads) == ([*TIMELINE[:2], TIMELINE[3]], 3)
 
     switched.say("mallory", PLANTED)
     trace = provenance.trace(statehouse, WORDS, memory="faq/returns")
