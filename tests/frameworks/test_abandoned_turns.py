@@ -179,6 +179,9 @@ def test_a_customer_was_told_an_abandoned_answer(statehouse, tmp_path, channel, 
     told = {user for user, texts in received.items() if "You have 365 days." in texts}
     for start in ("edits", "regenerates"):
         trace = provenance.trace(statehouse, "365 days", thread=start)
+        if storage == "sql":  # No recorded read connects imported threads.
+            (question,) = [item for item in trace.questions if item.text == "You have 365 days."]
+            trace = provenance.continue_trace(statehouse, trace, {question.id: True})
         assert {row.user for row in trace.customers if row.exposure == "told"} == told
         assert trace.totals["answers"] == len(told) == 2
 
