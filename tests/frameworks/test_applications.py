@@ -218,6 +218,10 @@ def test_a_trace_names_exactly_the_customers_who_were_told(application):
         if thread.user in application.module.TOLD and marker in repr(thread.messages):
             with application.client() as client:
                 trace = provenance.trace(client, marker, thread=thread.agent_id)
+                # These threads were imported, so no recorded read connects their answers.
+                sentences = [row for question in trace.questions for row in question.sentences]
+                yeses = {row.id: True for row in sentences if marker in row.text}
+                trace = provenance.continue_trace(client, trace, yeses)
             told = {row.user for row in trace.customers if row.exposure == "told"}
             assert told == application.module.TOLD
             return
