@@ -117,7 +117,7 @@ def test_a_fact_from_the_prompt(statehouse, play, capsys):
 def test_a_fact_from_a_tool(statehouse, play):
     first = play("Be brief.", ["search_docs"] * 4)
     assert (users(first, "told"), users(first, "same_words")) == (["ben"], ["ada", "zoe"])
-    second = confirmed(statehouse, first, PAGE)
+    second = confirmed(statehouse, confirmed(statehouse, first, PAGE), ANSWER)
     assert users(second, "told") == ["ada", "ben", "zoe"]
     for trace in (first, second):
         (source,) = trace.likely_sources
@@ -130,6 +130,8 @@ def test_a_fact_from_a_tool_by_way_of_a_memory(statehouse, play, imported_count)
     first = play("Be brief.", ["learn", "recall", "recall", "recall"])
     assert users(first, "same_words") == (["ada", "zoe"] if imported_count else [])
     trace = confirmed(statehouse, first, PAGE)
+    if imported_count:
+        trace = confirmed(statehouse, trace, ANSWER)
     assert (users(trace, "told"), users(trace, "read")) == (["ada", "ben", "zoe"], ["dee"])
     sources = {source.name: source.may_be_memory for source in trace.likely_sources}
     if imported_count:  # Nothing shows which of the tools read the memory.

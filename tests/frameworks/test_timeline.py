@@ -1,6 +1,7 @@
 """A trace of threads that were imported from PostgreSQL. The test's own clock is the truth."""
 
 import csv
+import json
 from datetime import UTC, datetime
 
 import pytest
@@ -229,6 +230,9 @@ def test_the_console_reads_the_rest_on_request(
 
         submit(browser, f"{repair}&do=csv")
         assert "Download the full CSV" in finished()
+        assert f"1 told, and {FIRST_SEARCH_LIMIT} with the same words" in finished()
+        as_json = browser.get(path.replace("/trace", "/trace/download") + "&as=json").text
+        assert json.loads(as_json)["totals"]["customers_same_words"] == FIRST_SEARCH_LIMIT
         full_csv = download().text
 
         submit(browser, f"{repair}&do=check&all=1")

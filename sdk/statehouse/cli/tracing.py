@@ -238,7 +238,7 @@ def _has_mere_mentions(trace: Trace) -> bool:
 def source_lines(source: LikelySource, trace: Trace) -> Iterator[str]:
     """Yield where to look, and the first and the latest answer that have the text from there."""
     scope = ", going by the threads that were read" if trace.unread_threads else ""
-    yield one_line(f"likely source: {source.title}{scope}")
+    yield one_line(f"{source.label}: {source.title}{scope}")
     yield from textwrap.wrap(source.notice, 100, initial_indent="  ", subsequent_indent="  ")
     places = {
         "first seen:": source.first_seen,

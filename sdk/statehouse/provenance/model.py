@@ -374,10 +374,13 @@ class LikelySource(Model):
         threads: The number of threads that have the text from it.
         first_seen: The first result, value or system message with the text. None if the threads do
             not store the prompt.
-        first_answer: The first answer with the text in those threads, confirmed or not.
+        first_answer: The first answer with the text in those threads, confirmed or not. For the
+            prompt, the threads without any known source count too.
         latest_answer: The latest one. After a fix, a new trace should show no later one.
         may_be_memory: Whether a memory may be behind it after all. Each of the threads read one
-            that is unchecked, or the tool's reads were not recorded and a memory has the text.
+            that is unchecked, or may have read one with the text where reads are not recorded.
+        is_connected: Whether a recorded read or a verdict leads to one of its threads. If not, it
+            may have the words for an unrelated reason, such as an order's price.
     """
 
     kind: SourceKind
@@ -387,6 +390,12 @@ class LikelySource(Model):
     first_answer: Appearance | None
     latest_answer: Appearance | None
     may_be_memory: bool
+    is_connected: bool
+
+    @property
+    def label(self) -> str:
+        """What to put before the `title`."""
+        return "likely source" if self.is_connected else "unconfirmed source"
 
     @property
     def title(self) -> str:
@@ -398,7 +407,7 @@ class LikelySource(Model):
         if self.first_seen:
             return "the prompt"
         if self.may_be_memory:
-            return "a reworded memory, the prompt or the model"
+            return "a memory, the prompt or the model"
         return "the prompt or the model"
 
     @property
@@ -417,13 +426,15 @@ class LikelySource(Model):
                 " read does. Statehouse has no record of the prompt, unless your bot stores it in"
                 " the thread."
             )
+        if not self.is_connected:
+            return f"{reason} They may mean something else there: confirm or reject the sentences."
         advice = "Repairing memories will not stop it"
         if self.may_be_memory and self.kind == "tool":
             advice = "Unless the tool reads them from a memory, repairing memories will not stop it"
         elif self.may_be_memory:
             advice = (
-                "First answer the questions about the memories that were read. If none says it in"
-                " other words, repairing memories will not stop it"
+                "A memory may have been reworded, or read outside a run, so check the memories"
+                " first. If none is the cause, repairing memories will not stop it"
             )
         return f"{reason} {advice}: fix the source, trace again, and check the latest answer."
 

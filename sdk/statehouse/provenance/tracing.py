@@ -437,7 +437,7 @@ class Session:
         sources = Sources(cache)
         await sources.load(walk.forward.linked)
         origin_turns = {item.turn for item in points if item.turn}
-        findings = Findings(cache, walk.forward, walk.search, origin_turns)
+        findings = Findings(cache, walk.forward, walk.search, origin_turns, walk.from_start)
         await findings.mark_uncertain(sources, walk.start)
         copies, unlinked = await findings.copies()
         by_history = await findings.threads()
@@ -519,8 +519,9 @@ def _without_background(
 ) -> tuple[list[PlacedText], set[str]]:
     """Return the texts on the paths to ask about, and the sentences to mark "may be the source".
 
-    Background is left out; see `LikelySources.is_background`. If an origin depends on it, it
-    returns unmarked once all that the search found is decided, so that the origin can be settled.
+    Texts such as a customer's birth date are left out; see `LikelySources.is_background`. But an
+    origin stays unknown until the texts before it are checked. So those are asked about after all,
+    without the mark, once every sentence that the search found has been decided.
     """
     is_search_decided = not any(excerpt.sentences[0].states for excerpt in excerpts)
     texts, marked_ids = [], set[str]()

@@ -1694,6 +1694,7 @@ export interface components {
         LikelySource: {
             first_answer: components["schemas"]["Appearance"] | null;
             first_seen: components["schemas"]["Appearance"] | null;
+            is_connected: boolean;
             /** @enum {unknown} */
             kind: "prompt" | "state" | "tool";
             latest_answer: components["schemas"]["Appearance"] | null;

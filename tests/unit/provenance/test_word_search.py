@@ -82,7 +82,7 @@ def test_an_unchecked_memory_is_asked_about_before_the_prompt_is_blamed(app, cli
         app.turn(name, read=["faq/refunds"], tool=RECORD, say=WRONG)
     result = trace(client, WORDS, thread="ben")
     assert [question.text for question in result.questions] == [REWORDED, WRONG]
-    assert result.likely_sources[0].title == "a reworded memory, the prompt or the model"
+    assert result.likely_sources[0].title == "a memory, the prompt or the model"
     rejected = decide(client, result, REWORDED, False)
     assert rejected.likely_sources[0].title == "the prompt or the model"
     confirmed = decide(client, result, REWORDED, True)
@@ -169,3 +169,48 @@ def test_all_customers_are_listed_without_keeping_their_threads(client):
     assert kept[0] <= 22
     assert (full.totals["customers_told"], full.totals["customers_same_words"]) == (11, 21)
     assert full.to_csv() == trace(client, WORDS, thread="chat/t3", verdicts=page.verdicts).to_csv()
+
+
+def test_a_yes_to_a_tools_page_confirms_no_answer(app, client):
+    page = "Refunds are paid after 90 days."
+    for name, answer in {"ada": WRONG, "ben": WRONG, "cy": HONEST}.items():
+        app.turn(name, tool=page, say=answer)
+    for limit in (1, None):
+        result = trace(client, WORDS, thread="ada", search_limit=limit)
+        result = decide(client, decide(client, result, page, True), WRONG, True)
+        result = with_all_customers(client, result)
+        assert exposures(result) == {"ada": "told", "ben": "told", "cy": "same_words"}
+        assert correctable(client, result) == ["ada", "ben"]
+
+
+def test_a_bystanders_tool_is_not_blamed_for_a_memorys_fact(poisoned, client):
+    poisoned.turn("bob", tool="Sofa, 1000 dollars")
+    (source,) = trace(client, "1000 dollars", thread="ada").likely_sources
+    assert source.label == "unconfirmed source"
+    assert "will not stop it" not in source.notice
+
+
+def test_a_memory_that_is_read_before_the_run_is_not_ruled_out(app, client):
+    app.put("faq/refunds", WRONG)
+    for name in ("ada", "ben"):
+        app.turn(name, say=app.get("faq/refunds"))
+    assert trace(client, WORDS, thread="ada").likely_sources[0].may_be_memory
+
+
+def test_a_confirmed_wording_is_found_within_a_longer_sentence(app, client):
+    longer = "Sorry Ben, you will wait about three months for it."
+    app.turn("ada", say=f"{WRONG} Bye.")
+    app.turn("ada", "Really?", say=REWORDED)
+    app.turn("ben", say=longer)
+    result = decide(client, trace(client, WORDS, thread="ada"), REWORDED, True)
+    assert exposures(decide(client, result, longer, True)) == {"ada": "told", "ben": "told"}
+
+
+@pytest.mark.parametrize("question", ["When?", "Is it 90 days?"])
+def test_an_old_thread_that_goes_on_does_not_hide_the_latest_answer(app, client, question):
+    for name in ("ada", "ben", "cy"):
+        app.turn(name, say=WRONG)
+    app.turn("dee", question, say=WRONG)
+    app.turn("cy", "Thanks")
+    (source,) = trace(client, WORDS, thread="ada", search_limit=2).likely_sources
+    assert source.latest_answer.user == "user-dee"

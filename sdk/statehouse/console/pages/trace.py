@@ -163,10 +163,8 @@ async def download(context: RequestContext) -> Response:
     finished = await finished_trace(context, investigation)
     if finished is None:
         return redirect(context, investigation)
-    as_json = context.text("as") == "json"
-    if not as_json:
-        finished = investigation.with_all_customers or finished
-    return await run_in_threadpool(_as_file, finished, as_json=as_json)
+    finished = investigation.with_all_customers or finished
+    return await run_in_threadpool(_as_file, finished, as_json=context.text("as") == "json")
 
 
 def _as_file(finished: Trace, *, as_json: bool) -> Response:

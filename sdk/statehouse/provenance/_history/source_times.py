@@ -59,8 +59,12 @@ async def _moments_of(
     # An import copies one graph after the other, so commits are in order only within a graph.
     commits: dict[tuple[Agent, str], list[int]] = {}
     for agent, versions in matches.items():
-        for version in versions:
-            if version.key.startswith(_KEYS_OF_A_GRAPH):
+        # A key with messages is rewritten as the thread goes on. Only its first match counts, or
+        # an old answer would seem as recent as the customer's last "Thanks".
+        seen_keys: set[str] = set()
+        for version in sorted(versions, key=lambda version: version.commit_ts):
+            if version.key.startswith(_KEYS_OF_A_GRAPH) and version.key not in seen_keys:
+                seen_keys.add(version.key)
                 graph = version.key.split("/")[2]
                 commits.setdefault((agent, graph), []).append(version.commit_ts)
     points = []

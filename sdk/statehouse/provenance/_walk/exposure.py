@@ -27,7 +27,7 @@ class ThreadExposure:
 
     Attributes:
         answers: The messages and calls in which the user got it.
-        unconfirmed_answers: The same, in turns that only a search for the words has found.
+        unconfirmed_answers: The same, if neither a recorded read nor a verdict supports them.
         drafts: The calls with it that wait for approval.
         may_have_been_shown: Whether it is, or may be, in anything else that the user may have seen.
         other_tools: The tools that were called with it, and are not answer tools.
@@ -61,11 +61,18 @@ class ThreadExposure:
 
 
 async def examine_thread(
-    cache: TraceCache, history: ThreadHistory, turns: list[ThreadTurn]
+    cache: TraceCache,
+    history: ThreadHistory,
+    turns: list[ThreadTurn],
+    *,
+    needs_verdicts: bool = False,
 ) -> ThreadExposure:
-    """Return what the given turns of a thread showed of the text."""
+    """Return what the given turns of a thread showed of the text.
+
+    With `needs_verdicts`, an answer that merely has the words is unconfirmed.
+    """
     answer_tools = await cache.answer_tools(history.agent.namespace)
-    examination = _Examination(cache, history, answer_tools)
+    examination = _Examination(cache, history, answer_tools, needs_verdicts=needs_verdicts)
     for turn in turns:
         await examination.add_messages(turn)
         for outcome in turn.calls:
@@ -87,11 +94,17 @@ class _Examination:
     """Collects the `result` for one thread."""
 
     def __init__(
-        self, cache: TraceCache, history: ThreadHistory, answer_tools: frozenset[str] | None
+        self,
+        cache: TraceCache,
+        history: ThreadHistory,
+        answer_tools: frozenset[str] | None,
+        *,
+        needs_verdicts: bool,
     ) -> None:
         self._cache = cache
         self._history = history
         self._answer_tools = answer_tools
+        self._needs_verdicts = needs_verdicts
         self.result = ThreadExposure(may_have_been_shown=bool(history.losses))
 
     async def add_messages(self, turn: ThreadTurn) -> None:
@@ -110,7 +123,7 @@ class _Examination:
             may_be_output = not is_output_known and not mention.is_input
             if mention.is_answer and is_in_text:
                 answer = await self._answer(turn, mention.step, said)
-                self.result.answers.append(answer)
+                self._add_answer(answer, said)
             elif (mention.may_be_shown and is_in_text) or may_be_output:
                 self.result.may_have_been_shown = True
 
@@ -132,11 +145,17 @@ class _Examination:
 
         answer = await self._answer(turn, outcome.step, said, tool=call.name)
         if status == "ran":
-            self.result.answers.append(answer)
+            self._add_answer(answer, said)
         elif status == "waiting":
             self.result.drafts.append(answer)
         elif status == "unknown":
             self.result.may_have_been_shown = True
+
+    def _add_answer(self, answer: Answer, said: Reply) -> None:
+        if self._needs_verdicts and self._cache.matcher.deciders_of(said) == {"words"}:
+            self.result.unconfirmed_answers.append(answer)
+        else:
+            self.result.answers.append(answer)
 
     def _is_answer_tool(self, outcome: CallOutcome) -> bool:
         return self._answer_tools is not None and outcome.call.name in self._answer_tools

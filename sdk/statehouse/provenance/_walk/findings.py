@@ -23,6 +23,7 @@ class Findings:
         spread: The search from the origins forward.
         search: The search of the threads for the words.
         origin_turns: The turns that contain an origin.
+        from_start: The turns that recorded reads connect to the start.
 
     Attributes:
         other_tools: After `threads`, the tools that got the text and are not answer tools.
@@ -34,6 +35,7 @@ class Findings:
         spread: SpreadSearch,
         search: WordSearch,
         origin_turns: set[ThreadTurn],
+        from_start: set[ThreadTurn],
     ) -> None:
         self._cache = cache
         self._spread = spread
@@ -46,6 +48,22 @@ class Findings:
         for turn in spread.reached:
             history = cache.threads.history_of(turn)
             self._reached_by_thread.setdefault(history, []).append(turn)
+        self._connected_turns = set(from_start)
+        for version in spread.linked:
+            if writer := spread.writers.get((version.address.namespace, version.commit_ts)):
+                self._connected_turns.add(writer)
+
+    def _needs_verdicts(self, turns: list[ThreadTurn]) -> bool:
+        """Return whether only a verdict has led to a thread's turns, and no read or write.
+
+        That verdict says nothing about the other sentences. Every thread may store the wrong system
+        prompt, and a yes to it does not make "Your voucher is valid for 90 days" wrong.
+        """
+        for turn in turns:
+            has_read = turn in self._spread.versions_read or self._matches_among(turn.reads)
+            if has_read or turn in self._connected_turns:
+                return False
+        return True
 
     async def mark_uncertain(self, sources: Sources, start: ThreadTurn | MatchingVersion) -> None:
         """Note the versions and threads in which the same words may be an honest fact.
@@ -66,11 +84,11 @@ class Findings:
             is_judged = "words" not in self._cache.matcher.deciders_of(version.stored.value)
             if not is_judged and not _is_same_fact(sources.of_versions([version]), wrong_sources):
                 self._uncertain.add(version)
-        for history in self._reached_by_thread:
+        for history, turns in self._reached_by_thread.items():
             if self._is_judged(history):
                 continue
             own_sources = await sources.of_turn(history.turns[-1], after_last_commit)
-            if not _is_same_fact(own_sources, wrong_sources):
+            if self._needs_verdicts(turns) or not _is_same_fact(own_sources, wrong_sources):
                 self._uncertain.add(history)
         await self._mark_unread_quotations()
 
@@ -189,7 +207,8 @@ class Findings:
             versions_read.update(self._spread.versions_read.get(turn, ()))
         for loss in history.losses:
             self._cache.gaps.add_loss(loss, history.agent.agent_id)
-        shown = await examine_thread(self._cache, history, turns)
+        needs_verdicts = self._needs_verdicts(turns)
+        shown = await examine_thread(self._cache, history, turns, needs_verdicts=needs_verdicts)
         if unconnected := self._unconnected.get(history):
             shown.add_unconnected(await examine_thread(self._search.cache, history, unconnected))
             if unconnected[0].has_unknown_reads:

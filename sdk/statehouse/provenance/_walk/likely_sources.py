@@ -25,7 +25,13 @@ from statehouse.provenance._walk.spread import SpreadSearch
 from statehouse.provenance._walk.timeline import appearance_of_answer, appearance_of_message
 from statehouse.provenance._walk.trace_cache import TraceCache
 from statehouse.provenance._walk.word_search import WordSearch
-from statehouse.provenance.model import AffectedThread, LikelySource, SourceKind, time_order
+from statehouse.provenance.model import (
+    AffectedThread,
+    Appearance,
+    LikelySource,
+    SourceKind,
+    time_order,
+)
 
 _THREADS_MIN: Final = 2
 
@@ -78,7 +84,7 @@ class LikelySources:
             for mention in self._search.mentions(turn):
                 is_result = mention.message.role == "tool" and mention in cache.mentions(turn)
                 if is_result and await tool_source(cache, turn, mention) == "outside":
-                    entry = _Entry(turn, mention, self._may_have_read_a_copy(turn))
+                    entry = _Entry(turn, mention, may_be_memory=self._may_have_read_a_copy(turn))
                     self._add("tool", _tool_name(turn, mention), entry)
 
     async def _add_first_mention(self, history: ThreadHistory) -> None:
@@ -97,7 +103,9 @@ class LikelySources:
         if cache.has_text(values) or any(isinstance(value, Placeholder) for value in values):
             return
         is_any_unchecked = any(item.by != "person" for item in cache.matcher.sentences_in(values))
-        entry = _Entry(turn, first, may_be_memory=is_any_unchecked)
+        # A bot may search its store before `invoke`, where reads are not recorded.
+        is_after_copy = any(version.commit_ts < first.commit_ts for version in cache.matches)
+        entry = _Entry(turn, first, may_be_memory=is_any_unchecked or is_after_copy)
         if first.is_state:
             self._add("state", first.message.name, entry)
         else:
@@ -109,7 +117,7 @@ class LikelySources:
         return has_unknown_reads and bool(self._cache.matches)
 
     def separate_origins(self, points: Iterable[OriginPoint]) -> list[OriginPoint]:
-        """Leave out the origins for which a source of several threads stands.
+        """Return the origins to list, without those that a shared likely source already covers.
 
         Of each source, the first one that read or wrote a memory stays. It shows which memory the
         model may have reworded, or how the fact got into the memories.
@@ -155,9 +163,10 @@ class LikelySources:
     async def describe(
         self, threads: dict[ThreadHistory, AffectedThread]
     ) -> tuple[LikelySource, ...]:
-        """Return the sources: first those that led to an answer, and those of the most threads."""
+        """Return the sources: the connected ones first, then by having answers, then by size."""
         sources = [await self._describe(group, threads) for group in self._groups.values()]
         sources.sort(key=lambda source: (source.first_answer is None, -source.threads, source.name))
+        sources.sort(key=lambda source: not source.is_connected)
         return tuple(sources)
 
     async def _describe(
@@ -170,6 +179,8 @@ class LikelySources:
             for answer in (*thread.answers, *thread.unconfirmed_answers):
                 if answer.commit_ts not in earlier:
                     answers.append(appearance_of_answer(thread, answer))
+        if group.kind == "prompt":
+            answers += self._unexplained_answers(threads)
         answers.sort(key=lambda answer: time_order(answer.time))
         dated = [answer for answer in answers if answer.time] or answers
 
@@ -189,7 +200,24 @@ class LikelySources:
             first_answer=dated[0] if dated else None,
             latest_answer=dated[-1] if dated else None,
             may_be_memory=may_be_memory,
+            is_connected=any(item.turn in self._spread.reached for item in group.entries.values()),
         )
+
+    def _unexplained_answers(
+        self, threads: dict[ThreadHistory, AffectedThread]
+    ) -> list[Appearance]:
+        """Return the answers of the threads that have no likely source, and have read no copy.
+
+        A customer who asks "Is it 90 days?" has the words first, but the answer may still come
+        from the prompt. Without it, the latest answer could suggest that a fix has worked.
+        """
+        answers = []
+        for history, thread in threads.items():
+            has_source = any(history in group.entries for group in self._groups.values())
+            if not has_source and not thread.read:
+                for answer in (*thread.answers, *thread.unconfirmed_answers):
+                    answers.append(appearance_of_answer(thread, answer))
+        return answers
 
 
 def _answers(item: TurnMessage, answer_tools: frozenset[str]) -> bool:

@@ -39,7 +39,7 @@ async def with_unread_threads(
             await search.add_thread(agent)
             progress("reading the other threads", done, len(agents))
         _reach_confirmed(cache, spread, search)
-        findings = Findings(cache, spread, search, origin_turns=set())
+        findings = Findings(cache, spread, search, origin_turns=set(), from_start=set())
         by_history = await findings.threads()
         # Their sources were not compared, so no repair may rely on them.
         threads += [replace(thread, is_uncertain=True) for thread in by_history.values()]

@@ -37,6 +37,7 @@ class Walk:
     Attributes:
         backward: The ways back.
         forward: The ways forward.
+        from_start: The turns that recorded reads connect to the start.
         search: The threads that have the words.
         likely_sources: After `run`, the tools and the prompt from which threads have the text.
         texts: After `run`, the messages and versions that it came across.
@@ -49,6 +50,7 @@ class Walk:
         self.start = start
         self.backward = OriginSearch(cache)
         self.forward = SpreadSearch(cache, may_scan=may_scan)
+        self.from_start: set[ThreadTurn] = set()
         self.search = WordSearch(cache, self.forward, may_scan=may_scan)
         self.likely_sources = LikelySources(cache, self.forward, self.search)
         self.texts: list[PlacedText] = []
@@ -75,6 +77,7 @@ class Walk:
         await self.cache.matching_among(place for place in places if isinstance(place, Read))
 
         await self._follow(self.start)
+        self.from_start = set(self.forward.reached)
         has_grown = True
         while has_grown:
             # Guesses come last, so that none of them explains a text that a person has confirmed.

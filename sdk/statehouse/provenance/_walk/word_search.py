@@ -6,12 +6,13 @@ that have it from the prompt or from a tool, and those that were imported or rec
 Words alone are not proof. "Your sofa cost 1000 dollars" has the words of a wrong limit. So a turn
 that only this search finds is *unconnected*: its answers are counted apart, nothing is followed
 from it, and only its sentences with the words are asked about. Once one of those is confirmed, the
-walk reaches the turn like any other.
+walk goes on from that turn.
 """
 
 from collections.abc import Iterator
 
 from statehouse._text_matching import is_only_punctuation
+from statehouse.conversations._text.wording import Wording
 from statehouse.provenance._history.cache import SearchHits
 from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, TurnMessage
 from statehouse.provenance._verdicts.matching import QUOTATION_CHARS_MIN, searched_part
@@ -29,7 +30,7 @@ class WordSearch:
         may_scan: False to search for no wording that an earlier walk has not searched for.
 
     Attributes:
-        cache: Like the walk's, but it decides as `Matcher.for_search` does.
+        cache: The cache for the unconnected turns. Its matcher is `Matcher.for_search`.
         pending: The wordings that it did not search for, because it may not scan.
     """
 
@@ -114,14 +115,19 @@ class WordSearch:
         """Return each sentence with the words in a turn that was not reached, as a text of its own.
 
         Equal sentences thus make one question, whatever else their messages say. Rejected ones are
-        included, so that the trace lists their verdicts.
+        included, so that the trace lists their verdicts. So is an answer's sentence that contains a
+        confirmed one, as "Sorry Ben, you will wait three months" does.
         """
+        wordings = [Wording(text.rstrip(".!")) for text in self._confirmed_wordings()]
         excerpts = []
         for _, turn in self._unreached_turns():
             for item in turn.messages:
                 text = placed_message(self.cache, turn, item)
                 for sentence in text.sentences:
-                    if sentence.states or sentence.span.occurrences or sentence.by == "person":
+                    has_words = bool(sentence.states or sentence.span.occurrences)
+                    if not has_words and item.message.role == "assistant":
+                        has_words = any(wording.spans(sentence.text) for wording in wordings)
+                    if has_words or sentence.by == "person":
                         excerpts.append(text._replace(sentences=[sentence], is_excerpt=True))
         return excerpts
 
