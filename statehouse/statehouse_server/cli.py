@@ -363,6 +363,9 @@ def restore(
     --peer-listen is required to add members later. The new cluster has its own cluster ID, so it
     never communicates with the original one.
 
+    Credentials that were revoked between --at and the end of the backup stay revoked. Other changes
+    of access in that time are undone, and listed.
+
     Exits with code 1, although the cluster is restored, if a thread that was only pruned after --at
     has lost its checkpoints.
     """

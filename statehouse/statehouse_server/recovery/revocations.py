@@ -1,0 +1,191 @@
+"""Keeps credentials revoked when a restore rolls back the commits that revoked them.
+
+Every other later change of access stays undone, because it may be an attacker's. The operator is
+told about each one.
+"""
+
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from statehouse_server.core import access
+from statehouse_server.core.access import ADMIN, AccessRecord, Revocation, Role, Token, User
+from statehouse_server.core.model import Rejected
+from statehouse_server.recovery.commits import commit_system_record
+from statehouse_server.recovery.errors import RecoveryError
+from statehouse_server.storage.state_store import StateStore
+
+Records = Mapping[str, AccessRecord]
+"""Users, roles and revocations by their keys."""
+
+
+def repeat_revocations(
+    store: StateStore, undone: Sequence[AccessRecord], warn: Callable[[str], None]
+) -> None:
+    """Revoke again what the rolled-back changes revoked, and report how access has changed.
+
+    Args:
+        store: The restored state.
+        undone: The rolled-back versions of users, roles and revocations, oldest first.
+        warn: Called with each part of the report.
+    """
+    restored = store.access().records
+    revocations = _revocations(restored, undone)
+    spent_tokens = _spent_bootstrap_tokens(restored, undone)
+    admins = [user for user in restored.values() if isinstance(user, User) and user.is_admin]
+    if admins:
+        needs_admin = any(_loses_credential(admin, revocations) for admin in admins)
+    else:
+        # The point precedes access control. Without that, every certificate would be accepted.
+        has_deleted_user = any(isinstance(user, User) and user.deleted for user in undone)
+        needs_admin = bool(revocations or spent_tokens or has_deleted_user)
+
+    # This comes first, because the last admin cannot be removed.
+    recovery_admin = _add_recovery_admin(store, admins) if needs_admin else ""
+    _mark_as_used(store, spent_tokens)
+    for record in revocations.values():
+        _commit(store, record, "revoked after the restored commit")
+
+    if revocations:
+        revoked = [_describe_revoked(restored.get(key), new) for key, new in revocations.items()]
+        warn("\n  ".join(["These were revoked after the restored commit, and stay so:", *revoked]))
+    if differences := list(_differences(undone, store.access().records)):
+        heading = (
+            "Later changes of access are UNDONE. Repeat your own before other clients can connect:"
+        )
+        warn("\n  ".join([heading, *differences]))
+    if recovery_admin:
+        warn(
+            f"Your admin credentials may be rejected now, so the admin {recovery_admin} was added, "
+            "for which nobody has any yet. To get back in, run `statehousectl cert user "
+            f"{recovery_admin}` or, if the node accepts only tokens, `statehousectl cert admin`. "
+            f"Delete {recovery_admin} once you have access."
+        )
+
+
+def _key(record: AccessRecord) -> str:
+    return access.operation_of(record).key
+
+
+def _revocations(restored: Records, undone: Sequence[AccessRecord]) -> dict[str, AccessRecord]:
+    """Return the records that revoke whatever one of the undone changes revoked.
+
+    Every version counts, because lifting a revocation or adding a deleted user again is a grant.
+    """
+    revocations: dict[str, AccessRecord] = {}
+    for change in undone:
+        key = _key(change)
+        current = revocations.get(key, restored.get(key))
+        if isinstance(change, Revocation) and not change.deleted:
+            is_covered = (
+                isinstance(current, Revocation)
+                and current.issued_before_s >= change.issued_before_s
+            )
+            if not is_covered:
+                revocations[key] = change
+        elif isinstance(change, User) and isinstance(current, User):
+            kept_tokens = tuple(token for token in current.tokens if token in change.tokens)
+            if change.deleted:
+                revocations[key] = change
+            elif kept_tokens != current.tokens:
+                revocations[key] = User(current.name, current.roles, kept_tokens)
+    return revocations
+
+
+def _loses_credential(user: User, revocations: Records) -> bool:
+    """A revoked serial number does not count: it is enough to renew that certificate."""
+    return _key(user) in revocations or access.REVOCATIONS + _key(user) in revocations
+
+
+def _add_recovery_admin(store: StateStore, admins: Sequence[User]) -> str:
+    """Add an admin that only the holder of the CA's key can become, and return its name."""
+    # The name is random, so that nobody has issued or revoked a certificate for it.
+    name = f"recovery-{secrets.token_hex(4)}"
+    tokens: tuple[Token, ...] = ()
+    if any(admin.is_permanent_admin for admin in admins):
+        # The last non-expiring admin token cannot be revoked. No known secret has this digest.
+        tokens = (Token(name, secrets.token_hex(32)),)
+    _commit(store, User(name, (ADMIN,), tokens), "the other admins may be locked out")
+    return name
+
+
+def _spent_bootstrap_tokens(restored: Records, undone: Sequence[AccessRecord]) -> list[Token]:
+    """Return the tokens that the user `admin` both got and lost after the restored commit."""
+    original = previous = _tokens_of(restored.get(access.USERS + ADMIN))
+    spent: list[Token] = []
+    for change in undone:
+        if isinstance(change, User) and change.name == ADMIN:
+            spent += [token for token in previous if token not in (*change.tokens, *original)]
+            previous = change.tokens
+    return spent
+
+
+def _mark_as_used(store: StateStore, tokens: Sequence[Token]) -> None:
+    """Add tokens to the history of `admin`, so that no file `first-admin` activates them again."""
+    admin = store.access().records.get(access.USERS + ADMIN, User(ADMIN, deleted=True))
+    roles = admin.roles if isinstance(admin, User) else ()
+    for token in tokens:
+        expired = Token(token.token_id, token.digest, expires_at_us=1)
+        with_token = User(ADMIN, roles, (*_tokens_of(admin), expired))
+        _commit(store, with_token, "created after the restored commit")
+        _commit(store, admin, "revoked after the restored commit")
+
+
+def _tokens_of(record: AccessRecord | None) -> tuple[Token, ...]:
+    return record.tokens if isinstance(record, User) else ()
+
+
+def _commit(store: StateStore, record: AccessRecord, reason: str) -> None:
+    result = commit_system_record(store, "", "", record, reason)
+    if isinstance(result, Rejected):
+        raise RecoveryError(
+            f"a revocation cannot be repeated for {_subject(record)}: {result.message}. "
+            "Nothing was restored; restore a later point"
+        )
+
+
+def _subject(record: AccessRecord) -> str:
+    if isinstance(record, User):
+        return f"user {record.name}"
+    if isinstance(record, Role):
+        return f"role {record.name}"
+    if record.owner:
+        return f"earlier certificates of {record.owner}"
+    return f"certificate {record.serial}"
+
+
+def _describe_revoked(old: AccessRecord | None, new: AccessRecord) -> str:
+    if isinstance(new, User) and not new.deleted:
+        token_ids = [token.token_id for token in _tokens_of(old) if token not in new.tokens]
+        return f"token {', '.join(token_ids)} of {_subject(new)}"
+    return _subject(new)
+
+
+def _differences(undone: Sequence[AccessRecord], current: Records) -> Iterator[str]:
+    """Describe how the new cluster's access differs from that at the end of the backup."""
+    in_backup = {_key(change): change for change in undone}
+    for key, latest in sorted(in_backup.items()):
+        record, subject = current.get(key), _subject(latest)
+        if record == latest or (record is None and latest.deleted):
+            continue
+        if record is None:
+            yield f"{subject} does not exist"
+        elif isinstance(record, Revocation):
+            yield f"the revocation of {subject} is in force again"
+        elif latest.deleted:
+            yield f"{subject} exists again"
+        elif isinstance(record, User) and isinstance(latest, User):
+            yield from _user_differences(latest, record)
+        else:
+            yield f"{subject} has its earlier grants and quota again"
+
+
+def _user_differences(in_backup: User, current: User) -> Iterator[str]:
+    for role in current.roles:
+        if role not in in_backup.roles:
+            yield f"user {current.name} has the role {role} again"
+    for role in in_backup.roles:
+        if role not in current.roles:
+            yield f"user {current.name} lacks the role {role}"
+    for token in in_backup.tokens:
+        if token not in current.tokens:
+            yield f"user {current.name} lacks the token {token.token_id}"
