@@ -63,6 +63,9 @@ class AccessService:
         users = [user for user in records if isinstance(user, User)]
         if not users:
             response.allowed = not caller.is_restricted or requirement.is_in(default_grants(name))
+        elif not name:
+            # A node that does not authenticate its clients stores users, but enforces no rules.
+            response.allowed = not caller.is_restricted
         for user in users:
             if user.name == name:
                 granting_roles = [

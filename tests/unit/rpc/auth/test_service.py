@@ -14,3 +14,10 @@ def test_a_new_cluster_lists_the_built_in_roles(tmp_path):
             assert names == ["admin", "operator", "reader", "writer"]
 
     run(scenario)
+
+
+def test_users_do_not_restrict_the_clients_of_a_node_without_authentication(fresh_cluster):
+    with fresh_cluster(nodes=1).client() as client:
+        client.auth.set_user("root", ["admin"])
+        assert client.auth.check_access("write", "scout").allowed
+        assert not client.auth.check_access("write", "scout", user="stranger").allowed
