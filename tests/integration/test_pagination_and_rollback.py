@@ -139,8 +139,9 @@ def test_revert_of_a_removed_generation_leaves_an_inherited_value_alone(cluster,
         client.put("parent", "goal", "inherited, also as version 1")
         client.remove_agent("copy")
         client.fork("parent", "copy")
-        with pytest.raises(ConflictError):
+        with pytest.raises(ConflictError, match="write the correct values") as raised:
             client.revert("copy", old)
+        assert "retry" not in str(raised.value)
         assert client.get("copy", "goal") == "inherited, also as version 1"
 
 

@@ -118,6 +118,21 @@ class TestSubscriptions:
                 sent = put(client, agent_id, "inbox/1", "come home")
         assert new.ack(event.result()) == sent
 
+    @pytest.mark.parametrize("in_transaction", [False, True])
+    def test_idle_move_of_another_subscriber_does_not_fail_an_acknowledgement(
+        self, client, agent_id, in_transaction
+    ):
+        worker = client.subscribe(agent_id, agent_id, prefix="inbox/")
+        abandoned = client.subscribe(agent_id, agent_id, prefix="inbox/")
+        abandoned.ack(put(client, agent_id, "heartbeat", 1))
+        sent = put(client, agent_id, "inbox/1", "come home")
+        event = next_event(worker)
+        if in_transaction:
+            client.transact(lambda tx: tx.acknowledge(worker, event))
+        else:
+            worker.ack(event)
+        assert client.subscribe(agent_id, agent_id, prefix="inbox/").position == sent
+
     def test_cursor_never_passes_an_unacknowledged_event(
         self, client, agent_id, frequent_idle_moves
     ):

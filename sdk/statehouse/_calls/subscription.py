@@ -1,6 +1,7 @@
 """Moves the cursor of a subscription."""
 
 import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Iterable
 from typing import Any, Final, Self
@@ -59,6 +60,7 @@ class SubscriptionReader:
         self.version = 0
         self.closed = False
         self._idle_move_due_s = time.monotonic() + FIRST_IDLE_MOVE_S
+        self._last_event_s = -math.inf
 
     def _position_for(self, event: ReplayEvent | int) -> int | None:
         """Return the position that acknowledges an event, or None if it is already acknowledged."""
@@ -122,18 +124,37 @@ class SubscriptionReader:
         self._idle_move_due_s = time.monotonic() + IDLE_MOVE_INTERVAL_S
         try:
             await self._settle_idle_move(session)
-            # During a deployment, the process that this one replaces may have made an idle move.
-            # That passed no event if it ended within the commits that this one has found empty.
-            cursor = await history.cursor(session, self.namespace, self.name)
-            if cursor.exists and self.position <= cursor.position <= commit_ts:
-                self._check_scope(cursor.agent_id, cursor.prefix)
-                self._set_position(cursor.position, cursor.version)
+            await self._adopt_idle_move(session, commit_ts)
             self._idle_move = self._transaction_to(max(commit_ts, self.position))
             await self._send(session, self._idle_move)
             self._idle_move = None
         except errors.StatehouseError as error:
             # The application did not ask for this write, so its failure must not end its loop.
             _log.warning("could not advance the idle cursor %r, will retry: %s", self.name, error)
+
+    async def _adopt_idle_move(self, session: Session, empty_through_ts: int) -> None:
+        """Accept another subscriber's move if it ended within commits that this one found empty.
+
+        During a deployment, the old and the new process both make idle moves.
+        """
+        cursor = await history.cursor(session, self.namespace, self.name)
+        if cursor.exists and self.position <= cursor.position <= empty_through_ts:
+            self._check_scope(cursor.agent_id, cursor.prefix)
+            self._set_position(cursor.position, cursor.version)
+
+    def _note_event(self) -> bool:
+        """Record that an event has arrived, and return whether a quiet period preceded it."""
+        previous_s, self._last_event_s = self._last_event_s, time.monotonic()
+        # No subscriber makes an idle move in a shorter pause, so a busy one need not look for any.
+        return self._last_event_s - previous_s >= FIRST_IDLE_MOVE_S / 2
+
+    async def _refresh_before(self, session: Session, commit_ts: int) -> None:
+        """Learn of another subscriber's idle move, which would fail the next acknowledgement."""
+        try:
+            await self._adopt_idle_move(session, commit_ts - 1)
+        except errors.StatehouseError as error:
+            # The event can still be delivered, because its acknowledgement checks the cursor.
+            _log.warning("could not read the cursor %r: %s", self.name, error)
 
     async def _settle_idle_move(self, session: Session) -> None:
         await self._settle(session, self._idle_move)

@@ -42,6 +42,9 @@ class Subscription(SubscriptionReader):
                     if self._idle_move is not None:
                         # A transaction that acknowledges this event needs the cursor's version.
                         self._session.run(self._settle_idle_move)
+                    was_quiet = self._note_event()
+                    if was_quiet and delivered_ts <= self.position:
+                        self._session.run(self._refresh_before, event.commit_ts)
                     delivered_ts = event.commit_ts
                     yield event
                 elif delivered_ts <= self.position and self._is_idle_move_due(event.commit_ts):
