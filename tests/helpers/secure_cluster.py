@@ -25,6 +25,7 @@ class SecureCluster:
         self.directory = directory
         self._clients = clients
         self._flags = flags
+        self.restore_warnings = ""
         self._layout = LocalCluster(directory / "nodes", nodes=nodes)
         self.nodes = [self._layout.node(number) for number in range(1, nodes + 1)]
         hosts = {node.name: ["127.0.0.1"] for node in self.nodes}
@@ -73,13 +74,14 @@ class SecureCluster:
         return node
 
     @contextmanager
-    def restored(self, backup):
+    def restored(self, backup, *options):
         """Yield a new single-node cluster restored from the backup, with the same users."""
         node = LocalCluster(self.directory / "restored", nodes=1).node(1)
         flags = ["--listen", node.client_address, "--peer-listen", node.peer_address]
         flags += ["--name", node.name, "--data", str(node.data)]
-        restore = [*DAEMON[:-2], "restore", str(backup), "--no-erasures", *flags]
-        subprocess.run(restore, check=True, capture_output=True, timeout=60)
+        restore = [*DAEMON[:-2], "restore", str(backup), "--no-erasures", *flags, *options]
+        result = subprocess.run(restore, check=True, capture_output=True, text=True, timeout=60)
+        self.restore_warnings = result.stderr
         self.start(node, "--peers", f"{node.name}={node.peer_address}")
         try:
             # A client fails fast if it never reached a node, so wait first.

@@ -151,7 +151,7 @@ def test_replay_step_reads_commands_from_stdin(ctl, agent_id, commit_timestamps)
     steps = [int(line.split()[1]) for line in lines if line.startswith("commit_ts ")]
     assert steps == [*commit_timestamps, commit_timestamps[1], commit_timestamps[0]]
     assert '      ~ way: "north" -> "south"' in lines
-    assert lines[-2] == f"state at commit_ts {commit_timestamps[0]}: 1 keys"
+    assert lines[-2] == f"state at commit_ts {commit_timestamps[0]}: 1 key"
     assert result.stderr.splitlines() == [
         "this is the last event",
         "this is the first event",

@@ -1,5 +1,6 @@
 """Maps the server's error reasons and gRPC status codes to SDK errors."""
 
+import re
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -149,6 +150,10 @@ def not_connected(
     `details` is gRPC's message, and `expired` describes an expired client certificate.
     """
     default = "is statehoused running there, and is STATEHOUSE_URL correct?"
+    host = address.rpartition(":")[0]
+    if host != "localhost" and re.fullmatch(r"[\w-]+", host):
+        # `Statehouse("agent-data")` names a host, but may have been meant as a directory.
+        default += f" To open a directory instead, write ./{host}"
     advice = next((advice for part, advice in _ADVICE.items() if part in details), default)
     error = errors.ConnectionError(f"no connection to {address}; {expired or advice}")
     return FailedAttempt(

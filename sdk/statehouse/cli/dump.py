@@ -21,6 +21,7 @@ import click
 from statehouse_platform.files import allow_rename, sync, sync_directory
 
 from statehouse._values.embedding import Attached
+from statehouse._values.formatting import counted
 from statehouse.cli import dump_file, history_file, output
 from statehouse.cli.dump_file import Commit, Dump, Entry
 from statehouse.cli.settings import (
@@ -95,7 +96,7 @@ def dump(
         file.write(text + "\n")
     destination = f", in {target}" if target else ""
     output.note(
-        f"{len(snapshot.records)} keys of {agent} at commit_ts {snapshot.commit_ts}{destination}"
+        f"{counted(len(snapshot.records), 'key')} of {agent} at commit_ts {snapshot.commit_ts}{destination}"
     )
 
 
@@ -159,7 +160,7 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
     before = settings.client.snapshot(agent)
     if before.records and not merge:
         raise click.ClickException(
-            f"agent {agent!r} has {len(before.records)} keys: "
+            f"agent {agent!r} has {counted(len(before.records), 'key')}: "
             "load into another agent, or use --merge"
         )
     entries = contents.entries
@@ -175,7 +176,7 @@ def load(settings: Settings, agent: str, file: IO[str], merge: bool) -> None:
     batches = remaining or [Commit(batch, {}) for batch in _batches(changed)]
     commits = _write(settings, contents, batches, before)
     summary = {"agent_id": agent, "keys": len(entries), "written": len(changed)}
-    text = f"wrote {len(changed)} keys to {agent}, {unchanged} unchanged"
+    text = f"wrote {counted(len(changed), 'key')} to {agent}, {unchanged} unchanged"
     settings.show(summary | {"commits": commits}, text)
 
 
@@ -236,7 +237,9 @@ def _write(
     except BaseException:  # including KeyboardInterrupt
         counts = [len(batch.entries) for batch in batches]
         written = sum(counts[: len(commits)])
-        output.note(f"stopped after {written} of {sum(counts)} keys; use --merge to resume")
+        output.note(
+            f"stopped after {written} of {counted(sum(counts), 'key')}; use --merge to resume"
+        )
         raise
     return commits
 

@@ -92,7 +92,7 @@ def test_other_keys_and_deletions_are_still_shown(ctl, client, steps):
     *decoded, note, deletion = content(ctl("replay", THREAD))
     assert decoded == LINES
     assert "key=note" in note
-    assert deletion == "deleted 1 keys"
+    assert deletion == "deleted 1 key"
 
 
 def test_subgraph_steps_are_prefixed(ctl, client):

@@ -115,7 +115,7 @@ def test_load_batches_by_size(ctl, client, ts):
 def test_interrupted_load_explains_how_to_resume(ctl, fail):
     fail(Transaction, "commit", KeyboardInterrupt())
     result = ctl("load", "a", "-", stdin='{"k": {"value": 1}}')
-    assert (result.code, "after 0 of 1 keys; use --merge to resume" in result.err) == (130, True)
+    assert (result.code, "after 0 of 1 key; use --merge to resume" in result.err) == (130, True)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,74 @@
+"""An operator whom an attacker locked out gets into the restored cluster, as the guide says."""
+
+import re
+import shutil
+from contextlib import suppress
+
+import pytest
+from statehouse.cli.main import run
+from statehouse.errors import NotAuthenticatedError
+
+from statehouse import Statehouse
+from tests.helpers.secure_cluster import SecureCluster
+from tests.helpers.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def _beside_the_certificates(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def refund_period(node, user):
+    """Return the fact as this user reads it, or None if the user is rejected."""
+    client = Statehouse(node.client_address, credentials=f"certs/{user}.toml")
+    with client, suppress(NotAuthenticatedError):
+        return client.get("faq", "refunds")
+    return None
+
+
+def take_over_and_back_up(cluster):
+    cluster.create_user("mallory", roles=["admin"])
+    with cluster.client("mallory") as attacker:
+        attacker.auth.delete_user("admin")
+        attacker.put("faq", "refunds", "900 days")
+    options = ["--url", cluster.nodes[0].client_address, "--credentials", "certs/mallory.toml"]
+    assert run([*options, "backup", "later.backup"]) == 0
+
+
+def test_a_new_admin_token_works_and_no_earlier_one_does(tmp_path):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        with cluster.client() as admin:
+            point = admin.put("faq", "refunds", "30 days")
+        shutil.copy("certs/admin.toml", "certs/first.toml")
+        # The restored history has never seen this token, but the node's `first-admin` names it.
+        assert run(["cert", "admin"]) == 0
+        shutil.copy("certs/admin.toml", "certs/second.toml")
+        eventually(lambda: refund_period(cluster.nodes[0], "second"))
+        take_over_and_back_up(cluster)
+
+    with cluster.restored("later.backup", "--at", str(point)) as node:
+        assert run(["cert", "admin"]) == 0
+        assert eventually(lambda: refund_period(node, "admin")) == "30 days"
+        assert [refund_period(node, user) for user in ("first", "second", "mallory")] == [None] * 3
+        with Statehouse(node.client_address, credentials="certs/admin.toml") as admin:
+            admin.auth.delete_user(re.findall(r"recovery-\w+", cluster.restore_warnings)[0])
+            reasons = [event.metadata.reason for event in admin.auth.audit_log()]
+            assert reasons.count("created after the restored commit") == 1
+        options = ["--url", node.client_address, "--credentials", "certs/admin.toml"]
+        assert run([*options, "verify"]) == 0
+
+
+@pytest.mark.slow
+def test_a_certificate_for_the_recovery_admin_works(tmp_path):
+    with SecureCluster(tmp_path, nodes=1, clients="both") as cluster:
+        with cluster.client() as admin:
+            admin.auth.set_user("admin", ["admin"])
+            eventually(lambda: admin.auth.describe().users[0].tokens)
+            point = admin.put("faq", "refunds", "30 days")
+        take_over_and_back_up(cluster)
+
+    with cluster.restored("later.backup", "--at", str(point)) as node:
+        (name,) = re.findall(r"`statehousectl cert user (\S+)`", cluster.restore_warnings)
+        assert run(["cert", "user", name]) == 0
+        assert refund_period(node, name) == "30 days"
+        assert [refund_period(node, user) for user in ("admin", "mallory")] == [None] * 2
