@@ -20,19 +20,14 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Final, Literal
 
+from statehouse import AsyncStatehouse
 from statehouse._forget import failures
 from statehouse._forget.model import ProgressCallback
 from statehouse._forget.threads import ThreadSelector
 from statehouse.conversations import Conversation, Thread, find_threads, read
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.overview import UNREADABLE
-from statehouse.conversations.clients import (
-    Client,
-    each,
-    for_both_clients,
-    raising_abort_cause,
-    resolved,
-)
+from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.errors import (
     AgentNotFoundError,
@@ -102,7 +97,7 @@ class ExpiryOutcome:
 
 @for_both_clients
 async def preview(
-    client: Client,
+    client: AsyncStatehouse,
     cutoff: datetime,
     thread_filter: ThreadFilter,
     progress: ProgressCallback,
@@ -126,7 +121,7 @@ async def preview(
         now: The current time. Without it, no import since the cutoff counts as finished.
     """
     client = client.with_options(stale=False)
-    head = await resolved(client.head())
+    head = await client.head()
     plan = ExpiryPlan(erase=erase, since=head.commit_ts)
     examiner = _Examiner(
         client, plan, cutoff=cutoff, now=now or cutoff, include_waiting=include_waiting
@@ -158,7 +153,7 @@ async def preview(
 
 
 async def _select_idle(
-    client: Client, thread_filter: ThreadFilter, cutoff: datetime, *, now: datetime
+    client: AsyncStatehouse, thread_filter: ThreadFilter, cutoff: datetime, *, now: datetime
 ) -> AsyncIterator[tuple[Thread, SpareReason | None]]:
     """Yield each idle thread that may match a filter, and why that is not enough, if it is not."""
     if not thread_filter:
@@ -196,12 +191,10 @@ async def _is_another_users_too(selector: ThreadSelector, agent_id: str) -> bool
     return bool(await selector.why_shared(agent_id, forks=()))
 
 
-async def _list_idle(client: Client, cutoff: datetime) -> AsyncIterator[Thread]:
+async def _list_idle(client: AsyncStatehouse, cutoff: datetime) -> AsyncIterator[Thread]:
     """Yield the threads that are listed as idle, the most recently active first."""
     cursor = None
-    while page := await resolved(
-        find_threads(client, until=cutoff, limit=_PAGE_SIZE, cursor=cursor)
-    ):
+    while page := await find_threads(client, until=cutoff, limit=_PAGE_SIZE, cursor=cursor):
         for thread in page:
             yield thread
         cursor = page[-1].cursor
@@ -212,7 +205,7 @@ class _Examiner:
 
     def __init__(
         self,
-        client: Client,
+        client: AsyncStatehouse,
         plan: ExpiryPlan,
         *,
         cutoff: datetime,
@@ -235,7 +228,7 @@ class _Examiner:
         with suppress(PermissionDeniedError):
             agent_ids = [thread.agent_id for thread in threads]
             query = self._client.activity.idle_agents(agent_ids, self._cutoff)
-            self._idle_without_forks = set(await resolved(query))
+            self._idle_without_forks = set(await query)
         if not self._include_waiting:
             graphs = [
                 thread.agent_id
@@ -272,13 +265,13 @@ class _Examiner:
         """Return whether the user has the `erase` permission, which a removal needs too."""
         if await self._may_in_namespace("erase"):
             return True
-        access = await resolved(self._client.auth.check_access("erase", agent_id))
+        access = await self._client.auth.check_access("erase", agent_id)
         return access.allowed
 
     async def _may_in_namespace(self, verb: str) -> bool:
         """Return whether the user has a permission on all agents."""
         if verb not in self._namespace_permissions:
-            access = await resolved(self._client.auth.check_access(verb))
+            access = await self._client.auth.check_access(verb)
             self._namespace_permissions[verb] = access.allowed
         return self._namespace_permissions[verb]
 
@@ -320,7 +313,7 @@ class _Examiner:
     ) -> list[ReplayEvent]:
         """Return an agent's commits since the cutoff, or those among its `last` ones."""
         commits = []
-        async for event in each(self._client.replay(agent_id, last=last, preview_bytes=0)):
+        async for event in self._client.replay(agent_id, last=last, preview_bytes=0):
             # A commit of unknown time may be recent.
             if event.committed_at is None or event.committed_at >= self._cutoff:
                 commits.append(event)
@@ -330,14 +323,14 @@ class _Examiner:
         """Return the agents that must expire before a thread. None if some cannot be listed."""
         if agent_id in self._idle_without_forks:
             return set()
-        lineage = await resolved(self._client.lineage(agent_id))
+        lineage = await self._client.lineage(agent_id)
         forks = {fork.agent_id for fork in lineage.forks}
         if not self._plan.erase and await self._may_in_namespace("read"):
             return forks
 
         # Unlike the lineage, a dry run tells of forks that the user may not read.
-        dry_run = await resolved(
-            self._client.erase(agent_id, everything=True, forks=True, remove=True, dry_run=True)
+        dry_run = await self._client.erase(
+            agent_id, everything=True, forks=True, remove=True, dry_run=True
         )
         if dry_run.incomplete:
             return None
@@ -349,7 +342,7 @@ class _Examiner:
         return forks
 
     async def _exists(self, agent_id: str) -> bool:
-        return await resolved(self._client.list_agents(prefix=agent_id, limit=1)) == [agent_id]
+        return await self._client.list_agents(prefix=agent_id, limit=1) == [agent_id]
 
     async def _unlisted_wait(self, thread: Thread) -> Literal["waiting", "paused"] | None:
         """Return how a thread may wait for a human although its status is not `waiting`."""
@@ -359,8 +352,8 @@ class _Examiner:
         # LangGraph's last step has all pending tasks. Elsewhere a question may be further back.
         limit = 1 if is_langgraph else None
         try:
-            conversation = await resolved(
-                read(self._client, thread.agent_id, limit=limit, with_abandoned=False)
+            conversation = await read(
+                self._client, thread.agent_id, limit=limit, with_abandoned=False
             )
         except UNREADABLE:
             return None
@@ -427,7 +420,7 @@ def _order_forks_first(
 
 @for_both_clients
 async def expire(
-    client: Client,
+    client: AsyncStatehouse,
     plan: ExpiryPlan,
     progress: ProgressCallback,
     *,
@@ -466,7 +459,9 @@ async def expire(
 class _Executor:
     """Makes the commits of one call of `expire`."""
 
-    def __init__(self, client: Client, plan: ExpiryPlan, *, actor: str, reason: str) -> None:
+    def __init__(
+        self, client: AsyncStatehouse, plan: ExpiryPlan, *, actor: str, reason: str
+    ) -> None:
         self._client = client
         self._plan = plan
         self._metadata: dict[str, Any] = {"actor": actor, "reason": reason}
@@ -512,7 +507,7 @@ class _Executor:
         tx.require(agent_id, unchanged_since=self._plan.since)
         tx.remove_agent(agent_id, erase=self._plan.erase)
         with raising_abort_cause():
-            commit_ts = await resolved(tx.commit())
+            commit_ts = await tx.commit()
         if self._plan.erase:
             self._last_erasure = agent_id, commit_ts
 
@@ -537,7 +532,7 @@ class _Executor:
             on_progress=show,
             **self._metadata,
         )
-        return (await resolved(repeat)).waiting
+        return (await repeat).waiting
 
 
 # -- What retention keeps of deleted threads -------------------------------------------------------

@@ -7,8 +7,8 @@ commit has the request's `run_id`, and the kind of the item in its `extra`.
 from dataclasses import dataclass
 from typing import Final, cast, get_args
 
+from statehouse import AsyncStatehouse
 from statehouse._forget.model import Address, Item, ItemKind, Request
-from statehouse.conversations.clients import Client, each
 from statehouse.models.events import ErasureChange
 
 _KIND_FIELD: Final = "forget"
@@ -27,14 +27,14 @@ def erasure_extra(item: Item) -> dict[str, str]:
     return {_KIND_FIELD: item.kind}
 
 
-async def earlier_erasures(client: Client, request: Request) -> list[Erasure]:
+async def earlier_erasures(client: AsyncStatehouse, request: Request) -> list[Erasure]:
     """Return what the request has erased so far, oldest first.
 
     Raises:
         PermissionDeniedError: The caller may not read the whole namespace.
     """
     erasures = []
-    async for event in each(client.replay(run_id=request.run_id, preview_bytes=0)):
+    async for event in client.replay(run_id=request.run_id, preview_bytes=0):
         kind = event.metadata.extra.get(_KIND_FIELD)
         if kind not in get_args(ItemKind):
             continue

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse._forget.model import (
     Address,
     Check,
@@ -23,7 +24,6 @@ from statehouse._forget.model import (
     ProgressCallback,
     batched,
 )
-from statehouse.conversations.clients import Client, each, resolved
 from statehouse.integrations.langgraph._format.store_layout import is_memory
 from statehouse.limits import SEARCH_AGENTS_MAX, SEARCH_TEXTS_MAX
 from statehouse.models.text_matches import TextMatches, TextPlace, Unsearchable
@@ -91,7 +91,7 @@ class Search:
 
     async def run(
         self,
-        client: Client,
+        client: AsyncStatehouse,
         texts: Sequence[str],
         progress: ProgressCallback,
         *,
@@ -108,7 +108,7 @@ class Search:
         """
         if not texts:
             return SearchResult()
-        head = await resolved(client.head())
+        head = await client.head()
         subject = sha256(json.dumps([head.cluster_id, client.namespace, *texts]).encode()).digest()
         reader = _Reader(client, texts, progress, SearchResult(through=head.commit_ts))
         # A limited search is repeated, since the caller may have been given the permission.
@@ -124,7 +124,7 @@ class Search:
 class _Reader:
     """Adds what the node finds to one result."""
 
-    client: Client
+    client: AsyncStatehouse
     texts: Sequence[str] = field(repr=False)
     progress: ProgressCallback
     result: SearchResult
@@ -163,7 +163,7 @@ class _Reader:
         for start in range(0, len(self.texts), SEARCH_TEXTS_MAX):
             batch = self.texts[start : start + SEARCH_TEXTS_MAX]
             pages = self.client.find_text(batch, history=True, ignore_punctuation=True, **scope)
-            async for page in each(pages):
+            async for page in pages:
                 self._add_page(page, first_text_number=start + 1)
 
     def _add_page(self, page: TextMatches, *, first_text_number: int) -> None:

@@ -8,20 +8,20 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from statehouse.conversations.clients import Client, resolved
+from statehouse import AsyncStatehouse
 from statehouse.errors import StatehouseError
 
 _NO_EFFECT: Final = re.compile(r"nothing was (written|erased)", re.IGNORECASE)
 _NAMES_SHOWN: Final = 20
 
 
-async def failure_of_item(client: Client, error: StatehouseError) -> str:
+async def failure_of_item(client: AsyncStatehouse, error: StatehouseError) -> str:
     """Return why an item failed, or raise its error if the cluster no longer answers.
 
     Without a cluster, each remaining item would wait for its own timeout.
     """
     try:
-        await resolved(client.head())
+        await client.head()
     except StatehouseError:
         raise error from None
     return _describe(error)

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+from statehouse import AsyncStatehouse
 from statehouse._forget import memories
 from statehouse._forget.model import (
     Address,
@@ -24,7 +25,6 @@ from statehouse._forget.model import (
 )
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import FRAMEWORK, USER_ATTRIBUTE, Labels
-from statehouse.conversations.clients import Client, resolved
 
 _ASSIGN_ADVICE: Final = (
     "If a field of their state names the user, assign them with"
@@ -32,7 +32,7 @@ _ASSIGN_ADVICE: Final = (
 )
 
 
-async def threads_without_user(client: Client, plan: Report) -> Gap:
+async def threads_without_user(client: AsyncStatehouse, plan: Report) -> Gap:
     """Return the threads that never named a user, such as imported ones. Deleted threads count.
 
     They do so even if a thread with a user has taken the id since. A thread that the plan lists is
@@ -41,7 +41,7 @@ async def threads_without_user(client: Client, plan: Report) -> Gap:
     # For `forget account=7`, a thread with account=8 is someone else's even if it has no user.
     identity = dict.fromkeys(user_metadata(), "any") | identifying_conditions(plan.request.filter)
     names = [USER_ATTRIBUTE, *dict(Labels.of([identity]).pairs())]
-    agents = await resolved(client.attribute_history(names=[FRAMEWORK, *names], without=names))
+    agents = await client.attribute_history(names=[FRAMEWORK, *names], without=names)
 
     listed = _listed_agents(plan)
     threads = []
@@ -56,7 +56,7 @@ async def threads_without_user(client: Client, plan: Report) -> Gap:
     )
 
 
-async def add_memories_without_user(client: Client, plan: Report) -> Report:
+async def add_memories_without_user(client: AsyncStatehouse, plan: Report) -> Report:
     """Return a plan with the memories that it does not list, and whose writer named no user.
 
     What a script wrote is reported, but is no `Gap`. Nearly every application has some, such as its
@@ -70,7 +70,7 @@ async def add_memories_without_user(client: Client, plan: Report) -> Report:
     knows_user = bool(user_conditions(plan.request.filter))
 
     of_scripts, of_other_users, lost = set(), set(), set()
-    for version in await resolved(client.find_memories(unattributed=True)):
+    for version in await client.find_memories(unattributed=True):
         address = memories.address_of(version)
         if address in not_erased:
             continue

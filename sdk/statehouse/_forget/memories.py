@@ -15,11 +15,11 @@ The node indexes all three, so no query here reads another customer's memories.
 
 from collections.abc import AsyncIterator, Collection, Mapping
 
+from statehouse import AsyncStatehouse
 from statehouse._forget.model import Address, Item, batched
 from statehouse._values.names import fit_name
 from statehouse.conversations._decoding.tagging import attribute_value
 from statehouse.conversations._threads.generations import replay_generations
-from statehouse.conversations.clients import Client, each, resolved
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.integrations.google_adk.layout import ADK_AGENTS, adk_user_of
 from statehouse.integrations.langgraph._format import store_layout
@@ -31,7 +31,7 @@ from statehouse.models.memories import MemoryVersion
 # -- By name ---------------------------------------------------------------------------------------
 
 
-async def resolve_name(client: Client, name: str) -> list[Item]:
+async def resolve_name(client: AsyncStatehouse, name: str) -> list[Item]:
     """Return what the operator means by the name of a memory or of a memory namespace.
 
     `memories/u1` can be the namespace ("memories", "u1"), or the item "u1" in ("memories",). If
@@ -74,9 +74,9 @@ async def resolve_name(client: Client, name: str) -> list[Item]:
     )
 
 
-async def _ever_existed(client: Client, address: Address) -> bool:
+async def _ever_existed(client: AsyncStatehouse, address: Address) -> bool:
     try:
-        await resolved(client.erase(**address.erase_scope(), dry_run=True))
+        await client.erase(**address.erase_scope(), dry_run=True)
     except NotFoundError:
         return False
     return True
@@ -87,19 +87,19 @@ def _namespace_address(labels: store_layout.Namespace) -> Address:
     return Address(store_layout.agent_of(labels), prefix=store_layout.key_prefix(labels))
 
 
-async def named_after(client: Client, customer_ids: Collection[str]) -> list[Address]:
+async def named_after(client: AsyncStatehouse, customer_ids: Collection[str]) -> list[Address]:
     """Return the namespaces, items and ADK agents that are named after a customer.
 
     They may be empty by now, because names are never erased.
     """
     addresses = set()
     for names in batched(customer_ids, SEARCH_TEXTS_MAX):
-        for version in await resolved(client.find_memories(names=names)):
+        for version in await client.find_memories(names=names):
             address = _address_named_after(version, customer_ids)
             if address is not None:
                 addresses.add(address)
     for removed in (False, True):
-        for agent_id in await resolved(client.list_agents(prefix=ADK_AGENTS, removed=removed)):
+        for agent_id in await client.list_agents(prefix=ADK_AGENTS, removed=removed):
             if adk_user_of(agent_id) in customer_ids:
                 addresses.add(Address(agent_id))
     return sorted(addresses)
@@ -125,11 +125,11 @@ def _address_named_after(match: MemoryVersion, customer_ids: Collection[str]) ->
     return None
 
 
-async def memories_at(client: Client, address: Address) -> list[Address]:
+async def memories_at(client: AsyncStatehouse, address: Address) -> list[Address]:
     """Return the memories at an address that still have a value at some point in history."""
     if not address.is_in_store:
         # ADK's state or memory of a user is one agent, which is decided as a whole.
-        dry_run = await resolved(client.erase(**address.erase_scope(), dry_run=True))
+        dry_run = await client.erase(**address.erase_scope(), dry_run=True)
         return [address] if dry_run.key_count else []
     found = set()
     for version in await _writes_at(client, address):
@@ -141,11 +141,11 @@ async def memories_at(client: Client, address: Address) -> list[Address]:
 # -- By the user of the run that wrote them --------------------------------------------------------
 
 
-async def written_for_users(client: Client, user_ids: Collection[str]) -> list[Address]:
+async def written_for_users(client: AsyncStatehouse, user_ids: Collection[str]) -> list[Address]:
     """Return the memories that have a version whose run named one of these users."""
     found = set()
     for users in batched(map(attribute_value, user_ids), SEARCH_TEXTS_MAX):
-        for version in await resolved(client.find_memories(users=users)):
+        for version in await client.find_memories(users=users):
             if version.is_readable:
                 found.add(address_of(version))
     return sorted(found)
@@ -155,7 +155,7 @@ async def written_for_users(client: Client, user_ids: Collection[str]) -> list[A
 
 
 async def threads_that_wrote(
-    client: Client, address: Address, *, erased_at: int | None = None
+    client: AsyncStatehouse, address: Address, *, erased_at: int | None = None
 ) -> list[str]:
     """Return the agents of the threads that wrote a value at an address.
 
@@ -176,13 +176,13 @@ async def threads_that_wrote(
             agent_ids.append(fit_name(name))
         else:
             # The commit has only the start of a long name, so any thread that begins so may be it.
-            agent_ids += await resolved(client.list_agents(prefix=name, removed=False))
-            agent_ids += await resolved(client.list_agents(prefix=name, removed=True))
+            agent_ids += await client.list_agents(prefix=name, removed=False)
+            agent_ids += await client.list_agents(prefix=name, removed=True)
     return agent_ids
 
 
 async def written_to_store_by(
-    client: Client, threads: Mapping[str, int | None]
+    client: AsyncStatehouse, threads: Mapping[str, int | None]
 ) -> dict[Address, str]:
     """Return the store's items that have a version from one of these threads, and that thread.
 
@@ -196,7 +196,7 @@ async def written_to_store_by(
     threads_by_name = {thread[: store_layout.WRITER_NAME_CHARS_MAX]: thread for thread in threads}
     versions = []
     for names in batched(threads_by_name, SEARCH_TEXTS_MAX):
-        versions += await resolved(client.find_memories(threads=names))
+        versions += await client.find_memories(threads=names)
 
     written = {}
     for version in sorted(versions, key=lambda version: version.commit_ts):
@@ -208,7 +208,7 @@ async def written_to_store_by(
 
 
 async def written_in_commits_of(
-    client: Client, thread: str, *, erased_at: int | None
+    client: AsyncStatehouse, thread: str, *, erased_at: int | None
 ) -> list[Address]:
     """Return what a thread's own commits wrote to other agents, such as ADK's state of a user.
 
@@ -262,13 +262,13 @@ def address_of(version: MemoryVersion) -> Address:
     return Address(version.agent_id, key=version.key)
 
 
-async def _writes_at(client: Client, address: Address) -> list[MemoryVersion]:
+async def _writes_at(client: AsyncStatehouse, address: Address) -> list[MemoryVersion]:
     """Return the versions that gave the keys at an address a value, even one since erased."""
     query = client.find_memories(agent_id=address.agent_id, key=address.key, prefix=address.prefix)
-    return await resolved(query)
+    return await query
 
 
-def _read_commit(client: Client, commit_ts: int) -> AsyncIterator[ReplayEvent]:
+def _read_commit(client: AsyncStatehouse, commit_ts: int) -> AsyncIterator[ReplayEvent]:
     """Yield one commit without its values, with its operations on all agents."""
     # Unlike `start_ts`, `last` does not fail if retention has trimmed later commits.
-    return each(client.replay(end_ts=commit_ts, last=1, preview_bytes=0))
+    return client.replay(end_ts=commit_ts, last=1, preview_bytes=0)

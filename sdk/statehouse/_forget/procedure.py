@@ -44,12 +44,13 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse._forget import check, failures, gaps
 from statehouse._forget.attempts import Erasure, erasure_extra
 from statehouse._forget.model import UNREADABLE, Address, Item, ProgressCallback, Report, Request
 from statehouse._forget.plan import Planner
 from statehouse.conversations._settings.traced_words import erase_verdicts_about
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
     InvalidRequestError,
     ManagedKeyError,
@@ -66,7 +67,7 @@ ERASING: Final = "Erasing"
 
 @for_both_clients
 async def preview(
-    client: Client,
+    client: AsyncStatehouse,
     request: Request,
     now: datetime,
     progress: ProgressCallback,
@@ -98,7 +99,7 @@ async def preview(
 
 @for_both_clients
 async def forget(
-    client: Client,
+    client: AsyncStatehouse,
     request: Request,
     now: datetime,
     progress: ProgressCallback,
@@ -161,7 +162,7 @@ async def forget(
 
 
 async def _verify(
-    client: Client,
+    client: AsyncStatehouse,
     request: Request,
     now: datetime,
     attempt: "_Attempt",
@@ -276,7 +277,7 @@ def _in_erasure_order(plan: Report) -> list[Item]:
 
 
 async def _erase_items(
-    client: Client,
+    client: AsyncStatehouse,
     items: list[Item],
     attempt: _Attempt,
     metadata: dict[str, Any],
@@ -287,7 +288,7 @@ async def _erase_items(
         progress(f"{ERASING} {number:,} of {len(items):,}")
         arguments = item.erase_arguments() | metadata
         try:
-            status = await resolved(client.erase(**arguments, extra=erasure_extra(item), timeout=0))
+            status = await client.erase(**arguments, extra=erasure_extra(item), timeout=0)
         except StatehouseError as error:
             attempt.failures[item.address] = await failures.failure_of_item(client, error)
             if isinstance(error, OutcomeUnknownError):
@@ -299,7 +300,7 @@ async def _erase_items(
 
 
 async def _wait_for_disks(
-    client: Client,
+    client: AsyncStatehouse,
     erased: list[Item],
     metadata: dict[str, Any],
     progress: ProgressCallback,
@@ -323,7 +324,7 @@ async def _wait_for_disks(
 
 
 async def _erase_verdicts(
-    client: Client, report: Report, *, wait_s: float, actor: str, reason: str
+    client: AsyncStatehouse, report: Report, *, wait_s: float, actor: str, reason: str
 ) -> Report:
     """Erase the digests that traces of the checked texts have stored, which no search can find."""
     try:
@@ -338,7 +339,9 @@ async def _erase_verdicts(
     return replace(report, waiting=tuple(sorted({*report.waiting, *waiting})))
 
 
-async def _record_acceptance(client: Client, report: Report, metadata: dict[str, Any]) -> Report:
+async def _record_acceptance(
+    client: AsyncStatehouse, report: Report, metadata: dict[str, Any]
+) -> Report:
     """Commit which gaps were accepted. If that is impossible, add a problem to the report.
 
     The record is an erasure, so that it needs no other permission and reaches the erasure log. It
@@ -358,7 +361,7 @@ async def _record_acceptance(client: Client, report: Report, metadata: dict[str,
 
 
 async def _erase_nothing(
-    client: Client,
+    client: AsyncStatehouse,
     item: Item,
     metadata: dict[str, Any],
     *,
@@ -370,9 +373,7 @@ async def _erase_nothing(
     It is harmless even if the item's name has been reused.
     """
     arguments = item.address.erase_scope() | metadata
-    return await resolved(
-        client.erase(**arguments, before=1, timeout=wait_s, on_progress=on_progress)
-    )
+    return await client.erase(**arguments, before=1, timeout=wait_s, on_progress=on_progress)
 
 
 def _add_check(
@@ -385,7 +386,7 @@ def _add_check(
     return report.with_unknown(UNREADABLE) if found.is_limited else report
 
 
-async def _add_gaps(client: Client, report: Report, progress: ProgressCallback) -> Report:
+async def _add_gaps(client: AsyncStatehouse, report: Report, progress: ProgressCallback) -> Report:
     """Return a report with what could not be attributed or searched."""
     # A request that only names memories makes no claim to have found a customer's data.
     if report.request.filter:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Self
 
+from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import (
     FRAMEWORK,
@@ -23,7 +24,6 @@ from statehouse.conversations._decoding.tagging import (
     merged_labels,
 )
 from statehouse.conversations._threads.generations import readable_versions
-from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph._decoder.summary import past_labels
 
@@ -53,7 +53,7 @@ class ThreadHistory:
     has_overflowed: bool = False
 
     @classmethod
-    async def read(cls, client: Client, agent_id: str, names: Iterable[str]) -> Self:
+    async def read(cls, client: AsyncStatehouse, agent_id: str, names: Iterable[str]) -> Self:
         """Read the history of every agent that has had an id.
 
         Args:
@@ -65,7 +65,7 @@ class ThreadHistory:
         query = client.attribute_history(
             agent_id=agent_id, names=[FRAMEWORK, USER_ATTRIBUTE, UNINDEXED, *names]
         )
-        agents = await resolved(query)
+        agents = await query
         if not agents:
             return cls(values={}, last_labels=Labels())
         (agent,) = agents
@@ -75,7 +75,7 @@ class ThreadHistory:
         writers_names = [name for name in user_names(agent.values) if name not in names]
         if writers_names:
             query = client.attribute_history(agent_id=agent_id, names=writers_names)
-            for result in await resolved(query):
+            for result in await query:
                 sources.append(result.values)
             names += writers_names
 

@@ -36,6 +36,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
+from statehouse import AsyncStatehouse
 from statehouse._forget.model import (
     SEARCHED_CHARS_MAX,
     Address,
@@ -61,7 +62,6 @@ from statehouse.conversations._decoding.tagging import (
 )
 from statehouse.conversations._threads.filters import ThreadFilter
 from statehouse.conversations._threads.threads import find_threads
-from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.users import User
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, LARGE_METADATA
 from statehouse.limits import SEARCH_AGENTS_MAX
@@ -73,7 +73,7 @@ USERS_SHOWN_MAX: Final = 3
 class ThreadSelector:
     """Applies one filter. It reads each thread's history once, so use a new one to see changes."""
 
-    def __init__(self, client: Client, thread_filter: ThreadFilter) -> None:
+    def __init__(self, client: AsyncStatehouse, thread_filter: ThreadFilter) -> None:
         self._client = client
         self._filter = thread_filter
         self._histories: dict[str, ThreadHistory] = {}
@@ -111,7 +111,7 @@ class ThreadSelector:
 
     async def find_candidates(self, now: datetime) -> set[str]:
         """Return the threads that are listed for the filter, and those that once may have been."""
-        listing = await resolved(find_threads(self._client, **self._filter.arguments(now)))
+        listing = await find_threads(self._client, **self._filter.arguments(now))
         self._listed = {thread.agent_id for thread in listing}
         return self._listed | await self._candidates_in_history()
 
@@ -139,7 +139,7 @@ class ThreadSelector:
         # STATEHOUSE_USER_METADATA=customer stores `customer=ada`, and `user_id=ada` must find it.
         is_other_metadata = bool(indexed_pairs) and not self._wanted_users
         users = [] if is_other_metadata else [attribute_value(value)]
-        agents = await resolved(self._client.attribute_history(wanted_attributes, users=users))
+        agents = await self._client.attribute_history(wanted_attributes, users=users)
         candidates = {agent.agent_id for agent in agents}
 
         if not indexed_pairs:
@@ -147,7 +147,7 @@ class ThreadSelector:
             return candidates | await self._search_metadata(value, agent_ids=None)
         # Hole 2: a thread with more metadata than fits in its attributes has the rest only in its
         # keys. With 50 names, `ticket=7` may be one of those that did not fit.
-        agents = await resolved(self._client.attribute_history({OVERFLOW: ["true"]}))
+        agents = await self._client.attribute_history({OVERFLOW: ["true"]})
         overflowed = [agent.agent_id for agent in agents if agent.agent_id not in candidates]
         for batch in batched(overflowed, SEARCH_AGENTS_MAX):
             candidates |= await self._search_metadata(value, agent_ids=batch)
@@ -159,7 +159,7 @@ class ThreadSelector:
             value[:SEARCHED_CHARS_MAX], history=True, agent_ids=agent_ids, commits=False
         )
         found = set()
-        async for page in each(pages):
+        async for page in pages:
             for match in page.matches:
                 if match.place == "value" and _has_metadata(match.key):
                     found.add(match.agent_id)

@@ -157,7 +157,11 @@ def run_inline(work: Coroutine[Any, Any, Result]) -> Result:
     except StopIteration as stop:
         result: Result = stop.value
         return result
-    raise RuntimeError("a call of the blocking client was suspended")
+    work.close()
+    raise RuntimeError(
+        "a call of the blocking client was suspended; a decoder or a judge that it runs may await"
+        " only the client's own reads"
+    )
 
 
 class AsyncSession(Session):
@@ -331,9 +335,15 @@ class InlineSession:
 
     def __init__(self, session: BlockingSession) -> None:
         self._session = session
-        self.jitter = session.jitter
-        self.pause = session.sleep
         self.result_of = AsyncSession.result_of
+
+    def jitter(self) -> float:
+        """As `Session.jitter`."""
+        return self._session.jitter()
+
+    async def pause(self, seconds: float) -> None:
+        """Wait by blocking."""
+        await self._session.sleep(seconds)
 
     @property
     def cluster_id(self) -> str:

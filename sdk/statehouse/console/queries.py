@@ -19,11 +19,11 @@ from statehouse import (
     StateResult,
     conversations,
 )
+from statehouse._bridge import run_in_worker
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
 from statehouse.errors import PointOutOfRangeError, TrimmedError
-from statehouse.integrations._base.bridge import run_in_worker
 from statehouse.models import (
     ABSENT,
     Activity,

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse import AsyncStatehouse
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import AgentCommit
 from statehouse.models.events import Read
 from statehouse.provenance._history.gaps import Gaps
@@ -37,7 +38,7 @@ class Reader:
 
 
 @for_both_clients
-async def describe_readers(client: Client, readers: Sequence[AgentCommit]) -> list[Reader]:
+async def describe_readers(client: AsyncStatehouse, readers: Sequence[AgentCommit]) -> list[Reader]:
     """Look up the users of each reader of an `Impact`, and what it then wrote.
 
     Args:
@@ -47,7 +48,7 @@ async def describe_readers(client: Client, readers: Sequence[AgentCommit]) -> li
     Returns:
         One item per reader, in the same order.
     """
-    head = await resolved(client.head())
+    head = await client.head()
     threads = ThreadCache(client, end_ts=head.commit_ts, gaps=Gaps(), progress=ignore_progress)
     writes_by_commit: dict[int, list[Read]] = {}
     turn_by_commit: dict[int, ThreadTurn | None] = {}
@@ -74,7 +75,7 @@ async def describe_readers(client: Client, readers: Sequence[AgentCommit]) -> li
     return described
 
 
-async def _written_in_commit(client: Client, reader: AgentCommit) -> list[Read]:
+async def _written_in_commit(client: AsyncStatehouse, reader: AgentCommit) -> list[Read]:
     scoped = client.with_options(namespace=reader.namespace)
     event = await event_at(scoped, reader.commit_ts, reader.agent_id)
     if event is None:

@@ -32,10 +32,11 @@ orders the questions. See docs/design/history.md#tracing-a-text for the reasons 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._text.sentences import is_label
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.turns import Agent, ThreadTurn
@@ -83,7 +84,7 @@ from statehouse.provenance.progress import StageProgress, ignore_progress
 
 @for_both_clients
 async def trace(
-    client: Client,
+    client: AsyncStatehouse,
     text: str,
     *,
     thread: str | None = None,
@@ -128,7 +129,7 @@ async def trace(
     check_start(thread=thread, at=at, memory=memory, version=version)
     check_positive(search_limit=search_limit)
     splitter = Splitter(text)
-    head = await resolved(client.head())
+    head = await client.head()
     history = HistoryCache(
         client, splitter.wording, end_ts=head.commit_ts, search_limit=search_limit
     )
@@ -148,7 +149,7 @@ async def trace(
 
 @for_both_clients
 async def continue_trace(
-    client: Client,
+    client: AsyncStatehouse,
     trace: Trace,
     verdicts: Mapping[str, bool | None] | None = None,
     *,
@@ -186,7 +187,7 @@ async def continue_trace(
 
 @for_both_clients
 async def with_all_customers(
-    client: Client, trace: Trace, *, progress: StageProgress | None = None
+    client: AsyncStatehouse, trace: Trace, *, progress: StageProgress | None = None
 ) -> Trace:
     """Add the customers of a trace's `unread_threads`, as for a complete `to_csv`.
 
@@ -218,7 +219,7 @@ def _by_sentence(trace: Trace, verdicts: Mapping[str, bool | None]) -> dict[str,
 
 
 @for_both_clients
-async def store_verdicts(client: Client, trace: Trace, *, actor: str = "") -> None:
+async def store_verdicts(client: AsyncStatehouse, trace: Trace, *, actor: str = "") -> None:
     """Store a trace's new verdicts, of people and of judges, for later traces of the same words.
 
     Only digests are stored, and `statehousectl forget --check WORDS` erases them. It is safe to
@@ -319,7 +320,7 @@ class Session:
         """Return the `Verdicts.commits` to store with a yes to these sentences."""
         return self._confirmed.commits_of(matcher, dict.fromkeys(sentence_ids, True))
 
-    async def store(self, client: Client, actor: str) -> None:
+    async def store(self, client: AsyncStatehouse, actor: str) -> None:
         """Write the verdicts that are not stored yet."""
         written = self._unstored.copy()  # More may be added while these are being written.
         written.commits = self._confirmed.commits_of(self._matcher(), written.of_people())

@@ -20,7 +20,6 @@ from statehouse.console.investigations import Investigation
 from statehouse.console.request_context import RequestContext
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.redaction import for_display
-from statehouse.conversations.clients import each
 from statehouse.errors import TrimmedError
 from statehouse.models.events import ErasureChange
 from statehouse.provenance import Change, Copy, Question, Trace
@@ -262,7 +261,7 @@ async def _may_be_erased_by_log(
             replay = client.replay(
                 "", start_ts=investigation.checked_ts + 1, preview_bytes=0, stale=False
             )
-            async with aclosing(each(replay)) as events:
+            async with aclosing(replay) as events:
                 async for event in events:
                     for operation in event.operations:
                         if isinstance(operation.system_change, ErasureChange):

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final, NamedTuple, cast
 
+from statehouse import AsyncStatehouse
 from statehouse._search.text import text_of
 from statehouse.conversations._attribution.turns import (
     RecordedTurn,
@@ -28,7 +29,7 @@ from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._threads.detection import framework_keys
 from statehouse.conversations._threads.generations import commits_by_generation
 from statehouse.conversations._threads.reading import check_positive, decode_keys
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     STORE_WRITES,
     AgentCommit,
@@ -71,7 +72,7 @@ class Key(NamedTuple):
 
 @for_both_clients
 async def impact(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     key: str,
     version: int | None = None,
@@ -129,7 +130,7 @@ async def impact(
             after=after,
             progress=progress,
         )
-        page = await resolved(request)
+        page = await request
         for event in page.readers:
             if _only_attaches(event, address):
                 continue
@@ -163,7 +164,7 @@ async def impact(
 
 @for_both_clients
 async def written_by(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     key: str,
     version: int | None = None,
@@ -194,8 +195,8 @@ async def written_by(
             f"retention has removed the write of version {write.requested_version} of key {key!r}",
             write.commit_ts,
         )
-    explanation = await resolved(
-        client.explain(agent_id, key, version=write.version, limit=_LINKED_COMMITS_MAX)
+    explanation = await client.explain(
+        agent_id, key, version=write.version, limit=_LINKED_COMMITS_MAX
     )
     if explanation.root is None:
         return None
@@ -256,7 +257,9 @@ def _step_linked_from(
     return max(candidates, key=preference, default=None)
 
 
-async def _step_that_lists(client: Client, write: AgentCommit, key: Key) -> AgentCommit | None:
+async def _step_that_lists(
+    client: AsyncStatehouse, write: AgentCommit, key: Key
+) -> AgentCommit | None:
     """Find the step whose commit lists a write, in the thread that the write's metadata names.
 
     With LangGraph's `durability="exit"`, a write cannot link to its step, because the key of the
@@ -270,7 +273,7 @@ async def _step_that_lists(client: Client, write: AgentCommit, key: Key) -> Agen
         events = client.replay(
             thread_id, write.commit_ts, limit=_LINKED_COMMITS_MAX, preview_bytes=0
         )
-        async with aclosing(each(events)) as stream:
+        async with aclosing(events) as stream:
             async for event in stream:
                 listed_writes = event.metadata.extra.get(STORE_WRITES, "").split()
                 if str(write.commit_ts) not in listed_writes:
@@ -335,7 +338,7 @@ class _Attaches:
     end: KeyVersion | None = None
 
 
-async def _find_write(client: Client, key: Key, version: int | None) -> _ValueWrite | None:
+async def _find_write(client: AsyncStatehouse, key: Key, version: int | None) -> _ValueWrite | None:
     """Return the write that set the value of a version, or None if there is no such version."""
     # Read backwards, starting with the version itself. 0 starts with the latest.
     start = 0 if version is None else version + 1
@@ -363,7 +366,7 @@ async def _find_write(client: Client, key: Key, version: int | None) -> _ValueWr
 
 
 async def _versions_with_value(
-    client: Client, key: Key, write: _ValueWrite, *, with_repeats: bool
+    client: AsyncStatehouse, key: Key, write: _ValueWrite, *, with_repeats: bool
 ) -> _VersionRange:
     """Return a write's version and its attaches, and optionally the writes that repeat it."""
     last_attach = await _last_attach(client, key, write.requested_version)
@@ -375,7 +378,7 @@ async def _versions_with_value(
     return _VersionRange(first=write.version, last=last_attach, written_at=write.commit_ts)
 
 
-async def _last_attach(client: Client, key: Key, version: int) -> int:
+async def _last_attach(client: AsyncStatehouse, key: Key, version: int) -> int:
     """Return the last of the attaches that directly follow a version, or else the version."""
     attaches = await _read_attaches(client, key, version, newest_first=False)
     if attaches is None or attaches.farthest is None:
@@ -387,7 +390,7 @@ async def _last_attach(client: Client, key: Key, version: int) -> int:
 
 
 async def _farthest_repeat(
-    client: Client, key: Key, version: int, *, newest_first: bool
+    client: AsyncStatehouse, key: Key, version: int, *, newest_first: bool
 ) -> KeyVersion | None:
     """Return the farthest version in one direction up to which the value stays the same.
 
@@ -399,7 +402,7 @@ async def _farthest_repeat(
     )
     farthest = None
     expected_version = version
-    async with aclosing(each(rows)) as stream:
+    async with aclosing(rows) as stream:
         async for row in stream:
             has_value = row.exists and not row.erased and not row.trimmed
             if row.version != expected_version or not has_value:
@@ -412,7 +415,7 @@ async def _farthest_repeat(
 
 
 async def _read_attaches(
-    client: Client, key: Key, start: int, *, newest_first: bool
+    client: AsyncStatehouse, key: Key, start: int, *, newest_first: bool
 ) -> _Attaches | None:
     """Read the versions beyond `start` until one is not an attach. None if there are none."""
     attaches = None
@@ -426,7 +429,7 @@ async def _read_attaches(
             reverse=newest_first,
             preview_bytes=0,
         )
-        async with aclosing(each(rows)) as stream:
+        async with aclosing(rows) as stream:
             async for row in stream:
                 if attaches is None:
                     attaches = _Attaches(nearest=row)
@@ -458,7 +461,7 @@ def _only_attaches(event: ReplayEvent, key: Key) -> bool:
     return changes_no_value and key in _keys_written(event)
 
 
-async def _is_correction(client: Client, event: ReplayEvent, written_at: int) -> bool:
+async def _is_correction(client: AsyncStatehouse, event: ReplayEvent, written_at: int) -> bool:
     """Return whether a commit read a version only in order to get rid of it.
 
     Such a commit is not a reader, because it left nothing behind that can depend on the version.
@@ -491,7 +494,7 @@ async def _is_correction(client: Client, event: ReplayEvent, written_at: int) ->
 
 
 async def _restores_earlier_values(
-    client: Client, event: ReplayEvent, key: Key, written_at: int
+    client: AsyncStatehouse, event: ReplayEvent, key: Key, written_at: int
 ) -> bool:
     """Return whether a commit only put keys of one agent back to how they were before a write."""
     written = _keys_written(event)
@@ -515,10 +518,10 @@ async def _restores_earlier_values(
     return not await _has_same_value(client, key, written_at, event.commit_ts)
 
 
-async def _has_same_value(client: Client, key: Key, first_ts: int, second_ts: int) -> bool:
+async def _has_same_value(client: AsyncStatehouse, key: Key, first_ts: int, second_ts: int) -> bool:
     """Return whether a key is known to have had the same value, or none, at two commits."""
-    first = await resolved(client.get_state(key.agent_id, key.key, key.namespace, at=first_ts))
-    second = await resolved(client.get_state(key.agent_id, key.key, key.namespace, at=second_ts))
+    first = await client.get_state(key.agent_id, key.key, key.namespace, at=first_ts)
+    second = await client.get_state(key.agent_id, key.key, key.namespace, at=second_ts)
     if first.erased or second.erased:
         return False
     return bool(first.exists == second.exists and first.value == second.value)
@@ -528,7 +531,7 @@ async def _has_same_value(client: Client, key: Key, first_ts: int, second_ts: in
 
 
 async def agent_commit(
-    client: Client, commit: ReplayEvent | ExplainedCommit, key: Key
+    client: AsyncStatehouse, commit: ReplayEvent | ExplainedCommit, key: Key
 ) -> AgentCommit:
     """Assign a commit, which may have written to several agents, to one of them.
 
@@ -552,7 +555,7 @@ async def agent_commit(
         for operation in candidates:
             scoped = client.with_options(namespace=operation.namespace)
             request = framework_keys(scoped, operation.agent_id, [operation.key], commit.commit_ts)
-            if await resolved(request):
+            if await request:
                 namespace, agent_id = operation.namespace, operation.agent_id
                 break
 
@@ -570,7 +573,9 @@ async def agent_commit(
     )
 
 
-async def _decode(client: Client, commits: Sequence[AgentCommit]) -> dict[int, DecodedCommit]:
+async def _decode(
+    client: AsyncStatehouse, commits: Sequence[AgentCommit]
+) -> dict[int, DecodedCommit]:
     """Decode the commits that an integration made, by commit_ts. Each agent is read once."""
     keys_by_agent: dict[tuple[str, str], dict[int, Sequence[str]]] = {}
     for commit in commits:
@@ -600,7 +605,9 @@ def _with_steps(
 # -- The answer that followed a read
 
 
-async def _with_answers(client: Client, readers: Sequence[AgentCommit]) -> list[AgentCommit]:
+async def _with_answers(
+    client: AsyncStatehouse, readers: Sequence[AgentCommit]
+) -> list[AgentCommit]:
     """Return the readers with the answers of their turns. Each thread is read once."""
     by_thread: dict[tuple[str, str], list[AgentCommit]] = {}
     for reader in readers:
@@ -623,7 +630,7 @@ async def _with_answers(client: Client, readers: Sequence[AgentCommit]) -> list[
 
 
 async def _turns_of(
-    client: Client, readers: Sequence[AgentCommit], events: Sequence[ReplayEvent]
+    client: AsyncStatehouse, readers: Sequence[AgentCommit], events: Sequence[ReplayEvent]
 ) -> list[tuple[AgentCommit, RecordedTurn]]:
     """Return each reader that is among the commits of a thread's generation, with its turn."""
     commit_times = {event.commit_ts: event.committed_at for event in events}

@@ -11,13 +11,14 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
+from statehouse import AsyncStatehouse
 from statehouse._text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._threads.reading import read as read_conversation
 from statehouse.conversations._threads.redaction import redacted_value
 from statehouse.conversations._threads.threads import labels_at
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     CALLING_THREAD,
     IMPORT_REASON,
@@ -197,7 +198,7 @@ def in_guessed_order(lines: Iterable[MemoryLine]) -> list[MemoryLine]:
 
 @for_both_clients
 async def memory_line(
-    client: Client, read: Read, *, question: str, answer: str, users: Sequence[User]
+    client: AsyncStatehouse, read: Read, *, question: str, answer: str, users: Sequence[User]
 ) -> MemoryLine:
     """Describe a version that an answer read. `users` are those of the answer's thread."""
     if not read.version:
@@ -210,13 +211,13 @@ async def memory_line(
         line = replace(line, shared_words=words_in(text) & new_in_answer)
 
     try:
-        writer = await resolved(written_by(scoped, read.agent_id, read.key, read.version))
+        writer = await written_by(scoped, read.agent_id, read.key, read.version)
         if writer is None:
             return line
         write = await _metadata_of_write(scoped, read)
         if write is None:
             return line
-        authors = await resolved(authors_of(scoped, writer, write))
+        authors = await authors_of(scoped, writer, write)
     except _READ_ERRORS:
         return line
     own_user_ids = {user.id for user in users}
@@ -224,12 +225,12 @@ async def memory_line(
     return replace(line, writer=writer, other_users=other_users)
 
 
-async def _text_of_version(client: Client, read: Read) -> str:
+async def _text_of_version(client: AsyncStatehouse, read: Read) -> str:
     """Return the value that was read as one line, or a `Placeholder` that says why it cannot."""
     if not read.commit_ts:
         return Placeholder.of("trimmed")
     try:
-        record = await resolved(client.get_state(read.agent_id, read.key, at=read.commit_ts))
+        record = await client.get_state(read.agent_id, read.key, at=read.commit_ts)
     except TrimmedError:
         return Placeholder.of("trimmed")
     except (NotFoundError, PermissionDeniedError):
@@ -241,7 +242,7 @@ async def _text_of_version(client: Client, read: Read) -> str:
     return text_of(redacted_value(read.key, record.value))
 
 
-async def _metadata_of_write(client: Client, read: Read) -> Metadata | None:
+async def _metadata_of_write(client: AsyncStatehouse, read: Read) -> Metadata | None:
     """Return the metadata of the commit that wrote the version that was read.
 
     Returns None if the agent's name has been reused, because the same version number then belongs
@@ -250,7 +251,7 @@ async def _metadata_of_write(client: Client, read: Read) -> Metadata | None:
     versions = client.history(
         read.agent_id, read.key, after_version=read.version - 1, limit=1, preview_bytes=0
     )
-    rows = [row async for row in each(versions)]
+    rows = [row async for row in versions]
     if rows and rows[0].commit_ts == read.commit_ts:
         return rows[0].metadata
     return None
@@ -290,7 +291,9 @@ def _fields(value: Any, name: str) -> Iterator[str]:
 
 
 @for_both_clients
-async def thread_users(client: Client, agent_id: str, at: int | None = None) -> tuple[User, ...]:
+async def thread_users(
+    client: AsyncStatehouse, agent_id: str, at: int | None = None
+) -> tuple[User, ...]:
     """Return a thread's users; none if it has none, or the caller may not read it."""
     with suppress(*_READ_ERRORS):
         _, labels = await labels_at(client, agent_id, at, Labels())
@@ -300,7 +303,7 @@ async def thread_users(client: Client, agent_id: str, at: int | None = None) -> 
 
 @for_both_clients
 async def authors_of(
-    client: Client, writer: AgentCommit, write: Metadata | None = None
+    client: AsyncStatehouse, writer: AgentCommit, write: Metadata | None = None
 ) -> tuple[User, ...]:
     """Return the users of the thread that `written_by` found, or else of one that called it.
 
@@ -320,7 +323,7 @@ async def authors_of(
 
     for agent_id, at in candidates:
         with suppress(InvalidRequestError):  # Anyone can write metadata, so the id may be invalid.
-            users = await resolved(thread_users(scoped, agent_id, at))
+            users = await thread_users(scoped, agent_id, at)
             if users:
                 return tuple(users)
     return ()
@@ -332,7 +335,7 @@ def has_unknown_sources(write: Metadata) -> bool:
 
 
 @for_both_clients
-async def replaced_value(client: Client, read: Read) -> Any:
+async def replaced_value(client: AsyncStatehouse, read: Read) -> Any:
     """Return the last different value that a key had before the version that was read, or ABSENT.
 
     Versions that repeat the value, as a backfill of vectors does, are skipped. For example, if
@@ -349,7 +352,7 @@ async def replaced_value(client: Client, read: Read) -> Any:
     )
     value_read = ABSENT
     with suppress(*_READ_ERRORS):
-        async with aclosing(each(versions)) as stream:
+        async with aclosing(versions) as stream:
             async for row in stream:
                 if row.erased or row.trimmed:
                     break
@@ -363,7 +366,7 @@ async def replaced_value(client: Client, read: Read) -> Any:
 
 
 @for_both_clients
-async def turn_inputs(client: Client, commit: AgentCommit) -> TurnInputs:
+async def turn_inputs(client: AsyncStatehouse, commit: AgentCommit) -> TurnInputs:
     """Return the user's last message before a commit's step, and the tool results since."""
     inputs = TurnInputs()
     if not commit.steps:
@@ -380,7 +383,7 @@ async def turn_inputs(client: Client, commit: AgentCommit) -> TurnInputs:
                 limit=limit,
                 with_abandoned=False,
             )
-            page = await resolved(request)
+            page = await request
             inputs = _inputs_of_last_turn(_messages_leading_to(step, page))
             if inputs.question or page.earlier is None:
                 break

@@ -18,6 +18,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, get_args
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._chat_history.entries import EntryRules, HistoryEntry, entries_of
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -25,7 +26,7 @@ from statehouse.conversations._decoding.tagging import framework_in
 from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._threads.detection import detect
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     ChatHistory,
     HistoryExtra,
@@ -41,7 +42,7 @@ _BATCH_STEPS_MAX: Final = 256
 
 @for_both_clients
 async def chat_history(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     *,
     limit: int = 50,
@@ -80,7 +81,7 @@ async def chat_history(
     check_positive(limit=limit)
     extras = _checked_extras(include)
     cursor = None if before is None else _Cursor.decode(before)
-    latest: Any = await resolved(client.as_of(None, agent_id))
+    latest: Any = await client.as_of(None, agent_id)
     source = Source(client=client, agent_id=agent_id, commit_ts=latest.commit_ts)
     decoder = await _decoder_of(source)
     rules = EntryRules(answer_tools=await _answer_tools(client, decoder), include=extras)
@@ -132,7 +133,7 @@ def _checked_extras(include: Collection[HistoryExtra]) -> frozenset[HistoryExtra
 async def _decoder_of(source: Source) -> Decoder:
     """Return a thread's decoder, from its attributes if possible: `detect` lists all subgraphs."""
     request = source.client.get_attributes(source.agent_id, at=source.commit_ts)
-    decoder = decoder_of(framework_in(await resolved(request)))
+    decoder = decoder_of(framework_in(await request))
     if decoder is None:
         decoder, _paths = await detect(source)
     if decoder is None:
@@ -140,7 +141,7 @@ async def _decoder_of(source: Source) -> Decoder:
     return decoder
 
 
-async def _answer_tools(client: Client, decoder: Decoder) -> frozenset[str] | None:
+async def _answer_tools(client: AsyncStatehouse, decoder: Decoder) -> frozenset[str] | None:
     """Return the tools whose calls the user is shown, or None if the caller may not know them."""
     if not decoder.records_approvals:
         return frozenset()

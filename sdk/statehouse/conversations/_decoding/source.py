@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from statehouse.conversations.clients import Client, each, resolved
+from statehouse import AsyncStatehouse
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import InvalidRequestError, TooLargeError, TrimmedError
 from statehouse.models.events import ErasureChange, RemovalChange, ReplayEvent
@@ -29,7 +29,7 @@ class Source:
         commit_ts: The commit that queries read at, unless they name another.
     """
 
-    client: Client
+    client: AsyncStatehouse
     agent_id: str
     commit_ts: int
 
@@ -46,7 +46,7 @@ class Source:
         return await self._read(queries)
 
     async def _read(self, queries: Sequence[Get | Scan], **options: Any) -> list[Any]:
-        return await resolved(self.client.read(*queries, **options))
+        return await self.client.read(*queries, **options)
 
     async def get(self, queries: Sequence[Get], **options: Any) -> list[StateResult | Placeholder]:
         """Read keys with the options of `read`. An erased or trimmed key yields a placeholder."""
@@ -138,7 +138,7 @@ class Source:
             reverse=True,
             limit=_VERSIONS_MAX,
         )
-        newest_first = [version async for version in each(versions)]
+        newest_first = [version async for version in versions]
         return list(reversed(newest_first))
 
     async def events(self, prefix: str, since: int | None) -> list[ReplayEvent]:
@@ -151,7 +151,7 @@ class Source:
                 prefix=prefix,
                 preview_bytes=0,
             )
-            return [event async for event in each(events)]
+            return [event async for event in events]
         except TrimmedError:
             if since is None:
                 raise

@@ -31,9 +31,9 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, get_args
 
+from statehouse import AsyncStatehouse
 from statehouse._values.names import RESERVED, fit_name
 from statehouse.config import DEFAULT_USER_METADATA, user_metadata
-from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.credentials import REDACTED, is_credential
 from statehouse.conversations.users import User, users_of
 from statehouse.errors import InvalidRequestError
@@ -347,7 +347,7 @@ def user_attributes(attributes: Mapping[str, Sequence[str]]) -> list[str]:
 
 
 async def tagged_agents(
-    client: Client, pairs: Iterable[Pair], count: int | None, **bounds: Any
+    client: AsyncStatehouse, pairs: Iterable[Pair], count: int | None, **bounds: Any
 ) -> AsyncIterator[FoundAgent]:
     """Yield the agents that have all of some attributes, in descending order of their sort keys.
 
@@ -362,7 +362,7 @@ async def tagged_agents(
     # One more than `count` usually shows the caller that it can stop, without a second request.
     page_size = _PAGE_MAX if count is None else min(count + 1, _PAGE_MAX)
     while True:
-        page = await resolved(client.find_agents(where, limit=page_size, cursor=cursor, **bounds))
+        page = await client.find_agents(where, limit=page_size, cursor=cursor, **bounds)
         for agent in page:
             yield agent
         if len(page) < page_size:

@@ -8,8 +8,9 @@ or imported earlier, a turn writes nothing for them, and a backup includes them.
 from collections.abc import Iterable
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse._values.names import RESERVED
-from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
+from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.errors import InvalidRequestError
 
 SETTINGS_AGENT: Final = f"{RESERVED}settings"
@@ -19,7 +20,7 @@ _KEY: Final = "answer_tools"
 
 
 @for_both_clients
-async def set_answer_tools(client: Client, names: Iterable[str]) -> None:
+async def set_answer_tools(client: AsyncStatehouse, names: Iterable[str]) -> None:
     """Name the tools whose arguments reach a customer, for all threads of the namespace.
 
     This replaces the earlier names. A `StatehouseSaver` adds its own `answer_tools` when it starts.
@@ -32,10 +33,10 @@ async def set_answer_tools(client: Client, names: Iterable[str]) -> None:
         InvalidRequestError: A name is blank, or `names` is a single string. Nothing was written.
         PermissionDeniedError: The caller may not write the agent `.statehouse/settings`.
     """
-    await resolved(client.put(SETTINGS_AGENT, _KEY, sorted(checked_tool_names(names))))
+    await client.put(SETTINGS_AGENT, _KEY, sorted(checked_tool_names(names)))
 
 
-async def add_answer_tools(client: Client, names: frozenset[str]) -> None:
+async def add_answer_tools(client: AsyncStatehouse, names: frozenset[str]) -> None:
     """Add names to the stored ones. It writes nothing if they are all there.
 
     A name is never removed here: old threads still have calls of a tool that has been renamed, and
@@ -45,7 +46,7 @@ async def add_answer_tools(client: Client, names: frozenset[str]) -> None:
         ConflictError: Someone else changed the names meanwhile. Nothing was written.
         PermissionDeniedError: The caller may not read or write the agent `.statehouse/settings`.
     """
-    record = await resolved(client.get_state(SETTINGS_AGENT, _KEY, stale=False))
+    record = await client.get_state(SETTINGS_AGENT, _KEY, stale=False)
     stored = _names_in(record.value)
     if stored is not None and names.issubset(stored):
         return
@@ -53,16 +54,16 @@ async def add_answer_tools(client: Client, names: frozenset[str]) -> None:
     tx.require(SETTINGS_AGENT, _KEY, version=record.version)
     tx.write(SETTINGS_AGENT, _KEY, sorted(names.union(stored or ())))
     with raising_abort_cause():
-        await resolved(tx.commit())
+        await tx.commit()
 
 
-async def read_answer_tools(client: Client) -> frozenset[str] | None:
+async def read_answer_tools(client: AsyncStatehouse) -> frozenset[str] | None:
     """Return the answer tools of the client's namespace, or None if nobody has named them.
 
     Raises:
         PermissionDeniedError: The caller may not read the agent `.statehouse/settings`.
     """
-    record = await resolved(client.get_state(SETTINGS_AGENT, _KEY))
+    record = await client.get_state(SETTINGS_AGENT, _KEY)
     return _names_in(record.value)
 
 

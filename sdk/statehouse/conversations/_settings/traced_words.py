@@ -18,8 +18,8 @@ from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.clients import Client, resolved
 from statehouse.errors import NotFoundError, PermissionDeniedError
 from statehouse.models.state import StateResult
 
@@ -49,7 +49,7 @@ def record_of(words: str) -> dict[str, Any]:
     return {"words": _digest_of_words(words), "parts": sorted(map(_digest, spellings))}
 
 
-async def names_of(client: Client, words: str) -> dict[str, int]:
+async def names_of(client: AsyncStatehouse, words: str) -> dict[str, int]:
     """Return the names of the words, each with the version of its record.
 
     There are several only if two people stored the first verdicts at the same moment.
@@ -63,7 +63,7 @@ async def names_of(client: Client, words: str) -> dict[str, int]:
 
 
 async def erase_verdicts_about(
-    client: Client, texts: Iterable[str], *, wait_s: float, actor: str, reason: str
+    client: AsyncStatehouse, texts: Iterable[str], *, wait_s: float, actor: str, reason: str
 ) -> tuple[str, ...]:
     """Erase what is kept about the traces of some texts. Case and punctuation are ignored.
 
@@ -98,19 +98,17 @@ async def erase_verdicts_about(
         for scope in scopes:
             with suppress(NotFoundError):
                 erasure = client.erase(SETTINGS_AGENT, **scope, actor=actor, reason=reason)
-                waiting = (await resolved(erasure)).waiting
+                waiting = (await erasure).waiting
     return waiting
 
 
-async def read_records(client: Client, prefix: str) -> list[StateResult]:
+async def read_records(client: AsyncStatehouse, prefix: str) -> list[StateResult]:
     """Return the settings agent's records with a prefix whose values are JSON objects."""
     records: list[StateResult] = []
     after = ""
     while True:
-        page = await resolved(
-            client.scan_prefix(
-                SETTINGS_AGENT, prefix, after=after, limit=_PAGE_RECORDS, stale=False
-            )
+        page = await client.scan_prefix(
+            SETTINGS_AGENT, prefix, after=after, limit=_PAGE_RECORDS, stale=False
         )
         records.extend(record for record in page if isinstance(record.value, dict))
         if len(page) < _PAGE_RECORDS:

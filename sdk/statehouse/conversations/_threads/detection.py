@@ -13,10 +13,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.decoders import Decoder, installed, is_framework_key
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Message, Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 
@@ -56,7 +57,9 @@ async def is_written_by(source: Source, decoder: Decoder, *earlier_commits: int)
 
 
 @for_both_clients
-async def framework_keys(client: Client, agent_id: str, keys: Sequence[str], at: int) -> set[str]:
+async def framework_keys(
+    client: AsyncStatehouse, agent_id: str, keys: Sequence[str], at: int
+) -> set[str]:
     """Return those of some keys that are an integration's, given that they existed at a commit.
 
     Callers hide these keys. If the agent cannot be read, its keys count as the application's, so
@@ -68,7 +71,7 @@ async def framework_keys(client: Client, agent_id: str, keys: Sequence[str], at:
             keys_in_layout = {key for key in keys if decoder.owns(agent_id, key)}
             if not keys_in_layout:
                 continue
-            latest: Any = await resolved(client.as_of(None, agent_id))
+            latest: Any = await client.as_of(None, agent_id)
             source = Source(client=client, agent_id=agent_id, commit_ts=latest.commit_ts)
             if await is_written_by(source, decoder, at):
                 found |= keys_in_layout
@@ -77,9 +80,7 @@ async def framework_keys(client: Client, agent_id: str, keys: Sequence[str], at:
 
 async def _has_framework_attribute(source: Source, decoder: Decoder) -> bool:
     try:
-        attributes = await resolved(
-            source.client.get_attributes(source.agent_id, at=source.commit_ts)
-        )
+        attributes = await source.client.get_attributes(source.agent_id, at=source.commit_ts)
     except TrimmedError:
         return False
     return decoder.framework in attributes.get(FRAMEWORK, ())

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any
 
-from statehouse.conversations.clients import Client, each, resolved
+from statehouse import AsyncStatehouse
 from statehouse.conversations.model import THREAD_DELETED
 from statehouse.errors import NotFoundError
 from statehouse.models.events import AttributesChange, RemovalChange, ReplayEvent
@@ -16,7 +16,7 @@ from statehouse.models.state import StateResult
 
 
 async def replay_generations(
-    client: Client, agent_id: str, end_ts: int | None = None, **options: Any
+    client: AsyncStatehouse, agent_id: str, end_ts: int | None = None, **options: Any
 ) -> AsyncGenerator[ReplayEvent, None]:
     """Yield the events of all generations up to `end_ts`, the oldest generation first.
 
@@ -26,7 +26,7 @@ async def replay_generations(
     yielded_commits: set[int] = set()
     for generation_end in await _generation_ends(client, agent_id, end_ts=end_ts):
         replay = client.replay(agent_id, end_ts=generation_end, **options)
-        async with aclosing(each(replay)) as events:
+        async with aclosing(replay) as events:
             async for event in events:
                 if event.commit_ts not in yielded_commits:
                     yielded_commits.add(event.commit_ts)
@@ -34,7 +34,7 @@ async def replay_generations(
 
 
 async def commits_by_generation(
-    client: Client, agent_id: str, end_ts: int | None = None
+    client: AsyncStatehouse, agent_id: str, end_ts: int | None = None
 ) -> list[list[ReplayEvent]]:
     """Return the commits of each generation of a thread, with their reads but without values."""
     generations: list[list[ReplayEvent]] = []
@@ -66,11 +66,11 @@ def ends_generation(event: ReplayEvent) -> bool:
 
 
 async def _generation_ends(
-    client: Client, agent_id: str, *, end_ts: int | None
+    client: AsyncStatehouse, agent_id: str, *, end_ts: int | None
 ) -> list[int | None]:
     """Return the `end_ts` with which `replay` shows each generation, the oldest first."""
     ends = [end_ts]
-    lineage = await resolved(client.lineage(agent_id, at=end_ts))
+    lineage = await client.lineage(agent_id, at=end_ts)
     while lineage.removed_at:
         last_commit_before_removal = lineage.removed_at - 1
         next_generation_is_fork = bool(lineage.ancestry)
@@ -79,13 +79,13 @@ async def _generation_ends(
             ends.append(last_commit_before_removal)
         else:
             ends.append(lineage.removed_at)
-        lineage = await resolved(client.lineage(agent_id, at=last_commit_before_removal))
+        lineage = await client.lineage(agent_id, at=last_commit_before_removal)
     ends.reverse()
     return ends
 
 
 async def readable_versions(
-    client: Client, agent_id: str, prefix: str, end_ts: int | None = None
+    client: AsyncStatehouse, agent_id: str, prefix: str, end_ts: int | None = None
 ) -> list[StateResult]:
     """Return every version of the keys under a prefix whose value can still be read.
 

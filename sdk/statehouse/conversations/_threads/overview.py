@@ -6,11 +6,12 @@ Each function reads only one end of the thread, so its cost does not depend on t
 from dataclasses import dataclass
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import UNINDEXED, Labels
 from statehouse.conversations._threads.threads import find_threads, position_of, stored_labels
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Interrupt, Step, Thread
 from statehouse.errors import (
     NotFoundError,
@@ -42,16 +43,18 @@ class StopDetails:
 
 
 @for_both_clients
-async def title_of(client: Client, thread: Thread, at: int) -> str:
+async def title_of(client: AsyncStatehouse, thread: Thread, at: int) -> str:
     """Return the text of a thread's first user message, or "" if it has none that can be read."""
     title = first_message(
         client, framework=thread.framework, agent_id=thread.agent_id, path="", at=at
     )
-    return await resolved(title)
+    return await title
 
 
 @for_both_clients
-async def first_message(client: Client, framework: str, agent_id: str, path: str, at: int) -> str:
+async def first_message(
+    client: AsyncStatehouse, framework: str, agent_id: str, path: str, at: int
+) -> str:
     """Return the title of a conversation that is given by its agent and path; see `title_of`."""
     decoder = decoder_of(framework)
     if decoder is None:
@@ -68,10 +71,10 @@ async def first_message(client: Client, framework: str, agent_id: str, path: str
 
 
 @for_both_clients
-async def labels_of(client: Client, agent_id: str, at: int) -> Labels:
+async def labels_of(client: AsyncStatehouse, agent_id: str, at: int) -> Labels:
     """Return the metadata and tags that a thread is listed with, or none if it cannot be read."""
     try:
-        attributes = await resolved(client.get_attributes(agent_id, at=at))
+        attributes = await client.get_attributes(agent_id, at=at)
         if UNINDEXED in attributes:
             source = Source(client=client, agent_id=agent_id, commit_ts=at)
             labels = await stored_labels(source, attributes)
@@ -85,7 +88,7 @@ async def labels_of(client: Client, agent_id: str, at: int) -> Labels:
 
 
 @for_both_clients
-async def find_stopped(client: Client, /, *, limit: int, **filters: Any) -> list[Thread]:
+async def find_stopped(client: AsyncStatehouse, /, *, limit: int, **filters: Any) -> list[Thread]:
     """Find the threads that are waiting or have failed. The filters are those of `find_threads`."""
     statuses = ["waiting", "failed"]
     if filters.get("status"):
@@ -94,13 +97,13 @@ async def find_stopped(client: Client, /, *, limit: int, **filters: Any) -> list
     threads: dict[str, Thread] = {}
     for status in statuses:
         query: dict[str, Any] = filters | {"status": status}
-        for thread in await resolved(find_threads(client, limit=limit, **query)):
+        for thread in await find_threads(client, limit=limit, **query):
             threads[thread.agent_id] = thread
     return sorted(threads.values(), key=position_of, reverse=True)[:limit]
 
 
 @for_both_clients
-async def stop_of(client: Client, thread: Thread, at: int) -> StopDetails:
+async def stop_of(client: AsyncStatehouse, thread: Thread, at: int) -> StopDetails:
     """Return why a thread is waiting or has failed. The result is empty if it cannot be read."""
     decoder = decoder_of(thread.framework)
     if decoder is None:

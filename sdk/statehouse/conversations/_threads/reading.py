@@ -3,10 +3,11 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.decoders import installed
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect, is_written_by
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, DecodedCommit
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.events import ReplayEvent
@@ -18,7 +19,7 @@ _PATHS_IN_ERROR_MAX: Final = 5
 
 @for_both_clients
 async def read(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     at: At | None = None,
     *,
@@ -72,7 +73,7 @@ async def read(
 
 @for_both_clients
 async def list_paths(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     at: At | None = None,
 ) -> list[str]:
@@ -97,7 +98,7 @@ async def list_paths(
 
 @for_both_clients
 async def decode_commits(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     commits: Iterable[ReplayEvent | ExplainedCommit],
 ) -> dict[int, DecodedCommit]:
@@ -121,7 +122,7 @@ async def decode_commits(
 
 
 async def decode_keys(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     commits: Mapping[int, Sequence[str]],
 ) -> dict[int, DecodedCommit]:
@@ -163,7 +164,7 @@ def check_positive(**numbers: int | None) -> None:
             raise InvalidRequestError(f"{name} must be at least 1, got {number!r}")
 
 
-async def _source(client: Client, agent_id: str, at: At | None) -> Source:
+async def _source(client: AsyncStatehouse, agent_id: str, at: At | None) -> Source:
     """Resolve a point to a commit, so that all reads of one call see the same state."""
     pinned: Any = client.as_of(at, agent_id)
-    return Source(client, agent_id, (await resolved(pinned)).commit_ts)
+    return Source(client, agent_id, (await pinned).commit_ts)

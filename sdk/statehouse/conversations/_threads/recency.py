@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from statehouse.conversations.clients import Client, resolved
+from statehouse import AsyncStatehouse
 from statehouse.models.state import StateResult
 
 Item = TypeVar("Item")
@@ -54,7 +54,7 @@ class Updated(NamedTuple, Generic[Item]):
 
 
 async def newest(
-    client: Client,
+    client: AsyncStatehouse,
     agent_id: str,
     prefix: str,
     count: int | None,
@@ -81,7 +81,7 @@ async def newest(
     if count is not None:
         row_limit = rows_per_object * max(count, 1)
         while row_limit <= _RECENT_KEYS_MAX:
-            rows = await resolved(client.recent_keys(agent_id, prefix, limit=row_limit, **options))
+            rows = await client.recent_keys(agent_id, prefix, limit=row_limit, **options)
             objects = await objects_in(rows)
             has_read_all_rows = len(rows) < row_limit
             if has_read_all_rows or _count_in_final_order(objects, oldest_row=rows[-1]) >= count:
@@ -89,7 +89,7 @@ async def newest(
             row_limit *= _GROWTH_FACTOR
 
     # All objects are wanted, or more rows are needed than `recent_keys` returns.
-    rows = await resolved(client.scan_prefix(agent_id, prefix, **options))
+    rows = await client.scan_prefix(agent_id, prefix, **options)
     objects = await objects_in(rows)
     return objects[:count]
 

@@ -15,13 +15,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, get_args
 
+from statehouse import AsyncStatehouse
 from statehouse._shared.text_folding import fold
 from statehouse._text_matching import as_read, pieces_for_node, term_spans
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.overview import UNREADABLE
 from statehouse.conversations._threads.reading import list_paths, read
-from statehouse.conversations.clients import Client, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import (
     Conversation,
     Message,
@@ -147,12 +148,12 @@ class Matches:
 
 
 @for_both_clients
-async def search_thread(client: Client, thread: Thread, query: TextQuery, limit: int) -> Matches:
+async def search_thread(
+    client: AsyncStatehouse, thread: Thread, query: TextQuery, limit: int
+) -> Matches:
     """Search a thread, including its id, metadata and tags."""
     try:
-        matches: Matches = await resolved(
-            search_conversation(client, thread.agent_id, "", query, limit)
-        )
+        matches: Matches = await search_conversation(client, thread.agent_id, "", query, limit)
     except UNREADABLE:
         matches = Matches(is_partial=True)
     if not matches.hits and (label := _matching_label(thread, query)):
@@ -177,7 +178,7 @@ def _matching_label(thread: Thread, query: TextQuery) -> str | None:
 
 @for_both_clients
 async def search_conversation(
-    client: Client, agent_id: str, path: str | None, query: TextQuery, limit: int
+    client: AsyncStatehouse, agent_id: str, path: str | None, query: TextQuery, limit: int
 ) -> Matches:
     """Search the messages, tool calls, state, errors, questions and answers of a conversation."""
     collector = _Collector(query, limit)
@@ -200,24 +201,22 @@ async def search_conversation(
     is_main_conversation = not page.path
     if is_main_conversation and not matches.hits:
         # No step leads to a subagent that has not returned yet, so its messages were not searched.
-        stored_paths = await resolved(list_paths(client, agent_id, page.commit_ts))
+        stored_paths = await list_paths(client, agent_id, page.commit_ts)
         if not searched_paths.issuperset(stored_paths):
             matches.is_partial = True
     return matches
 
 
 async def _read_page(
-    client: Client, agent_id: str, path: str | None, *, at: int | None, before: str | None
+    client: AsyncStatehouse, agent_id: str, path: str | None, *, at: int | None, before: str | None
 ) -> Conversation:
     """Read the steps before a cursor, each with all the steps of its subgraphs."""
-    page: Conversation = await resolved(
-        read(client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before)
+    page: Conversation = await read(
+        client, agent_id, at, path=path, limit=_STEPS_PER_READ, before=before
     )
     # The limit also cuts subgraphs, and no other page has their earlier steps.
     if _has_cut_subgraph(page):
-        page = await resolved(
-            read(client, agent_id, page.commit_ts, path=path, limit=None, before=before)
-        )
+        page = await read(client, agent_id, page.commit_ts, path=path, limit=None, before=before)
     return page
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -40,7 +41,7 @@ from statehouse.conversations._decoding.tagging import (
     time_of,
 )
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Thread
 from statehouse.errors import InvalidRequestError
 from statehouse.models.attributes import FoundAgent
@@ -67,7 +68,7 @@ class Scanned(NamedTuple):
 
 @for_both_clients
 async def find_threads(
-    client: Client,
+    client: AsyncStatehouse,
     *,
     metadata: Mapping[str, str | int | float | bool] | None = None,
     tags: Iterable[str] | None = None,
@@ -117,7 +118,7 @@ async def find_threads(
 
 
 async def scan_threads(
-    client: Client, words: Sequence[str] = (), **filters: Any
+    client: AsyncStatehouse, words: Sequence[str] = (), **filters: Any
 ) -> AsyncGenerator[Scanned, None]:
     """Yield the threads that may have all of some words, each once and newest first, and progress.
 
@@ -127,7 +128,7 @@ async def scan_threads(
     """
     first_pass = _checked_search(client, **filters)
     filters["cursor"] = None
-    first_page = await resolved(find_threads(client, limit=1, **filters))
+    first_page = await find_threads(client, limit=1, **filters)
     if not first_page:
         return
     newest_at_start = position_of(first_page[0])
@@ -147,7 +148,7 @@ async def scan_threads(
 
 
 def _checked_search(
-    client: Client,
+    client: AsyncStatehouse,
     *,
     metadata: Mapping[str, str | int | float | bool] | None = None,
     tags: Iterable[str] | None = None,
@@ -182,23 +183,25 @@ def _checked_search(
 
 
 @for_both_clients
-async def count_threads(client: Client, /, *, limit: int, **filters: Any) -> int:
+async def count_threads(client: AsyncStatehouse, /, *, limit: int, **filters: Any) -> int:
     """Return how many threads `find_threads` finds with these filters, up to a limit.
 
     The node counts them if their attributes decide every filter. Otherwise the threads are read.
     """
     where = await _deciding_attributes(client, filters)
     if where is None:
-        return len(await resolved(find_threads(client, limit=limit, **filters)))
+        return len(await find_threads(client, limit=limit, **filters))
     bounds: dict[str, Any] = {}
     for argument, bound in (("since", "sort_key_from"), ("until", "sort_key_before")):
         if filters.get(argument) is not None:
             bounds[bound] = _checked_sort_key(filters[argument], argument=argument)
     count = client.count_agents(grouped(where), having=[FRAMEWORK], limit=limit, **bounds)
-    return await resolved(count)
+    return await count
 
 
-async def _deciding_attributes(client: Client, filters: Mapping[str, Any]) -> list[Pair] | None:
+async def _deciding_attributes(
+    client: AsyncStatehouse, filters: Mapping[str, Any]
+) -> list[Pair] | None:
     """Return the attributes that exactly the matching threads have, or None if there are none."""
     # A status in the attributes may be outdated.
     if filters.get("status") is not None:
@@ -209,7 +212,7 @@ async def _deciding_attributes(client: Client, filters: Mapping[str, Any]) -> li
         return None
     # A thread that overflowed may match although its attributes lack the conditions.
     if conditions:
-        overflowed: int = await resolved(client.count_agents({OVERFLOW: "true"}, limit=1))
+        overflowed: int = await client.count_agents({OVERFLOW: "true"}, limit=1)
         if overflowed:
             return None
     if filters.get("framework") is not None:
@@ -231,7 +234,7 @@ class _ThreadSearch:
         limit: The size of the page, or None for all matches.
     """
 
-    client: Client
+    client: AsyncStatehouse
     labels: Labels
     framework: str | None
     status: ThreadStatus | None
@@ -261,7 +264,7 @@ class _ThreadSearch:
             sort_key_before=self._sort_key_before(),
         )
         listed = 0
-        async with aclosing(each(search)) as pages:
+        async with aclosing(search) as pages:
             async for page in pages:
                 for agent, rank in zip(page.agents, page.ranks, strict=True):
                     for result in results.take_newer_than(agent.sort_key):
@@ -381,7 +384,7 @@ class _ThreadSearch:
     async def _source_of(self, agent: FoundAgent) -> Source:
         """Return a source that is at least as recent as a candidate's attributes."""
         if agent.commit_ts > self._head_ts:
-            head = await resolved(self.client.head())
+            head = await self.client.head()
             self._head_ts = head.commit_ts
         return Source(client=self.client, agent_id=agent.agent_id, commit_ts=self._head_ts)
 
@@ -426,21 +429,21 @@ def _may_lack_labels(attributes: Mapping[str, list[str]], *, wanted: Labels) -> 
 
 
 async def labels_at(
-    client: Client, agent_id: str, at: int | None, wanted: Labels
+    client: AsyncStatehouse, agent_id: str, at: int | None, wanted: Labels
 ) -> tuple[str, Labels]:
     """Return a thread's framework and labels at a commit, or now if `at` is None.
 
     Labels that are not indexed may be missing, unless they are in `wanted`. Both results are empty
     if the agent is not a thread at that commit.
     """
-    attributes = await resolved(client.get_attributes(agent_id, at=at))
+    attributes = await client.get_attributes(agent_id, at=at)
     framework = framework_in(attributes)
     if not framework:
         return "", Labels()
     if not _may_lack_labels(attributes, wanted=wanted):
         return framework, Labels.of_attributes(attributes)
     if not at:
-        head = await resolved(client.head())
+        head = await client.head()
         at = head.commit_ts
     source = Source(client=client, agent_id=agent_id, commit_ts=at)
     return framework, await _read_all_labels(source, attributes, decoder_of(framework))

@@ -10,9 +10,9 @@ import msgspec
 from msgspec import Meta
 
 from statehouse import AsyncStatehouse
+from statehouse._bridge import location_of
 from statehouse.gateway.call import Body, Count, Name
 from statehouse.gateway.receipts import Receipt, ThreadPosition, require_current
-from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations._base.fence import Fence
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent

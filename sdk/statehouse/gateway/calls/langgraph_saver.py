@@ -9,12 +9,12 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from statehouse import InvalidRequestError
+from statehouse._bridge import location_of
 from statehouse._shared.extras import requires_extra
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.calls.langgraph_inputs import RunSources, SaverLocation, StepInputs
 from statehouse.gateway.fields import Limit
 from statehouse.gateway.receipts import ThreadPosition
-from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations.langgraph._format.layout import (
     JAVASCRIPT_KINDS,
     RECORD_FIELDS,

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from statehouse import AsyncStatehouse, InvalidRequestError
+from statehouse._bridge import Location
 from statehouse._shared.extras import requires_extra
 from statehouse._values.codec import parse_json
 from statehouse.gateway.call import Body, Call, Caller, Name
@@ -20,7 +21,6 @@ from statehouse.gateway.calls.langgraph_inputs import (
     receipts_of,
 )
 from statehouse.gateway.receipts import Receipt, ThreadPosition
-from statehouse.integrations._base.bridge import Location
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._runtime.step_inputs import Task
 

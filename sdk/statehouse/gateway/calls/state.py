@@ -7,10 +7,10 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from statehouse import AsyncStatehouse, StateResult, TooLargeError
+from statehouse._bridge import location_of
 from statehouse.gateway.call import Body, Call, Caller, Count, Name
 from statehouse.gateway.fields import Limit, Point, commit_at, point
 from statehouse.gateway.receipts import RangeReceipt, Receipt
-from statehouse.integrations._base.bridge import location_of
 from statehouse.limits import GET_MANY_KEYS_MAX, VALUE_BYTES_MAX
 from statehouse.models import Preview
 

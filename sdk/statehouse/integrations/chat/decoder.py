@@ -21,7 +21,6 @@ from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.approvals import pending_in, requests_in, responses_in
 from statehouse.conversations._formats.content import as_dict, as_text
 from statehouse.conversations._formats.formats import messages_of
-from statehouse.conversations.clients import each
 from statehouse.conversations.model import (
     INPUT,
     Conversation,
@@ -246,7 +245,7 @@ async def _before_compaction(source: Source, commit: str) -> Source:
         events = source.client.replay(
             source.agent_id, int(commit), source.commit_ts, prefix=ITEMS, limit=1, preview_bytes=0
         )
-        for event in [event async for event in each(events)]:
+        for event in [event async for event in events]:
             if event.commit_ts == int(commit) and event.metadata.reason == COMPACTED:
                 return replace(source, commit_ts=event.commit_ts - 1)
     raise InvalidRequestError("the cursor is not of this chat; read its latest page again")

@@ -26,7 +26,6 @@ from statehouse.conversations._formats.content import (
     usage_of,
 )
 from statehouse.conversations._formats.images import MARKER, image_url, images_of
-from statehouse.conversations.clients import each
 from statehouse.conversations.credentials import with_redacted_field
 from statehouse.conversations.model import (
     Conversation,
@@ -170,7 +169,7 @@ class GoogleAdkDecoder(SessionDecoder):
             source.agent_id, "session", end_ts=source.commit_ts, reverse=True
         )
         with suppress(TrimmedError):
-            async with aclosing(each(versions)) as newest_first:
+            async with aclosing(versions) as newest_first:
                 async for version in newest_first:
                     if version.trimmed or version.erased:
                         break

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._settings.answer_tools import read_answer_tools
 from statehouse.conversations._text.wording import Wording
-from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations.langgraph._format import store_layout as layout
@@ -71,7 +71,7 @@ class HistoryCache:
     """
 
     def __init__(
-        self, client: Client, wording: Wording, *, end_ts: int, search_limit: int | None
+        self, client: AsyncStatehouse, wording: Wording, *, end_ts: int, search_limit: int | None
     ) -> None:
         self._client = client
         self._search_limit = search_limit
@@ -92,7 +92,7 @@ class HistoryCache:
         self._values: dict[tuple[Key, int, int], MemoryVersion | None] = {}
         self._readers: dict[Read, list[ReplayEvent]] = {}
 
-    def use(self, client: Client, progress: StageProgress | None) -> None:
+    def use(self, client: AsyncStatehouse, progress: StageProgress | None) -> None:
         """Make the next reads with this client, and report them to `progress` if there is one."""
         self._client = client
         self.threads.use(client)
@@ -103,7 +103,7 @@ class HistoryCache:
         """Report progress."""
         self._progress(stage, done, total)
 
-    def client(self, namespace: str) -> Client:
+    def client(self, namespace: str) -> AsyncStatehouse:
         """Return a client for a namespace."""
         return self._client.with_options(namespace=namespace)
 
@@ -155,7 +155,7 @@ class HistoryCache:
             plain_only=True,
             ignore_punctuation=wording.ignores_punctuation,
         )
-        async with aclosing(each(search)) as pages:
+        async with aclosing(search) as pages:
             async for page in pages:
                 searched += page.searched
                 self.progress("searching threads", searched, 0)
@@ -184,7 +184,7 @@ class HistoryCache:
         if namespace in self._versions_with_words:
             return self._versions_with_words[namespace]
         client = self.client(namespace)
-        access = await resolved(client.auth.check_access("read"))
+        access = await client.auth.check_access("read")
         if not access.allowed:
             self.gaps.add("permissions")
         candidates = set()
@@ -197,7 +197,7 @@ class HistoryCache:
             plain_only=True,
             ignore_punctuation=self._wording.ignores_punctuation,
         )
-        async with aclosing(each(search)) as pages:
+        async with aclosing(search) as pages:
             async for page in pages:
                 searched += page.searched
                 self.progress("searching memories", searched, 0)
@@ -244,7 +244,7 @@ class HistoryCache:
         if (address, end_ts) not in self._key_histories:
             client = self.client(address.namespace)
             history = client.history(address.agent_id, address.key, end_ts=end_ts)
-            self._key_histories[address, end_ts] = [version async for version in each(history)]
+            self._key_histories[address, end_ts] = [version async for version in history]
         return self._key_histories[address, end_ts]
 
     async def update_time(self, version: Read) -> datetime | None:
@@ -259,7 +259,7 @@ class HistoryCache:
         if address not in self._exists:
             client = self.client(address.namespace)
             read = client.get_state(address.agent_id, address.key, at=self.end_ts, preview_bytes=0)
-            self._exists[address] = (await resolved(read)).exists
+            self._exists[address] = (await read).exists
         return self._exists[address]
 
     async def read_values(self, reads: Iterable[Read]) -> list[MemoryVersion]:
@@ -299,7 +299,7 @@ class HistoryCache:
             limit=None,
             progress=lambda done, total: self.progress("scanning commits", done, total),
         )
-        result = await resolved(scan)
+        result = await scan
         # The scan also reports commits that other namespaces have lost. `trimming.py` is more
         # exact, but must be able to read the whole namespace.
         if result.trimmed and "permissions" in self.gaps:
@@ -335,5 +335,5 @@ class HistoryCache:
 
 
 async def _time_of_first(replay: Any) -> datetime | None:
-    events: list[ReplayEvent] = [event async for event in each(replay)]
+    events: list[ReplayEvent] = [event async for event in replay]
     return events[0].committed_at if events else None

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import as_time
-from statehouse.conversations.clients import Client
 from statehouse.conversations.model import Placeholder
 from statehouse.integrations.langgraph._format import layout, store_layout
 from statehouse.models import Get
@@ -19,7 +19,7 @@ _KEYS_OF_A_GRAPH: Final = (layout.CHANNELS, layout.CHECKPOINTS, layout.TRANSCRIP
 """In these keys, the next segment names the outer graph or a subgraph."""
 
 
-async def read_update_time(client: Client, version: Read) -> datetime | None:
+async def read_update_time(client: AsyncStatehouse, version: Read) -> datetime | None:
     """Return when an imported memory was last updated in its source, if that is stored."""
     source = Source(client, version.agent_id, version.commit_ts)
     (row,) = await source.versions([source.key(version.key)])
@@ -32,7 +32,7 @@ async def read_update_time(client: Client, version: Read) -> datetime | None:
 
 
 async def earliest_and_latest(
-    client: Client, matches: Mapping[Agent, Sequence[Read]], count: int
+    client: AsyncStatehouse, matches: Mapping[Agent, Sequence[Read]], count: int
 ) -> set[Agent]:
     """Choose threads without decoding them: half by the earliest match, and half by the latest.
 
@@ -49,7 +49,7 @@ async def earliest_and_latest(
 
 
 async def _moments_of(
-    client: Client, matches: Mapping[Agent, Sequence[Read]]
+    client: AsyncStatehouse, matches: Mapping[Agent, Sequence[Read]]
 ) -> dict[Agent, list[tuple[datetime, int]]]:
     """Return a time and a commit_ts for the first and the last match in each thread's graphs.
 

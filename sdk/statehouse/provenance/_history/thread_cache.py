@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import read
-from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.model import CALLING_THREAD
 from statehouse.errors import (
     InvalidRequestError,
@@ -68,7 +68,9 @@ class ThreadCache:
         progress: Receives the number of threads that were read.
     """
 
-    def __init__(self, client: Client, *, end_ts: int, gaps: Gaps, progress: StageProgress) -> None:
+    def __init__(
+        self, client: AsyncStatehouse, *, end_ts: int, gaps: Gaps, progress: StageProgress
+    ) -> None:
         self._client = client
         self._end_ts = end_ts
         self._gaps = gaps
@@ -88,11 +90,11 @@ class ThreadCache:
     def __contains__(self, agent: Agent) -> bool:
         return agent in self._generations
 
-    def use(self, client: Client) -> None:
+    def use(self, client: AsyncStatehouse) -> None:
         """Make the next reads with this client."""
         self._client = client
 
-    def _client_for(self, namespace: str) -> Client:
+    def _client_for(self, namespace: str) -> AsyncStatehouse:
         return self._client.with_options(namespace=namespace)
 
     # -- Threads and their turns
@@ -174,7 +176,7 @@ class ThreadCache:
         try:
             if await _has_only_grown(Source(client, history.agent.agent_id, last_commit), history):
                 return set()
-            conversation = await resolved(read(client, history.agent.agent_id, at=last_commit))
+            conversation = await read(client, history.agent.agent_id, at=last_commit)
         except (NotFoundError, PermissionDeniedError, TrimmedError):
             return set()
         return {step.id for branch in conversation.abandoned for step in branch.steps}
@@ -316,9 +318,7 @@ class ThreadCache:
     async def _turn_linked_from(self, version: Read) -> ThreadTurn | None:
         client = self._client_for(version.namespace)
         try:
-            writer = await resolved(
-                written_by(client, version.agent_id, version.key, version.version)
-            )
+            writer = await written_by(client, version.agent_id, version.key, version.version)
             if writer is None or not writer.steps:
                 return None
             return await self.turn_at(Agent(writer.namespace, writer.agent_id), writer.commit_ts)

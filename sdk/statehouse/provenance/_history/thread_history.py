@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.decoders import decoder_of, fits_any_layout
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.conversations._threads.generations import commits_by_generation, ends_generation
 from statehouse.conversations._threads.reading import decode_keys
 from statehouse.conversations._threads.threads import labels_at
-from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.model import ASSIGNMENT_REASON, Placeholder
 from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
@@ -24,7 +24,9 @@ class ThreadIdentity(NamedTuple):
     users: tuple[str, ...]
 
 
-async def read_generations(client: Client, agent: Agent, end_ts: int) -> list[ThreadHistory]:
+async def read_generations(
+    client: AsyncStatehouse, agent: Agent, end_ts: int
+) -> list[ThreadHistory]:
     """Return the generations of a thread, oldest first. There are none if it is not a thread."""
     client = client.with_options(namespace=agent.namespace)
     histories = []
@@ -36,7 +38,7 @@ async def read_generations(client: Client, agent: Agent, end_ts: int) -> list[Th
 
 
 async def _decode_generation(
-    client: Client, agent: Agent, events: Sequence[ReplayEvent]
+    client: AsyncStatehouse, agent: Agent, events: Sequence[ReplayEvent]
 ) -> ThreadHistory | None:
     """Return the thread that these commits make up, or None if they are not a thread's."""
     keys_by_commit = {}
@@ -68,7 +70,7 @@ async def _decode_generation(
             turn.records_reads = False
             turn.has_unknown_reads = True
     identity = await _last_identity(client, agent, events)
-    lineage = await resolved(client.lineage(agent.agent_id))
+    lineage = await client.lineage(agent.agent_id)
     # The agent's ancestry describes this generation only if the fork is among its commits.
     fork = None
     if lineage.ancestry and lineage.ancestry[0].forked_at in keys_by_commit:
@@ -118,7 +120,7 @@ def _unreadable_messages(turns: Sequence[ThreadTurn]) -> set[Placeholder]:
 
 
 async def _last_identity(
-    client: Client, agent: Agent, events: Sequence[ReplayEvent]
+    client: AsyncStatehouse, agent: Agent, events: Sequence[ReplayEvent]
 ) -> ThreadIdentity:
     """Return the id and users that a generation had at its end."""
     identity = await identify_thread(client, agent.agent_id, events[-1].commit_ts)
@@ -132,7 +134,7 @@ async def _last_identity(
     return identity or ThreadIdentity(thread_id=agent.agent_id, users=())
 
 
-async def identify_thread(client: Client, agent_id: str, at: int) -> ThreadIdentity | None:
+async def identify_thread(client: AsyncStatehouse, agent_id: str, at: int) -> ThreadIdentity | None:
     """Return a thread's id and users at a commit, or None if it was not known to be a thread."""
     try:
         framework, labels = await labels_at(client, agent_id, at, Labels())

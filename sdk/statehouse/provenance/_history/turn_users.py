@@ -16,9 +16,9 @@ customer 7's, the fourth is unknown, and the fifth is customer 9's.
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import USER_FIELD, attribute_value
-from statehouse.conversations.clients import Client, resolved
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.summary import labels_of_checkpoints
 from statehouse.integrations.langgraph._decoder.users import StateUser, read_state_users
@@ -45,7 +45,7 @@ class FieldHistory:
 
 
 async def read_turn_users(
-    client: Client, turn: ThreadTurn, field_history: FieldHistory
+    client: AsyncStatehouse, turn: ThreadTurn, field_history: FieldHistory
 ) -> tuple[str, ...]:
     """Return the users of a turn, or none if they are unknown."""
     if turn in field_history.user_by_turn:
@@ -64,7 +64,7 @@ async def read_turn_users(
     return ()
 
 
-async def _users_in_config(client: Client, turn: ThreadTurn) -> tuple[str, ...]:
+async def _users_in_config(client: AsyncStatehouse, turn: ThreadTurn) -> tuple[str, ...]:
     if not turn.checkpoints:
         return ()
     source = Source(client, turn.thread.agent_id, turn.checkpoints[-1].commit_ts)
@@ -75,7 +75,7 @@ async def _users_in_config(client: Client, turn: ThreadTurn) -> tuple[str, ...]:
     return tuple(attribute_value(user.id) for user in labels.redacted().users)
 
 
-async def read_field_history(client: Client, history: ThreadHistory) -> FieldHistory:
+async def read_field_history(client: AsyncStatehouse, history: ThreadHistory) -> FieldHistory:
     """Read the user field in all turns of a thread."""
     by_key: dict[str, list[StateUser]] = {}
     with suppress(NotFoundError, TrimmedError):
@@ -105,7 +105,7 @@ async def read_field_history(client: Client, history: ThreadHistory) -> FieldHis
     return result
 
 
-async def _read_state_users(client: Client, history: ThreadHistory) -> list[StateUser]:
+async def _read_state_users(client: AsyncStatehouse, history: ThreadHistory) -> list[StateUser]:
     """Read the fields that the thread's writers have declared, in all checkpoints of its turns."""
     checkpoints: list[tuple[str, int]] = []
     for turn in history.turns:
@@ -116,7 +116,7 @@ async def _read_state_users(client: Client, history: ThreadHistory) -> list[Stat
     last_commit = max(commit_ts for _, commit_ts in checkpoints)
     source = Source(client, agent_id, last_commit)
     # The history of the attributes also has the field of a thread that has been deleted.
-    found = await resolved(client.attribute_history(agent_id=agent_id, names=[USER_FIELD]))
+    found = await client.attribute_history(agent_id=agent_id, names=[USER_FIELD])
     state_users = []
     for agent in found:
         for user_field in UserField.all_in(agent.values):

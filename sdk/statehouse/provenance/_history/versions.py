@@ -4,10 +4,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._decoding.source import Source
-from statehouse.conversations.clients import Client, each, resolved
 from statehouse.conversations.model import CALLING_THREAD, Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
 from statehouse.integrations.langgraph._format import store_layout as layout
@@ -24,7 +24,7 @@ def address_of(version: Read | MemoryVersion) -> Key:
     return Key(version.namespace, version.agent_id, version.key)
 
 
-async def read_values(client: Client, reads: Iterable[Read]) -> list[MemoryVersion]:
+async def read_values(client: AsyncStatehouse, reads: Iterable[Read]) -> list[MemoryVersion]:
     """Return the distinct versions with their values, except those that the caller may not read."""
     by_agent: dict[tuple[str, str], dict[tuple[str, int], Read]] = {}
     for read in reads:
@@ -68,7 +68,9 @@ def _with_value(read: Read, value: Any) -> MemoryVersion:
     )
 
 
-async def event_at(client: Client, commit_ts: int, agent_id: str = "") -> ReplayEvent | None:
+async def event_at(
+    client: AsyncStatehouse, commit_ts: int, agent_id: str = ""
+) -> ReplayEvent | None:
     """Return a commit of the client's namespace with its reads and without values.
 
     A caller who may not read the whole namespace gets the part that wrote `agent_id`. The result
@@ -80,7 +82,7 @@ async def event_at(client: Client, commit_ts: int, agent_id: str = "") -> Replay
     for scope in scopes:
         try:
             replay = client.replay(scope, commit_ts, commit_ts, with_reads=True, preview_bytes=0)
-            events = [event async for event in each(replay)]
+            events = [event async for event in replay]
         except (NotFoundError, PermissionDeniedError, TrimmedError):
             continue
         return events[0] if events else None
@@ -121,7 +123,7 @@ def versions_written_by(event: ReplayEvent) -> list[Read]:
 
 
 async def store_commits_by_thread(
-    client: Client, threads: Sequence[str]
+    client: AsyncStatehouse, threads: Sequence[str]
 ) -> dict[str, dict[int, str]]:
     """Return the store's commits that name each thread as their writer, oldest first.
 
@@ -132,7 +134,7 @@ async def store_commits_by_thread(
     by_name: dict[str, dict[int, str]] = defaultdict(dict)
     for start in range(0, len(threads), SEARCH_TEXTS_MAX):
         batch = [names[thread] for thread in threads[start : start + SEARCH_TEXTS_MAX]]
-        for version in await resolved(client.find_memories(threads=batch)):
+        for version in await client.find_memories(threads=batch):
             for name in version.threads:
                 by_name[name][version.commit_ts] = version.agent_id
     return {thread: dict(sorted(by_name[name].items())) for thread, name in names.items()}

@@ -5,12 +5,13 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Any
 
+from statehouse import AsyncStatehouse
 from statehouse._text_matching import is_only_punctuation
 from statehouse.conversations._decoding.decoders import decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.reading import list_paths, read
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Conversation, Message, Placeholder
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._format import store_layout as layout
@@ -79,7 +80,7 @@ class Remaining(Model):
 
 @for_both_clients
 async def find_remaining(
-    client: Client, trace: Trace | str, *, progress: StageProgress | None = None
+    client: AsyncStatehouse, trace: Trace | str, *, progress: StageProgress | None = None
 ) -> Remaining:
     """Search the namespace for the memories and threads that have a text now.
 
@@ -218,7 +219,7 @@ class _CurrentStateSearch:
         self.doubtful_threads: set[Agent] = set()
         self.gaps = Gaps()
 
-    async def run(self, client: Client) -> None:
+    async def run(self, client: AsyncStatehouse) -> None:
         """Search the client's namespace, and add what is found to the attributes."""
         matches_by_agent: dict[str, list[TextMatch]] = {}
         for wording in self._wordings:
@@ -245,7 +246,7 @@ class _CurrentStateSearch:
                 self.memories.append(version)
 
     async def _find_candidates(
-        self, client: Client, wording: Wording
+        self, client: AsyncStatehouse, wording: Wording
     ) -> dict[str, list[TextMatch]]:
         """Return the node's matches by agent, and note what it could not search."""
         matches: dict[str, list[TextMatch]] = {}
@@ -253,7 +254,7 @@ class _CurrentStateSearch:
         search = client.find_text(
             wording.texts, ignore_punctuation=wording.ignores_punctuation, stale=False
         )
-        async with aclosing(each(search)) as pages:
+        async with aclosing(search) as pages:
             async for page in pages:
                 searched += page.searched
                 self._progress("searching memories and threads", searched, 0)
@@ -298,7 +299,9 @@ class _CurrentStateSearch:
         _, item_key = layout.item_names(version.agent_id, version.key, {})
         return self._matcher.is_in(item_key)
 
-    async def _live_conversations(self, client: Client, agent_id: str) -> list[Conversation]:
+    async def _live_conversations(
+        self, client: AsyncStatehouse, agent_id: str
+    ) -> list[Conversation]:
         """Return the conversations of an agent that a later turn would continue.
 
         These are the main one, the subgraphs that keep their state between calls, and the calls of
@@ -306,15 +309,13 @@ class _CurrentStateSearch:
         """
         conversations: dict[str, Conversation] = {}
         try:
-            pending = _lasting_paths(await resolved(list_paths(client, agent_id)))
+            pending = _lasting_paths(await list_paths(client, agent_id))
             while pending:
                 path = pending.pop(0)
                 if path in conversations:
                     continue
                 try:
-                    conversation = await resolved(
-                        read(client, agent_id, path=path, with_abandoned=False)
-                    )
+                    conversation = await read(client, agent_id, path=path, with_abandoned=False)
                     conversations[path] = await _with_all_state(client, conversation)
                 except NotFoundError:
                     continue
@@ -323,7 +324,9 @@ class _CurrentStateSearch:
             self.gaps.add("retention", agent_id)
         return list(conversations.values())
 
-    async def _check_thread(self, client: Client, conversations: list[Conversation]) -> None:
+    async def _check_thread(
+        self, client: AsyncStatehouse, conversations: list[Conversation]
+    ) -> None:
         """Add a thread to the result if one of its conversations has the text."""
         agent_id = conversations[0].agent_id
         is_affected = agent_id in self._affected_agents
@@ -386,7 +389,7 @@ def _texts_of(conversation: Conversation) -> Iterator[tuple[str | None, Reply]]:
             yield name, Reply(value, question)
 
 
-def _version_of(client: Client, match: TextMatch) -> Read:
+def _version_of(client: AsyncStatehouse, match: TextMatch) -> Read:
     return Read(
         namespace=client.namespace,
         agent_id=match.agent_id,
@@ -422,7 +425,7 @@ def _unfinished_paths(conversation: Conversation) -> list[str]:
     return paths
 
 
-async def _with_all_state(client: Client, conversation: Conversation) -> Conversation:
+async def _with_all_state(client: AsyncStatehouse, conversation: Conversation) -> Conversation:
     """Return a conversation whose `state` has a list of all values under each name.
 
     That includes the waiting interrupts, and the state that a conversation does not show.

@@ -15,10 +15,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, NamedTuple, get_args
 from uuid import uuid4
 
+from statehouse import AsyncStatehouse
 from statehouse import _memories as memories
 from statehouse._values import codec
 from statehouse.conversations._attribution.attribution import CORRECTION, Key
-from statehouse.conversations.clients import Client, each, for_both_clients, resolved
+from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import (
     ConflictError,
     InvalidRequestError,
@@ -282,7 +283,7 @@ class RepairResult(Model):
 
 @for_both_clients
 async def plan_repair(
-    client: Client,
+    client: AsyncStatehouse,
     trace: Trace,
     replacement: str | None = None,
     *,
@@ -372,7 +373,7 @@ async def plan_repair(
 
 @for_both_clients
 async def apply_repair(
-    client: Client,
+    client: AsyncStatehouse,
     plan: RepairPlan,
     *,
     reason: str,
@@ -432,7 +433,7 @@ async def apply_repair(
 
 @for_both_clients
 async def revert_repair(
-    client: Client, repair_id: str, *, reason: str, actor: str = ""
+    client: AsyncStatehouse, repair_id: str, *, reason: str, actor: str = ""
 ) -> RepairResult:
     """Give the memories that a repair changed their earlier values, with their vectors.
 
@@ -496,7 +497,7 @@ def _right_sentences_with_words(trace: Trace, statement: str | None) -> frozense
 
 
 async def _plan_copies(
-    client: Client,
+    client: AsyncStatehouse,
     trace: Trace,
     rewriter: Rewriter,
     edits: Mapping[str, Mapping[str, str]],
@@ -628,7 +629,7 @@ class _TextArrival:
 
 
 async def _find_arrival(
-    client: Client, address: Key, current: StateResult, matcher: Matcher
+    client: AsyncStatehouse, address: Key, current: StateResult, matcher: Matcher
 ) -> _TextArrival:
     arrival = _TextArrival()
     has_passed_deletion = False
@@ -672,20 +673,18 @@ def _group_of(
     return "copy"
 
 
-async def _version_before(client: Client, written: MemoryVersion) -> int:
+async def _version_before(client: AsyncStatehouse, written: MemoryVersion) -> int:
     """Return the version that a write replaced, or 0 if there was none or it was trimmed."""
     scoped = client.with_options(namespace=written.namespace)
     try:
-        before = await resolved(
-            scoped.get_state(written.agent_id, written.key, at=written.commit_ts - 1)
-        )
+        before = await scoped.get_state(written.agent_id, written.key, at=written.commit_ts - 1)
     except TrimmedError:
         return 0
     return before.version if before.exists else 0
 
 
 async def _plan_change(
-    client: Client,
+    client: AsyncStatehouse,
     address: Key,
     current: StateResult,
     *,
@@ -732,12 +731,12 @@ async def _plan_change(
 
 
 async def _plan_restore(
-    client: Client, address: Key, current: StateResult, *, version: int
+    client: AsyncStatehouse, address: Key, current: StateResult, *, version: int
 ) -> memories.Repair | None:
     """Return the write that restores a version, or None if that version's value is gone."""
     item = (address.agent_id, address.key)
     try:
-        repair = await resolved(memories.plan_restore(client, item, version))
+        repair = await memories.plan_restore(client, item, version)
     except (NotFoundError, TrimmedError):
         return None
     # The write's condition must be the version that was examined here, not one read later.
@@ -765,7 +764,7 @@ class _WrittenVersion(NamedTuple):
 class _RepairRun:
     """Commits the writes of a repair, or of its revert, under one `run_id`."""
 
-    client: Client
+    client: AsyncStatehouse
     id: str
     reason: str
     actor: str
@@ -805,7 +804,7 @@ class _RepairRun:
         )
 
     async def _commit_batch(
-        self, client: Client, batch: list[_PlannedWrite]
+        self, client: AsyncStatehouse, batch: list[_PlannedWrite]
     ) -> dict[Key, _WrittenVersion]:
         """Commit a batch without the memories that have changed, and return what was written.
 
@@ -818,7 +817,7 @@ class _RepairRun:
             for write in batch:
                 memories.buffer(tx, write.repair)
             try:
-                commit_ts = await resolved(tx.commit())
+                commit_ts = await tx.commit()
             except ConflictError as error:
                 unchanged = _without_conflicts(batch, error)
                 if len(unchanged) == len(batch):
@@ -853,24 +852,24 @@ def _size_bytes(write: _PlannedWrite) -> int:
     return value_bytes + 3 * name_bytes
 
 
-async def _writes_of_run(client: Client, run_id: str) -> dict[Key, _WrittenVersion]:
+async def _writes_of_run(client: AsyncStatehouse, run_id: str) -> dict[Key, _WrittenVersion]:
     """Return the version of each memory that a repair or a revert has written so far."""
     try:
         return await _replay_writes(client, run_id, agent_id="")
     except PermissionDeniedError:
         # The caller may have access only to the store, and must then ask for each of its agents.
         written = {}
-        for agent_id in await resolved(client.list_agents(prefix=layout.AGENTS)):
+        for agent_id in await client.list_agents(prefix=layout.AGENTS):
             written.update(await _replay_writes(client, run_id, agent_id=agent_id))
         return written
 
 
 async def _replay_writes(
-    client: Client, run_id: str, *, agent_id: str
+    client: AsyncStatehouse, run_id: str, *, agent_id: str
 ) -> dict[Key, _WrittenVersion]:
     """Return a run's corrections in one agent, or in the whole namespace if `agent_id` is empty."""
     written = {}
-    async for event in each(client.replay(agent_id, run_id=run_id, preview_bytes=0, stale=False)):
+    async for event in client.replay(agent_id, run_id=run_id, preview_bytes=0, stale=False):
         if CORRECTION not in event.metadata.extra:
             continue
         for operation in event.operations:
@@ -883,27 +882,25 @@ async def _replay_writes(
 # -- Reading a memory
 
 
-async def _read_current(client: Client, address: Key) -> StateResult:
+async def _read_current(client: AsyncStatehouse, address: Key) -> StateResult:
     scoped = client.with_options(namespace=address.namespace)
     read = scoped.get_state(address.agent_id, address.key, verified=True, stale=False)
-    current: StateResult = await resolved(read)
+    current: StateResult = await read
     return current
 
 
 def _versions_back_from(
-    client: Client, address: Key, current: StateResult
+    client: AsyncStatehouse, address: Key, current: StateResult
 ) -> AsyncGenerator[KeyVersion, None]:
     """Return the versions of a key from `current` back to the first."""
     scoped = client.with_options(namespace=address.namespace)
-    return each(
-        scoped.history(
-            address.agent_id, address.key, after_version=current.version + 1, reverse=True
-        )
+    return scoped.history(
+        address.agent_id, address.key, after_version=current.version + 1, reverse=True
     )
 
 
 async def _was_last_written_by(
-    client: Client, address: Key, current: StateResult, commit_ts: int
+    client: AsyncStatehouse, address: Key, current: StateResult, commit_ts: int
 ) -> bool:
     """Return whether a memory still has the value that the given commit wrote."""
     async with aclosing(_versions_back_from(client, address, current)) as versions:

@@ -2,10 +2,10 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from inspect import isawaitable
 from typing import NamedTuple, Self, TypeAlias
 
 from statehouse.conversations._text.wording import find_quotation
-from statehouse.conversations.clients import resolved
 from statehouse.errors import InvalidRequestError
 from statehouse.provenance._verdicts.matching import Splitter
 
@@ -83,7 +83,8 @@ async def ask_judge(
         InvalidRequestError: The judge's result does not have the form of a `Judge`'s.
     """
     sent = [JudgedText("\n".join(text.strings), context) for text, context in texts.items()]
-    answers = await resolved(judge(claim, sent))
+    reply = judge(claim, sent)
+    answers = await reply if isawaitable(reply) else reply
     is_valid = isinstance(answers, Sequence) and len(answers) == len(texts)
     if not is_valid or not all(map(_is_answer, answers)):
         raise InvalidRequestError(

@@ -14,9 +14,10 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._settings import traced_words
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
+from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.integrations._base.batching import batches
 from statehouse.models.state import StateResult
 from statehouse.provenance._verdicts.matching import Splitter, Verdicts
@@ -30,7 +31,7 @@ _KEY_BYTES: Final = 256
 """An upper bound for a record's names."""
 
 
-async def read_verdicts(client: Client, splitter: Splitter) -> Verdicts:
+async def read_verdicts(client: AsyncStatehouse, splitter: Splitter) -> Verdicts:
     """Return the stored verdicts about the words. Any client can write them, so each is checked.
 
     Raises:
@@ -53,7 +54,7 @@ async def read_verdicts(client: Client, splitter: Splitter) -> Verdicts:
 
 
 async def write_verdicts(
-    client: Client, splitter: Splitter, verdicts: Verdicts, *, actor: str
+    client: AsyncStatehouse, splitter: Splitter, verdicts: Verdicts, *, actor: str
 ) -> None:
     """Store verdicts in place of earlier ones on the same sentences and strings."""
     entries: dict[str, dict[str, Any]] = {
@@ -66,7 +67,7 @@ async def write_verdicts(
 
 
 @for_both_clients
-async def clear_verdicts(client: Client, text: str, *, actor: str = "") -> None:
+async def clear_verdicts(client: AsyncStatehouse, text: str, *, actor: str = "") -> None:
     """Delete all stored verdicts about some words, so that the next trace starts afresh.
 
     Args:
@@ -83,7 +84,7 @@ async def clear_verdicts(client: Client, text: str, *, actor: str = "") -> None:
         for record in batch:
             tx.delete(SETTINGS_AGENT, record.key)
         with raising_abort_cause():
-            await resolved(tx.commit())
+            await tx.commit()
 
 
 def _entries(record: StateResult, kind: str) -> dict[str, Any]:
@@ -105,7 +106,7 @@ def _as_records(entries_by_kind: dict[str, dict[str, Any]]) -> list[dict[str, An
     return records
 
 
-async def _read_records(client: Client, splitter: Splitter) -> list[StateResult]:
+async def _read_records(client: AsyncStatehouse, splitter: Splitter) -> list[StateResult]:
     records = []
     for name in await traced_words.names_of(client, splitter.words):
         records += await traced_words.read_records(client, traced_words.verdicts_prefix(name))
@@ -113,7 +114,7 @@ async def _read_records(client: Client, splitter: Splitter) -> list[StateResult]
 
 
 async def _add_record(
-    client: Client, splitter: Splitter, record: dict[str, Any], *, actor: str
+    client: AsyncStatehouse, splitter: Splitter, record: dict[str, Any], *, actor: str
 ) -> None:
     names = await traced_words.names_of(client, splitter.words)
     name = min(names, default=traced_words.random_name())
@@ -127,4 +128,4 @@ async def _add_record(
     key = traced_words.verdicts_prefix(name) + traced_words.random_name()
     tx.write(SETTINGS_AGENT, key, record)
     with raising_abort_cause():
-        await resolved(tx.commit())
+        await tx.commit()

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from typing import Any
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._threads.reading import check_positive
-from statehouse.conversations.clients import Client, resolved
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.models.events import Read
@@ -47,7 +47,7 @@ def check_start(
         raise InvalidRequestError("at applies to a thread; with a memory, pass version")
 
 
-def memory_key(client: Client, memory: str | tuple[str, str]) -> Key:
+def memory_key(client: AsyncStatehouse, memory: str | tuple[str, str]) -> Key:
     """Return the key of a memory's name, or of an agent and a key."""
     if isinstance(memory, str):
         agent_id, key = layout.memory_address(memory)
@@ -63,7 +63,7 @@ async def start_in_thread(history: HistoryCache, matcher: Matcher, thread: Agent
     """
     # A thread that the trace merely comes across becomes a gap if it cannot be read. The one that
     # the caller named must be readable, so this call is made for the error that it raises.
-    await resolved(history.client(thread.namespace).get_attributes(thread.agent_id))
+    await history.client(thread.namespace).get_attributes(thread.agent_id)
     generations = await history.threads.generations(thread)
     if not generations:
         raise NotFoundError(f"agent {thread.agent_id!r} is not a thread")

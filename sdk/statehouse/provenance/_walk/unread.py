@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from statehouse.conversations.clients import Client
+from statehouse import AsyncStatehouse
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.turns import Agent
@@ -25,7 +25,7 @@ _THREADS_AT_ONCE: Final = 10
 
 
 async def with_unread_threads(
-    client: Client, trace: Trace, agents: Sequence[Agent], progress: StageProgress
+    client: AsyncStatehouse, trace: Trace, agents: Sequence[Agent], progress: StageProgress
 ) -> Trace:
     """Return a trace whose `threads`, `timeline` and `gaps` include those of more threads."""
     threads, timeline, other_tools = [*trace.threads], [*trace.timeline], {*trace.other_tools}
@@ -57,7 +57,7 @@ async def with_unread_threads(
     )
 
 
-def _new_cache(client: Client, trace: Trace) -> TraceCache:
+def _new_cache(client: AsyncStatehouse, trace: Trace) -> TraceCache:
     splitter = Splitter(trace.text)  # The trace's own would keep every string.
     history = HistoryCache(client, splitter.wording, end_ts=trace.commit_ts, search_limit=None)
     return TraceCache(history, Matcher(splitter, trace.matcher.verdicts, trace.matcher.start_ids))

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from typing import Any
 
+from statehouse import AsyncStatehouse
 from statehouse._values.names import is_shortened
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels, ThreadStatus
 from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations._threads.generations import readable_versions
-from statehouse.conversations.clients import Client, resolved
 from statehouse.conversations.model import Placeholder
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
 from statehouse.integrations.langgraph._format.layout import (
@@ -43,7 +43,7 @@ async def labels(source: Source) -> Labels:
     return Labels.of(metadata, tags)
 
 
-async def past_labels(client: Client, agent_id: str) -> list[Labels]:
+async def past_labels(client: AsyncStatehouse, agent_id: str) -> list[Labels]:
     """Return the labels of every checkpoint that the history has, oldest first.
 
     They are empty for a checkpoint whose metadata cannot be read.
@@ -103,7 +103,7 @@ async def status(source: Source) -> ThreadStatus | None:
     return min(filter(None, last_stops.values()), default=None)
 
 
-async def finished_threads(client: Client, agent_ids: Sequence[str]) -> set[str]:
+async def finished_threads(client: AsyncStatehouse, agent_ids: Sequence[str]) -> set[str]:
     """Return those of up to 512 threads that certainly have nothing left to run, in two calls.
 
     Their latest checkpoint starts no task, and has no pending write. The others may be finished
@@ -114,12 +114,12 @@ async def finished_threads(client: Client, agent_ids: Sequence[str]) -> set[str]
     for graph in graphs:
         queries.append(Get(graph.thread, graph.newest))
         queries.append(Scan(graph.thread, graph.checkpoints, limit=1, reverse=True))
-    results = await resolved(client.read(*queries))
+    results = await client.read(*queries)
 
     pending_writes = []
     for graph, newest, rows in zip(graphs, results[::2], results[1::2], strict=True):
         is_latest = bool(rows) and rows[0].key == graph.checkpoint(str(newest.value))
         if is_latest and not checkpoint_of(newest.value, rows[0]).may_start_tasks:
             pending_writes.append(Scan(graph.thread, graph.writes(newest.value), limit=1))
-    results = await resolved(client.read(*pending_writes, preview_bytes=0))
+    results = await client.read(*pending_writes, preview_bytes=0)
     return {query.agent_id for query, rows in zip(pending_writes, results, strict=True) if not rows}

@@ -11,7 +11,6 @@ from statehouse.config import user_metadata
 from statehouse.conversations import Decoder
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, ThreadStatus
-from statehouse.conversations.clients import resolved
 from statehouse.conversations.model import (
     EARLIER,
     INPUT,
@@ -593,7 +592,7 @@ async def _omitted_user_names(
     names = [name for name in user_metadata() if name in thread.metadata and name not in metadata]
     if state_user_name() in names:
         reply = source.client.get_attributes(source.agent_id, at=source.commit_ts)
-        comes_from_state = USER_FIELD in await resolved(reply)
+        comes_from_state = USER_FIELD in await reply
         if comes_from_state:
             names.remove(state_user_name())
     return names

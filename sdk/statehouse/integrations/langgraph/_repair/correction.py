@@ -19,10 +19,10 @@ from langgraph.pregel import NodeBuilder, Pregel
 from langgraph.types import Overwrite, StateSnapshot
 
 from statehouse import InvalidRequestError, PermissionDeniedError, StaleOwnerError, conversations
+from statehouse._bridge import inline_view, run_inline
 from statehouse.conversations._text.wording import Wording, replace_text
-from statehouse.conversations.clients import raising_abort_cause, resolved
+from statehouse.conversations.clients import raising_abort_cause
 from statehouse.errors import LostValueError, TrimmedError
-from statehouse.integrations._base.bridge import run_inline
 from statehouse.integrations.langgraph._format.layout import SENDS
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
 from statehouse.integrations.langgraph._repair import state_text
@@ -140,7 +140,7 @@ class _Corrector:
             self._has_text = Wording(replacements).is_in
             self._corrected = partial(replace_text, replacements=replacements)
         clients = saver._clients  # noqa: SLF001  # the saver's own package
-        self._client: Any = clients.aio if is_async else clients.blocking
+        self._client = clients.aio if is_async else inline_view(clients.blocking)
 
     async def correct_all(
         self, thread_ids: Iterable[str], on_progress: Progress | None
@@ -158,7 +158,7 @@ class _Corrector:
         return results
 
     async def _correct(self, thread_id: str) -> ThreadCorrection:
-        paths = await resolved(conversations.list_paths(self._client, thread_agent(thread_id)))
+        paths = await conversations.list_paths(self._client, thread_agent(thread_id))
         if "" not in paths:
             raise _SkippedError("there is no such thread")
         is_changed, remaining = False, list[str]()
@@ -185,9 +185,7 @@ class _Corrector:
 
     async def _stored_fields(self, thread_id: str, path: str) -> list[str]:
         agent_id = thread_agent(thread_id)
-        stored = await resolved(
-            conversations.read(self._client, agent_id, path=path, with_abandoned=False)
-        )
+        stored = await conversations.read(self._client, agent_id, path=path, with_abandoned=False)
         values = {**stored.state, "messages": stored.messages}
         return [name for name, value in values.items() if self._has_text(value)]
 
@@ -199,8 +197,8 @@ class _Corrector:
     async def _read(self, graph: Any, thread_id: str, path: str) -> StateSnapshot:
         """Read all channels of an idle graph, including private ones."""
         reader, config = _with_all_channels(graph), _config(thread_id, path, self._saver)
-        state: StateSnapshot = await resolved(
-            (reader.aget_state if self._is_async else reader.get_state)(config)
+        state: StateSnapshot = await (reader.aget_state if self._is_async else reader.get_state)(
+            config
         )
         if state.interrupts:
             raise _SkippedError("it waits for a human")
@@ -212,9 +210,7 @@ class _Corrector:
     async def _check_channels(self, graph: Any, state: StateSnapshot) -> None:
         """Skip a thread with fields that the graph lacks, which its checkpoint would drop."""
         saver = self._saver
-        saved = await resolved(
-            (saver.aget_tuple if self._is_async else saver.get_tuple)(state.config)
-        )
+        saved = await (saver.aget_tuple if self._is_async else saver.get_tuple)(state.config)
         if saved is None:
             raise _SkippedError("it was deleted meanwhile")
         checkpoint = saved.checkpoint
@@ -239,10 +235,12 @@ class _Corrector:
         writer.nodes = {**graph.nodes, _NODE: node.build()}
         config = _config(thread_id, path, self._saver._amending())  # noqa: SLF001  # not for applications
         config["configurable"]["checkpoint_id"] = state.config["configurable"]["checkpoint_id"]
-        update = writer.aupdate_state if self._is_async else writer.update_state
         try:
             with raising_abort_cause():
-                await resolved(update(config, updates, as_node=_NODE))
+                if self._is_async:
+                    await writer.aupdate_state(config, updates, as_node=_NODE)
+                else:
+                    writer.update_state(config, updates, as_node=_NODE)
         except ThreadChangedError:
             raise _SkippedError("it changed meanwhile") from None
         except StaleOwnerError:

@@ -14,7 +14,7 @@ from typing import Any, Final, TypedDict
 from langgraph.checkpoint.memory import InMemorySaver
 
 from statehouse import AsyncStatehouse, StatehouseError
-from statehouse.integrations._base.bridge import run_blocking
+from statehouse._bridge import run_blocking
 from statehouse.integrations.langgraph._runtime import context, runs
 
 SUPPORTED_VERSIONS: Final = "langgraph>=1.2,<1.4"

@@ -18,11 +18,11 @@ from statehouse import (
     PermissionDeniedError,
     StateResult,
 )
+from statehouse._bridge import Location, location_of
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.tagging import as_label, attribute_value
 from statehouse.conversations.model import CALLING_THREAD, UNRECORDED
 from statehouse.errors import TrimmedError
-from statehouse.integrations._base.bridge import Location, location_of
 from statehouse.integrations._base.fence import Fence, fence_at_last_value
 from statehouse.integrations.langgraph._format.layout import BACKGROUND_TASKS, NEWEST, GraphKeys
 from statehouse.integrations.langgraph._format.store_layout import WRITER_NAME_CHARS_MAX

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from statehouse import AsyncTransaction, StateResult
+from statehouse._bridge import Location
 from statehouse.conversations.model import CALLING_THREAD, STORE_WRITES
-from statehouse.integrations._base.bridge import Location
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 from statehouse.integrations.langgraph._format.store_layout import WRITER_NAME_CHARS_MAX
 from statehouse.limits import PROVENANCE_ENTRIES_MAX

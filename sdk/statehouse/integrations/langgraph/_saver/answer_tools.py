@@ -5,12 +5,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from statehouse import AsyncStatehouse, PermissionDeniedError, StatehouseError
+from statehouse._bridge import location_of
 from statehouse.conversations._settings.answer_tools import (
     SETTINGS_AGENT,
     add_answer_tools,
     checked_tool_names,
 )
-from statehouse.integrations._base.bridge import location_of
 
 _logger: Final = logging.getLogger("statehouse")
 

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 from langgraph.checkpoint.base import CheckpointTuple
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._bridge import location_of
 from statehouse._values.cache import Cache, Partition
-from statehouse.integrations._base.bridge import location_of
 from statehouse.integrations.langgraph._format.chunks import chunk_prefixes
 from statehouse.integrations.langgraph._format.layout import GraphKeys, delta_channels
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists

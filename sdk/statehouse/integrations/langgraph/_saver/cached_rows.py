@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Self
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
+from statehouse._bridge import read_changed
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import batches
-from statehouse.integrations._base.bridge import read_changed
 from statehouse.models.state import us_of_datetime
 
 ALL_VALUES: Final = 0

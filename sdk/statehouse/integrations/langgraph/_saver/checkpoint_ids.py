@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from langgraph.checkpoint.base import id as ids
 
 from statehouse import AsyncStatehouse, Get, InvalidRequestError, Scan, StateResult
-from statehouse.integrations._base.bridge import sleep
+from statehouse._bridge import sleep
 from statehouse.integrations.langgraph._format.layout import GraphKeys
 
 WAIT_S_MAX: Final = 5.0

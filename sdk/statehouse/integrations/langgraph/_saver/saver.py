@@ -37,10 +37,10 @@ from statehouse import (
     Scan,
     StaleOwnerError,
 )
+from statehouse._bridge import location_of, run_blocking
 from statehouse._values.cache import Cache
 from statehouse.conversations._decoding.tagging import Labels
 from statehouse.errors import AgentNotFoundError, LostValueError
-from statehouse.integrations._base.bridge import location_of, run_blocking
 from statehouse.integrations._base.clients import ClientOrUrl, Clients, HeadFile
 from statehouse.integrations._base.fence import Fence, Position, thread_deleted
 from statehouse.integrations.langgraph._format.layout import (

@@ -5,9 +5,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction
+from statehouse._bridge import location_of, write_encoded
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import to_bytes
-from statehouse.integrations._base.bridge import location_of, write_encoded
 from statehouse.integrations._base.fence import Fences
 from statehouse.integrations.langgraph._format.chunks import Layout, split
 from statehouse.integrations.langgraph._format.layout import (

@@ -12,9 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
+from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK, Labels, attribute_value
-from statehouse.conversations.clients import Client, for_both_clients, raising_abort_cause, resolved
+from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.conversations.model import ASSIGNMENT_REASON, THREAD_DELETED
 from statehouse.errors import ConflictError, NotFoundError
 from statehouse.integrations.langgraph._decoder.users import read_state_users
@@ -55,11 +56,11 @@ class Assignment:
 
 
 @for_both_clients
-async def examine(client: Client, agent_id: str, user_source: UserSource) -> Assignment:
+async def examine(client: AsyncStatehouse, agent_id: str, user_source: UserSource) -> Assignment:
     """Return the users that a thread would gain. This writes nothing."""
-    head = await resolved(client.head())
+    head = await client.head()
     source = Source(client=client, agent_id=agent_id, commit_ts=head.commit_ts)
-    attributes = await resolved(client.get_attributes(agent_id, at=source.commit_ts))
+    attributes = await client.get_attributes(agent_id, at=source.commit_ts)
     labels = Labels.of_attributes(attributes)
     known_ids = labels.metadata.get(state_user_name(), ())
 
@@ -92,7 +93,7 @@ async def _first_user_of_ancestors(
 ) -> list[str]:
     """Return the user, if any, who became known in a thread after it was forked."""
     keys = {key for key, _ in checkpoints}
-    lineage = await resolved(fork.client.lineage(fork.agent_id))
+    lineage = await fork.client.lineage(fork.agent_id)
     for point in lineage.ancestry:
         ancestor = replace(fork, agent_id=point.parent_id)
         with suppress(NotFoundError):
@@ -130,7 +131,7 @@ async def _checkpoints_of(source: Source) -> list[tuple[str, int]]:
 
 @for_both_clients
 async def assign(
-    client: Client, assignment: Assignment, user_source: UserSource, *, actor: str
+    client: AsyncStatehouse, assignment: Assignment, user_source: UserSource, *, actor: str
 ) -> Assignment:
     """Add the new users to a thread, and return what was added.
 
@@ -149,13 +150,13 @@ async def assign(
             attempts_left -= 1
             if attempts_left == 0:
                 raise
-            assignment = await resolved(examine(client, assignment.agent_id, user_source))
+            assignment = await examine(client, assignment.agent_id, user_source)
         else:
             return assignment
 
 
 async def _add_users(
-    client: Client, assignment: Assignment, user_source: UserSource, *, actor: str
+    client: AsyncStatehouse, assignment: Assignment, user_source: UserSource, *, actor: str
 ) -> None:
     agent_id = assignment.agent_id
     unchanged_since = assignment.read_at
@@ -167,4 +168,4 @@ async def _add_users(
             agent_id, add=user_source.attributes_for(*user_ids), sort_key=_OLDEST_SORT_KEY
         )
         with raising_abort_cause():
-            unchanged_since = await resolved(tx.commit())
+            unchanged_since = await tx.commit()

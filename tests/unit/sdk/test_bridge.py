@@ -5,8 +5,8 @@ import threading
 from concurrent.futures import Future
 
 import pytest
+from statehouse._bridge import run_in_worker
 from statehouse.errors import PointOutOfRangeError
-from statehouse.integrations._base.bridge import run_in_worker
 
 from statehouse import AsyncStatehouse
 

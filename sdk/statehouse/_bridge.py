@@ -1,4 +1,4 @@
-"""Converts between the blocking and the asyncio client, for integrations that serve both kinds."""
+"""Converts between the blocking and the asyncio client, for code that serves both kinds."""
 
 import asyncio
 import time
@@ -71,7 +71,7 @@ async def read_changed(
 
 def write_encoded(tx: AsyncTransaction, agent_id: str, key: str, value: Encoded) -> None:
     """Like `tx.write`, for a value that the caller has encoded in order to keep it."""
-    tx._put_encoded(agent_id, key, value)  # noqa: SLF001  # `Encoded` is not public
+    tx._put_encoded(agent_id, key, value)  # `Encoded` is not public
 
 
 def trusted_head(client: Statehouse | AsyncStatehouse) -> Head | None:
@@ -139,19 +139,19 @@ def without_root_spans(client: Client) -> Client:
 
 
 def _session(client: Statehouse | AsyncStatehouse) -> Any:
-    return client._session  # noqa: SLF001  # a view shares its connections
+    return client._session  # a view shares its connections
 
 
 def _config(client: Statehouse | AsyncStatehouse) -> ClientConfig:
-    return client._config  # noqa: SLF001  # has the credentials, which no public property shows
+    return client._config  # has the credentials, which no public property shows
 
 
 def _scope(client: Statehouse | AsyncStatehouse) -> Scope:
-    return client._scope  # noqa: SLF001  # a view reads the same namespace and point
+    return client._scope  # a view reads the same namespace and point
 
 
 def _new_client(
     kind: type[Client], session: Any, like: Statehouse | AsyncStatehouse, *, owns_session: bool
 ) -> Client:
-    create = kind._on_session  # noqa: SLF001  # the public constructor opens a session of its own
+    create = kind._on_session  # the public constructor opens a session of its own
     return create(session, _config(like), _scope(like), owns_session=owns_session)
