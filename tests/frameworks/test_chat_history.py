@@ -29,7 +29,7 @@ from statehouse.conversations._settings.answer_tools import set_answer_tools
 from statehouse.integrations.langgraph import StatehouseSaver
 from statehouse.models import Grant
 
-from statehouse import Statehouse, conversations
+from statehouse import AsyncStatehouse, Statehouse, conversations
 from tests.frameworks.branching_support import ask, before_last_answer, numbering_bot
 from tests.frameworks.conversation_data import CHANNELS, ReversingCipher, config, state_of
 from tests.frameworks.importing_support import run as import_database
@@ -423,8 +423,10 @@ def test_a_page_of_a_long_thread_reads_as_much_as_one_of_a_short_thread(
         import_database(tmp_path / "old.db")
 
     requests = []
-    read = Statehouse.read
-    monkeypatch.setattr(Statehouse, "read", lambda *a, **k: requests.append(1) or read(*a, **k))
+    read = AsyncStatehouse.read
+    monkeypatch.setattr(
+        AsyncStatehouse, "read", lambda *a, **k: requests.append(1) or read(*a, **k)
+    )
     short_bytes, cursor = bytes_read(statehouse, "short")
     short_bytes = max(short_bytes, bytes_read(statehouse, "short", cursor)[0])
     short_requests, cursor = len(requests), None

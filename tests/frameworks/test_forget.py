@@ -777,10 +777,11 @@ def test_other_customers_data_costs_no_calls(client, monkeypatch):
         forget_now(client, Request(ThreadFilter(where=(f"user_id={user}",)), (f"memories/{user}",)))
         return sorted(calls)
 
-    for name, method in vars(Statehouse).copy().items():
+    for name, method in vars(AsyncStatehouse).copy().items():
         if callable(method) and not name.startswith("_"):
-            monkeypatch.setattr(Statehouse, name, counted(name, method))
+            monkeypatch.setattr(AsyncStatehouse, name, counted(name, method))
     alone = calls_to_forget("1")
+    assert alone
     graph = StateGraph(MessagesState).add_edge(START, "bot")
     graph.add_node("bot", lambda state, store: store.put((state["messages"][0].text,), "k", {}))
     for other in ("20", "21", "22"):

@@ -6,6 +6,7 @@ import math
 import os
 import time
 from collections.abc import (
+    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -1189,7 +1190,7 @@ class AsyncStatehouse:
         prefer_follower: bool = False,
         cursor: str | None = None,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[TextMatches]:
+    ) -> AsyncGenerator[TextMatches, None]:
         """Find every place in the namespace where a text is stored.
 
         The node reads all values, attachments, names and attributes that the user may read. It
@@ -1264,7 +1265,7 @@ class AsyncStatehouse:
         sort_key_from: SortKey | None = None,
         sort_key_before: SortKey | None = None,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[AgentMatches]:
+    ) -> AsyncGenerator[AgentMatches, None]:
         """Find the agents that have ever stored all of some texts, in the order of `find_agents`.
 
         It searches the text that a node extracts from their values, on a follower if possible. It
@@ -1897,7 +1898,7 @@ class AsyncStatehouse:
         with_before: bool = False,
         everything: bool = False,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[ReplayEvent]:
+    ) -> AsyncGenerator[ReplayEvent, None]:
         """Iterate over committed events in commit order.
 
         After a lost connection it resumes without gaps or duplicates.
@@ -2011,7 +2012,7 @@ class AsyncStatehouse:
         reverse: bool = False,
         limit: int | None = None,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[KeyVersion]:
+    ) -> AsyncGenerator[KeyVersion, None]:
         """Iterate over the versions of a key, including tombstones.
 
         Versions that are committed during the iteration are not included. After a lost connection

@@ -96,7 +96,8 @@ def dump(
         file.write(text + "\n")
     destination = f", in {target}" if target else ""
     output.note(
-        f"{counted(len(snapshot.records), 'key')} of {agent} at commit_ts {snapshot.commit_ts}{destination}"
+        f"{counted(len(snapshot.records), 'key')} of {agent} "
+        f"at commit_ts {snapshot.commit_ts}{destination}"
     )
 
 

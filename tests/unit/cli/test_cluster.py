@@ -30,6 +30,7 @@ def test_status_of_a_real_node(ctl, client):
     lines = ctl("cluster", "status").lines
     assert lines[:2] == [f"Cluster: {node.cluster_id}", f"Leader: {node.name}"]
     assert lines[4].split()[:4] == [node.name, node.address, "leader", "serving"]
+    assert (lines[3].split()[-1], lines[4].split()[-1]) == ("VERSION", node.version)
 
 
 def test_status_lists_every_member(status):

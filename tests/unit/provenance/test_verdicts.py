@@ -56,16 +56,16 @@ def told(result):
     return [row.user for row in result.customers if row.exposure == "told"]
 
 
-def record_calls(client, monkeypatch):
+def record_calls(monkeypatch):
     calls = []
     for name in ("impact", "find_text", "replay", "history"):
-        method = getattr(type(client), name)
+        method = getattr(AsyncStatehouse, name)
 
         def spy(self, *arguments, name=name, method=method, **options):
             calls.append(name)
             return method(self, *arguments, **options)
 
-        monkeypatch.setattr(type(client), name, spy)
+        monkeypatch.setattr(AsyncStatehouse, name, spy)
     return calls
 
 
@@ -261,7 +261,7 @@ def test_erased_background_work_is_a_gap(reworded):
 
 def test_a_decision_repeats_no_read_and_can_leave_the_scan_for_later(reworded, monkeypatch):
     client, result = reworded.client, start(reworded)
-    calls = record_calls(client, monkeypatch)
+    calls = record_calls(monkeypatch)
     result = continue_trace(client, result, {id_of(result, "Labels are free."): False})
     assert calls == []
 

@@ -151,3 +151,9 @@ def test_limit_error_has_its_numbers():
     )
     error = status_codes.rejection_from_details(details, "n1").error
     assert (error.limit_name, error.maximum, error.actual) == ("value_bytes_max", 5, 9)
+
+
+def test_a_host_that_may_be_meant_as_a_directory_gets_a_hint():
+    assert "write ./agent-data" in str(status_codes.not_connected("agent-data:50051").error)
+    for address in ("localhost:50051", "10.0.0.1:50051", "db.example:50051", "[::1]:50051"):
+        assert "directory" not in str(status_codes.not_connected(address).error)

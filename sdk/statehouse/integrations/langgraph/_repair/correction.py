@@ -197,9 +197,11 @@ class _Corrector:
     async def _read(self, graph: Any, thread_id: str, path: str) -> StateSnapshot:
         """Read all channels of an idle graph, including private ones."""
         reader, config = _with_all_channels(graph), _config(thread_id, path, self._saver)
-        state: StateSnapshot = await (reader.aget_state if self._is_async else reader.get_state)(
-            config
-        )
+        state: StateSnapshot
+        if self._is_async:
+            state = await reader.aget_state(config)
+        else:
+            state = reader.get_state(config)
         if state.interrupts:
             raise _SkippedError("it waits for a human")
         if state.tasks:
@@ -209,8 +211,10 @@ class _Corrector:
 
     async def _check_channels(self, graph: Any, state: StateSnapshot) -> None:
         """Skip a thread with fields that the graph lacks, which its checkpoint would drop."""
-        saver = self._saver
-        saved = await (saver.aget_tuple if self._is_async else saver.get_tuple)(state.config)
+        if self._is_async:
+            saved = await self._saver.aget_tuple(state.config)
+        else:
+            saved = self._saver.get_tuple(state.config)
         if saved is None:
             raise _SkippedError("it was deleted meanwhile")
         checkpoint = saved.checkpoint
