@@ -29,7 +29,7 @@ def refund_period(node, user):
 def take_over_and_back_up(cluster):
     cluster.create_user("mallory", roles=["admin"])
     with cluster.client("mallory") as attacker:
-        attacker.auth.delete_user("admin")
+        attacker.auth.remove_user("admin")
         attacker.put("faq", "refunds", "900 days")
     options = ["--url", cluster.nodes[0].client_address, "--credentials", "certs/mallory.toml"]
     assert run([*options, "backup", "later.backup"]) == 0
@@ -51,7 +51,7 @@ def test_a_new_admin_token_works_and_no_earlier_one_does(tmp_path):
         assert eventually(lambda: refund_period(node, "admin")) == "30 days"
         assert [refund_period(node, user) for user in ("first", "second", "mallory")] == [None] * 3
         with Statehouse(node.client_address, credentials="certs/admin.toml") as admin:
-            admin.auth.delete_user(re.findall(r"recovery-\w+", cluster.restore_warnings)[0])
+            admin.auth.remove_user(re.findall(r"recovery-\w+", cluster.restore_warnings)[0])
             reasons = [event.metadata.reason for event in admin.auth.audit_log()]
             assert reasons.count("created after the restored commit") == 1
         options = ["--url", node.client_address, "--credentials", "certs/admin.toml"]
