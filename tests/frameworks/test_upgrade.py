@@ -194,6 +194,16 @@ class MixedCluster:
         arguments = "forget", *selection, "--reason", "asked", "--yes", *options
         return release.statehousectl(self.url, *arguments)
 
+    def is_found(self, release, customer):
+        """Whether a search for a customer's address finds their thread. All nodes must agree."""
+        search = "threads", "--search", upgrade_bot.email_of(customer)
+        results = {
+            f"thread-{customer}" in release.statehousectl(member.client_address, *search)
+            for member in self.client.cluster.status().members
+        }
+        assert len(results) == 1
+        return results.pop()
+
     def forget_during_a_turn(self, release, customer):
         """Forget a customer while a new bot is answering them."""
         store, email = StatehouseStore(self.client), upgrade_bot.email_of(customer)
@@ -201,6 +211,7 @@ class MixedCluster:
         for number in range(300):
             store.put(("memories", customer), "notes", {"number": number, "email": email})
         assert files_with(self.local.directory, email)
+        assert self.is_found(release, customer)
 
         def forget_and_reply(state, config, store):
             with ThreadPoolExecutor(1) as pool:
@@ -218,6 +229,7 @@ class MixedCluster:
         assert graph.get_state(config).values == {}
         assert store.search(("memories", customer)) == []
         assert files_with(self.local.directory, email) == []
+        assert not self.is_found(release, customer)
 
     def send_snapshot(self, release, number):
         """Add a member, compare it with the others, and remove it again."""
@@ -322,7 +334,7 @@ def test_extracted_text_is_erased_in_a_mixed_cluster_and_after_a_rollback(old, m
 def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     url, client = mixed.url, mixed.client
     backup, erasures = tmp_path / "before.backup", tmp_path / "erasures.jsonl"
-    bots.start(old, url, "cleo", "dan", "eve", "idle", "ada")
+    bots.start(old, url, "cleo", "dan", "fay", "eve", "idle", "ada")
     old.statehousectl(url, "backup", backup)
     mixed.wait_until_healthy(old)
     assert NEW.statehousectl(url, "agents").count(OLDER_NODE_WARNING) == 1
@@ -346,6 +358,7 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     for number in (1, 2):
         mixed.install(old, number)
     mixed.wait_until_healthy(old)
+    mixed.forget_during_a_turn(old, "fay")
     mixed.check_replicas()
 
     mixed.make_leader(3)
@@ -357,9 +370,11 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     # The clients are upgraded last.
     assert OLDER_NODE_WARNING not in NEW.statehousectl(url, "erasures", erasures)
     bots.start(NEW, url, "ben")
+    assert mixed.is_found(NEW, "eve")
     check = "--check", upgrade_bot.email_of("eve")
     with pytest.raises(StaleOwnerError), client.claim("thread-eve", ttl=600):
         assert "not found" in mixed.forget(NEW, "eve", *check)
+    assert not mixed.is_found(NEW, "eve")
     old.statehousectl(url, "erasures", erasures)
     bots.wait_for_turns()
 
@@ -370,7 +385,7 @@ def test_a_cluster_is_upgraded_under_running_bots(old, mixed, bots, tmp_path):
     bots.stop()
     for customer in ("ada", "ben", "idle"):
         check_turns(client, customer, bots.turns_of(customer))
-    forgotten = [upgrade_bot.email_of(customer) for customer in ("cleo", "dan", "eve")]
+    forgotten = [upgrade_bot.email_of(customer) for customer in ("cleo", "dan", "fay", "eve")]
     assert not any(page.matches for page in client.find_text(forgotten, history=True))
     mixed.check_replicas()
 
