@@ -116,7 +116,7 @@ def test_status_shows_full_disks_in_the_table_and_in_json(status):
     result = status(**changes)
     assert result.code == 1
     n1, n2, _ = result.out.splitlines()[4:]
-    assert (n1.endswith("20.0 GiB"), "disk full" in n2, n2.endswith("5 MiB")) == (True,) * 3
+    assert (" 20.0 GiB" in n1, "disk full" in n2, " 5 MiB" in n2) == (True,) * 3
     document = json.loads(status("json", **changes).out)
     assert document["healthy"] is False
     assert [problem["node"] for problem in document["problems"]] == ["", "n2"]

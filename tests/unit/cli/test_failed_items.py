@@ -9,7 +9,7 @@ from statehouse.cli import expire
 from statehouse.conversations import tag_thread
 from statehouse.errors import NoLeaderError, OutcomeUnknownError, OverloadedError
 
-from statehouse import Statehouse
+from statehouse import AsyncStatehouse
 
 FORGET = "forget", "user_id=u1", "--yes", "--reason", "request"
 EXPIRE = "expire", "--idle", "1h", "--erase", "--yes"
@@ -59,7 +59,7 @@ def test_the_other_items_are_erased(ctl, client, fail_second_thread, command, ex
 @pytest.mark.parametrize("command", [FORGET, EXPIRE])
 def test_losing_the_cluster_names_what_was_erased(ctl, client, fail, fail_second_thread, command):
     def lose_cluster():
-        fail(Statehouse, "head", NoLeaderError("no leader"))
+        fail(AsyncStatehouse, "head", NoLeaderError("no leader"))
         return NoLeaderError("no leader; nothing was written")
 
     fail_second_thread(lose_cluster)

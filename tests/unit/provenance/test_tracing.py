@@ -102,14 +102,14 @@ def test_a_trace_scans_once_and_reads_only_the_threads_that_it_reaches(poisoned,
     poisoned.turn("other", write={"notes/other": "Owns a fan."})
     calls = []
     for name in ("impact", "replay"):
-        method = getattr(type(poisoned.client), name)
+        method = getattr(AsyncStatehouse, name)
 
         def spy(self, *arguments, name=name, method=method, **options):
             if options.get("limit") != 1:
                 calls.append((name, *arguments))
             return method(self, *arguments, **options)
 
-        monkeypatch.setattr(type(poisoned.client), name, spy)
+        monkeypatch.setattr(AsyncStatehouse, name, spy)
     trace(poisoned.client, WRONG, thread="ada")
     assert [call[0] for call in calls].count("impact") == 1
     replays = [call[1:] for call in calls if call[0] == "replay"]

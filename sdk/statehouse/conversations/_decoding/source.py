@@ -24,7 +24,8 @@ class Source:
     """One agent as of one commit. A decoder makes all its reads through this.
 
     Attributes:
-        client: The blocking or asyncio client. The methods hide the difference.
+        client: The asyncio client. If the caller has a blocking one, this is a view of it with
+            the same interface as the asyncio client.
         agent_id: The agent.
         commit_ts: The commit that queries read at, unless they name another.
     """
