@@ -72,3 +72,9 @@ def test_a_certificate_for_the_recovery_admin_works(tmp_path):
         assert run(["cert", "user", name]) == 0
         assert refund_period(node, name) == "30 days"
         assert [refund_period(node, user) for user in ("admin", "mallory")] == [None] * 2
+
+        options = ["--url", node.client_address, "--credentials", f"certs/{name}.toml"]
+        assert run([*options, "user", "set", "ada", "--role", "admin"]) == 0
+        assert run([*options, "user", "delete", name]) != 0
+        assert run([*options, "token", "create", "ada"]) == 0
+        assert run([*options, "user", "delete", name]) == 0

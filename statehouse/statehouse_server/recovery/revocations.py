@@ -35,7 +35,7 @@ def repeat_revocations(
     if admins:
         needs_admin = any(_loses_credential(admin, revocations) for admin in admins)
     else:
-        # The point precedes access control. Without that, every certificate would be accepted.
+        # A cluster without an admin accepts every certificate, and cannot store a revocation.
         has_deleted_user = any(isinstance(user, User) and user.deleted for user in undone)
         needs_admin = bool(revocations or spent_tokens or has_deleted_user)
 
@@ -55,8 +55,8 @@ def repeat_revocations(
         warn("\n  ".join([heading, *differences]))
     if recovery_admin:
         warn(
-            f"Your admin credentials may be rejected now, so the admin {recovery_admin} was added, "
-            "for which nobody has any yet. To get back in, run `statehousectl cert user "
+            f"Your admin credentials may be rejected now, so the admin {recovery_admin} was added. "
+            "Nobody has credentials for it yet. To get back in, run `statehousectl cert user "
             f"{recovery_admin}` or, if the node accepts only tokens, `statehousectl cert admin`. "
             f"Delete {recovery_admin} once you have access."
         )
@@ -92,7 +92,10 @@ def _revocations(restored: Records, undone: Sequence[AccessRecord]) -> dict[str,
 
 
 def _loses_credential(user: User, revocations: Records) -> bool:
-    """A revoked serial number does not count: it is enough to renew that certificate."""
+    """Return whether a user is deleted, or loses a token or all earlier certificates.
+
+    A revoked serial number does not count, because it is enough to renew that certificate.
+    """
     return _key(user) in revocations or access.REVOCATIONS + _key(user) in revocations
 
 
@@ -102,7 +105,8 @@ def _add_recovery_admin(store: StateStore, admins: Sequence[User]) -> str:
     name = f"recovery-{secrets.token_hex(4)}"
     tokens: tuple[Token, ...] = ()
     if any(admin.is_permanent_admin for admin in admins):
-        # The last non-expiring admin token cannot be revoked. No known secret has this digest.
+        # The cluster refuses to revoke its last non-expiring admin token, so add a placeholder.
+        # Nobody can use it, because no known secret has this digest.
         tokens = (Token(name, secrets.token_hex(32)),)
     _commit(store, User(name, (ADMIN,), tokens), "the other admins may be locked out")
     return name
@@ -120,7 +124,11 @@ def _spent_bootstrap_tokens(restored: Records, undone: Sequence[AccessRecord]) -
 
 
 def _mark_as_used(store: StateStore, tokens: Sequence[Token]) -> None:
-    """Add tokens to the history of `admin`, so that no file `first-admin` activates them again."""
+    """Add tokens to the history of `admin`, so that no file `first-admin` activates them again.
+
+    A node activates the token in that file unless `admin` has ever had it, and the rollback has
+    removed that evidence. Each token is therefore added, already expired, and removed again.
+    """
     admin = store.access().records.get(access.USERS + ADMIN, User(ADMIN, deleted=True))
     roles = admin.roles if isinstance(admin, User) else ()
     for token in tokens:
@@ -162,6 +170,9 @@ def _describe_revoked(old: AccessRecord | None, new: AccessRecord) -> str:
 
 def _differences(undone: Sequence[AccessRecord], current: Records) -> Iterator[str]:
     """Describe how the new cluster's access differs from that at the end of the backup."""
+    if undone and not current:
+        # Otherwise "user ada does not exist" would suggest that her certificate is rejected.
+        yield "access control is off again: any client certificate may read, write and erase"
     in_backup = {_key(change): change for change in undone}
     for key, latest in sorted(in_backup.items()):
         record, subject = current.get(key), _subject(latest)

@@ -106,3 +106,9 @@ def test_a_point_before_access_control_does_not_admit_a_deleted_user(restore_bet
     (recovery,) = records
     assert (recovery.roles, recovery.tokens) == (("admin",), ())
     assert "user root does not exist" in report
+
+
+def test_a_point_before_access_control_says_that_it_is_off(restore_between):
+    records, report = restore_between([], [ROOT, User("analyst", ("reader",))])
+    assert not records
+    assert "any client certificate may read, write and erase" in report
