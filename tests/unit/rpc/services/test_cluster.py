@@ -170,6 +170,26 @@ def test_health_reflects_ability_to_serve(tmp_path):
     run(scenario)
 
 
+def test_watching_health_reports_each_change(tmp_path):
+    async def scenario():
+        async with serving(tmp_path) as node:
+            health = health_pb2_grpc.HealthStub(node.channel)
+            response = health_pb2.HealthCheckResponse
+            await node.server.refresh_health()
+            watch = health.Watch(health_pb2.HealthCheckRequest())
+            unknown = health.Watch(health_pb2.HealthCheckRequest(service="nobody"))
+            assert (await unknown.read()).status == response.SERVICE_UNKNOWN
+            assert (await watch.read()).status == response.SERVING
+            node.consensus.follow(None)
+            assert (await watch.read()).status == response.NOT_SERVING
+            node.consensus.follow(node.consensus.other)
+            assert (await watch.read()).status == response.SERVING
+            watch.cancel()
+            unknown.cancel()
+
+    run(scenario)
+
+
 def test_reflection_lists_the_services_and_unknown_methods_are_unimplemented(tmp_path):
     async def scenario():
         async with serving(tmp_path) as node:
