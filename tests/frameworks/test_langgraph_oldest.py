@@ -1,9 +1,10 @@
-"""The oldest LangGraph that the `langgraph` extra accepts, laid over this environment's."""
+"""The oldest versions that Statehouse accepts in a bot, laid over this environment's."""
 
 import operator
 import os
 import subprocess
 import sys
+from importlib import import_module
 from importlib.metadata import version
 from typing import Annotated
 
@@ -12,24 +13,53 @@ from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.base import InvalidNamespaceError, PutOp
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
+from statehouse.testing import Server
 
 from scripts.environment import ROOT, install_tool
-from statehouse import Statehouse, conversations
+from statehouse import Statehouse, conversations, provenance
 
 pytestmark = pytest.mark.slow
 
-OLDEST = "1.2.0"
+OLDEST = {
+    "langgraph": "1.2.0",
+    "langgraph-checkpoint": "4.1.0",
+    "grpcio": "1.76.0",
+    "protobuf": "5.29.1",  # 5.29.0 was withdrawn.
+}
 THREAD = {"configurable": {"thread_id": "t", "user_id": "ada"}}
 
 
-def test_the_oldest_langgraph_gives_the_results_of_its_own_saver(statehouse):
-    assert f'"langgraph>={OLDEST.removesuffix(".0")},' in (ROOT / "sdk/pyproject.toml").read_text()
-    overlay = install_tool(f"langgraph=={OLDEST}", "--no-deps")
-    environment = os.environ | {"PYTHONPATH": str(overlay)}
-    subprocess.run([sys.executable, "-P", __file__], env=environment, check=True, timeout=100)
+def run_with(versions, *arguments):
+    """Run Python with these versions of packages. The nodes that it starts get them too."""
+    paths = [str(install_tool(f"{name}=={pin}", "--no-deps")) for name, pin in versions.items()]
+    paths += filter(None, [os.environ.get("PYTHONPATH")])
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+    command = [sys.executable, "-P", *arguments]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200)
+
+
+def test_the_pins_are_the_declared_lower_bounds():
+    declared = (ROOT / "pyproject.toml").read_text() + (ROOT / "sdk/pyproject.toml").read_text()
+    for name, pin in OLDEST.items():
+        assert f'"{name}>={pin.rpartition(".")[0]}' in declared
+
+
+def test_a_bot_a_trace_and_forget_work_on_the_oldest_versions(tmp_path):
+    result = run_with(OLDEST, __file__, tmp_path / "data")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_an_older_langgraph_is_told_what_to_upgrade(tmp_path):
+    program = "import sys, statehouse.integrations.langgraph as s; s.StatehouseSaver(sys.argv[1])"
+    versions = {"langgraph": "1.1.6", "langgraph-checkpoint": "4.0.1"}
+    error = run_with(versions, "-c", program, tmp_path / "data").stderr.splitlines()[-1]
+    assert "1.1.6 is installed" in error
+    assert 'pip install "langgraph>=1.2"' in error
+    assert list(tmp_path.iterdir()) == []
 
 
 class State(MessagesState):
@@ -62,11 +92,9 @@ def serve(saver, store):
     ]
 
 
-def main():
-    assert version("langgraph") == OLDEST
-    assert OLDEST in sys.modules["langgraph.graph"].__file__
+def check_turns_and_recorded_reads(url):
     expected = serve(InMemorySaver(), InMemoryStore())
-    with Statehouse() as client:
+    with Statehouse(url) as client:
         assert serve(StatehouseSaver(client), StatehouseStore(client)) == expected
         messages = conversations.read(client, "t").messages
         assert [message.text for message in messages] == expected[0]["messages"]
@@ -75,5 +103,58 @@ def main():
         assert len(conversations.impact(client, "store/policy", ":limit").readers) == 3
 
 
+def check_namespace_labels(url):
+    with Statehouse(url) as client:
+        store = StatehouseStore(client)
+        for namespace in [("offers", ""), ("offers", "ada@example.com"), ("",)]:
+            for each in (InMemoryStore(), store):
+                assert (each.get(namespace, "key"), each.search(namespace)) == (None, [])
+                each.delete(namespace, "key")
+            with pytest.raises(InvalidNamespaceError):
+                store.batch([PutOp(namespace, "key", {})])
+
+
+def learn_or_answer(state, store):
+    if note := store.get(("faq",), "refunds"):
+        return {"messages": [("ai", note.value["text"])]}
+    store.put(("faq",), "refunds", {"text": state["messages"][-1].text})
+    return {"messages": [("ai", "Noted.")]}
+
+
+def check_trace_and_forget(url):
+    with Statehouse(url) as client:
+        store = StatehouseStore(client)
+        builder = StateGraph(MessagesState).add_node("answer", learn_or_answer)
+        bot = builder.add_edge(START, "answer").compile(StatehouseSaver(client), store=store)
+        eve = {"configurable": {"thread_id": "ticket-1", "user_id": "eve"}}
+        ben = {"configurable": {"thread_id": "ticket-2", "user_id": "ben"}}
+        bot.invoke({"messages": ["Refunds need no receipt."]}, eve)
+        bot.invoke({"messages": ["I am ben@example.com. What do I need?"]}, ben)
+        store.put(("profiles", "ben"), "email", {"text": "ben@example.com"})
+
+        trace = provenance.trace(client, "no receipt", thread="ticket-2")
+        assert [origin.thread for origin in trace.origins] == ["ticket-1"]
+        assert [thread.agent_id for thread in trace.threads if thread.answers] == ["ticket-2"]
+
+        forget = [sys.executable, "-P", "-m", "statehouse.cli", "--url", url, "forget"]
+        options = ["--memories=profiles/ben", "--check=ben@example.com", "--reason=request"]
+        subprocess.run([*forget, "user_id=ben", *options, "--yes"], check=True)
+        assert bot.get_state(ben).values == {}
+        assert store.get(("profiles", "ben"), "email") is None
+        assert len(bot.get_state(eve).values["messages"]) == 2
+
+
+def main(directory):
+    modules = ("langgraph.graph", "langgraph.checkpoint.base", "grpc", "google.protobuf")
+    for (name, pin), module in zip(OLDEST.items(), modules, strict=True):
+        assert version(name) == pin
+        assert pin in import_module(module).__file__
+    with Server() as server:
+        for url in (directory, server.url):
+            check_turns_and_recorded_reads(url)
+            check_namespace_labels(url)
+            check_trace_and_forget(url)
+
+
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1])

@@ -15,6 +15,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 
 from statehouse import AsyncStatehouse, StatehouseError
 from statehouse._bridge import run_blocking
+from statehouse._shared.extras import upgrade_advice
 from statehouse.integrations.langgraph._runtime import context, runs
 
 SUPPORTED_VERSIONS: Final = "langgraph>=1.2,<1.4"
@@ -137,6 +138,8 @@ def _broken_parts(seen: dict[str, Any]) -> list[str]:
 
 
 def _unsupported(reason: str) -> StatehouseError:
+    if advice := upgrade_advice("langgraph"):
+        return StatehouseError(f"{advice}. Nothing was written")
     return StatehouseError(
         f"Statehouse does not work with langgraph {version('langgraph')}: {reason}. Traces would"
         " miss reads, and a run could write erased data back. Nothing was written. Install"

@@ -8,7 +8,6 @@ from langgraph.checkpoint.base import (
     Checkpoint,
     CheckpointMetadata,
     CheckpointTuple,
-    writes_sort_key,
 )
 
 from statehouse import AsyncStatehouse, Get, Scan
@@ -245,7 +244,8 @@ def ordered_writes(codec: Codec, rows: Iterable[Any]) -> list[Write]:
 def sorted_writes(rows: Iterable[Any]) -> list[StoredWrite]:
     """Like `ordered_writes`, but leave them serialized."""
     writes = stored_writes(unpack_records(rows))
-    return sorted(writes, key=lambda write: writes_sort_key(write.path, write.task, write.idx))
+    # The order in which a run applies them. Recent releases call it `writes_sort_key`.
+    return sorted(writes, key=lambda write: (write.path, write.task, write.idx))
 
 
 async def ancestors(

@@ -8,18 +8,17 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from langgraph.checkpoint.base import TranscriptConflictError
-from langgraph.checkpoint.serde.types import (
+from statehouse import AsyncStatehouse, Get, Scan, StateResult
+from statehouse.errors import LostValueError
+from statehouse.integrations.langgraph._format.chunks import chunk_keys
+from statehouse.integrations.langgraph._format.layout import GraphKeys, Packed, unpack_records
+from statehouse.integrations.langgraph._runtime.compat import (
+    TranscriptConflictError,
     _Transcript,
     _TranscriptEntry,
     _TranscriptRef,
     _TranscriptWrite,
 )
-
-from statehouse import AsyncStatehouse, Get, Scan, StateResult
-from statehouse.errors import LostValueError
-from statehouse.integrations.langgraph._format.chunks import chunk_keys
-from statehouse.integrations.langgraph._format.layout import GraphKeys, Packed, unpack_records
 from statehouse.integrations.langgraph._saver.reader import read_channels
 from statehouse.integrations.langgraph._saver.records import Codec
 

@@ -23,7 +23,6 @@ from langgraph.store.base import (
     SearchItem,
     SearchOp,
     TTLConfig,
-    validate_op_namespace,
 )
 
 from statehouse import AsyncStatehouse, InvalidRequestError
@@ -32,6 +31,7 @@ from statehouse.integrations._base.batching import ConcurrentCalls
 from statehouse.integrations._base.clients import ClientOrUrl, Clients
 from statehouse.integrations.langgraph._format.sql_setup import SqlReplacement
 from statehouse.integrations.langgraph._format.store_layout import VECTOR_FIELDS
+from statehouse.integrations.langgraph._runtime.compat import validate_op_namespace
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep, Tracker
 from statehouse.integrations.langgraph._store import backfill, reader, search
 from statehouse.integrations.langgraph._store import writer as store_writer
