@@ -39,7 +39,7 @@ class Health:
         self._published: dict[str, bool] = {}
         self._changed = asyncio.Event()
 
-    def handler(self) -> grpc.GenericRpcHandler:
+    def handler(self) -> "grpc.GenericRpcHandler[Any, Any]":
         """Return the service, for a gRPC server."""
         codec = StringValue.FromString, Int32Value.SerializeToString
         methods: dict[str, Any] = {
