@@ -1,4 +1,4 @@
-"""gRPC's standard health service: https://grpc.io/docs/guides/health-checking/.
+"""gRPC's standard health service, `grpc.health.v1`.
 
 This does not use grpcio-health-checking. Each of its releases requires the newest grpcio and
 protobuf, so pip would upgrade those in every application that installs the server.
