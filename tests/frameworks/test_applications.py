@@ -192,11 +192,18 @@ def test_a_trace_finds_the_message_that_brought_a_text_in(application):
             entries = [(row.kind, row.place.agent_id, row.user) for row in trace.timeline]
             assert ("message", thread.agent_id, thread.user or "") in entries
             continue
+        # Another thread is an origin too if its customer has sent the same text.
+        senders = {
+            ("message", other.agent_id)
+            for other in application.threads
+            if any(item.role == "user" and text in item.text for item in other.messages)
+        }
+        (origin,) = (origin for origin in trace.origins if origin.thread == thread.agent_id)
+        others = {(other.kind, other.thread) for other in trace.origins if other is not origin}
         # The yes also confirms a copy that plain code saved, such as an OpenAI run state.
-        origin, *others = trace.origins
-        assert {(other.kind, other.thread) for other in others} <= {("unknown", "")}
-        users = (thread.user,) if thread.user else ()
-        assert (origin.kind, origin.thread, origin.users) == ("message", thread.agent_id, users)
+        assert others <= {("unknown", ""), *senders}
+        assert trace.origins[0].kind == "message"
+        assert (origin.kind, origin.users) == ("message", (thread.user,) if thread.user else ())
         assert {gap.reason for gap in trace.gaps} <= {"unrecorded"}
 
 

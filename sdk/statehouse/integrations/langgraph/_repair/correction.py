@@ -197,11 +197,9 @@ class _Corrector:
     async def _read(self, graph: Any, thread_id: str, path: str) -> StateSnapshot:
         """Read all channels of an idle graph, including private ones."""
         reader, config = _with_all_channels(graph), _config(thread_id, path, self._saver)
-        state: StateSnapshot
-        if self._is_async:
-            state = await reader.aget_state(config)
-        else:
-            state = reader.get_state(config)
+        state: StateSnapshot = (
+            await reader.aget_state(config) if self._is_async else reader.get_state(config)
+        )
         if state.interrupts:
             raise _SkippedError("it waits for a human")
         if state.tasks:
