@@ -114,7 +114,7 @@ def import_vectors(url):
         file = Path(directory, "store.db")
         with Target(file, is_sqlite=True).store(INDEX) as store:
             store.put(("policies",), "pets", {"text": "a dog may come along"})
-        run("statehouse.integrations.importers", url, file, "--force")
+        run("statehouse.integrations.importers", url, file)
 
 
 def import_thread(url, thread):
@@ -128,10 +128,10 @@ def import_thread(url, thread):
 
 
 def write(url):
+    import_vectors(url)
     with Statehouse(url, NAMESPACE) as client:
         write_threads(client, url)
         write_verdicts_and_repair(client)
-    import_vectors(url)
     import_thread(url, "gus")
 
 

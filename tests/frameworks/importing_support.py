@@ -12,10 +12,12 @@ from statehouse import Statehouse, conversations
 
 
 def run(source, *options):
-    """Return the exit code and the output, except the warning that test_user_field.py covers."""
+    """Return the exit code and the output, except the notes that have tests of their own."""
     result = CliRunner().invoke(main, [str(source), *options])
     lines = result.output.splitlines(keepends=True)
-    return result.exit_code, "".join(line for line in lines if "threads have no user" not in line)
+    notes = ("threads have no user", "already open the console")
+    kept = [line for line in lines if not any(note in line for note in notes)]
+    return result.exit_code, "".join(kept)
 
 
 def agent(saver):
@@ -77,6 +79,7 @@ def check_fixture_resumes(source, app, has_store):
     code, output = run(source)
     assert code == 0, output
     assert [line.split()[0] for line in output.splitlines()] == ["0"] * (1 + has_store)
+    assert run(source, "--force") == (code, output)
     # LangGraph restores classes from the JSON of its first releases only if they are allowed.
     serde = JsonPlusSerializer(allowed_json_modules=True)
     with StatehouseSaver(serde=serde) as saver, StatehouseStore() as store:
@@ -85,4 +88,3 @@ def check_fixture_resumes(source, app, has_store):
     assert [message.content for message in state["messages"]] == ["hi", "a", "b"]
     assert (state["order"], state["stage"]) == (app.Order(7), app.Stage.PAID)
     assert (item and item.value) == ({"text": "peanuts"} if has_store else None)
-    assert run(source, "--force")[0] == 0

@@ -34,7 +34,9 @@ class Target:
         self.location, self.is_sqlite = str(location), is_sqlite
 
     def export(self, *options):
-        return self._run(cli.export, options)
+        """Return the exit code, and the output without the advice that ends a successful run."""
+        code, output = self._run(cli.export, options)
+        return code, output.partition("If Statehouse is still in use")[0]
 
     def import_(self, *options):
         return self._run(cli.main, options)

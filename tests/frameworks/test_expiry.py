@@ -226,13 +226,10 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeyp
                 await client.erase(agent_id, everything=True, remove=True, timeout=0)
             await client.erase("store/memories", prefix="ada/", timeout=0)
             await client.delete("store/memories", "ben/:card")
-            await ask(bot(Plain, StatehouseSaver(client)), config_of("rehearsal"), "question")
             await trim()
             await ask(bot(Plain, official), config_of("grows"), "another")
             expected = await official.aget_tuple(config_of("grows"))
-        with pytest.raises(RefusedError, match="An application has written checkpoints"):
-            await import_threads(client, file)
-        threads = await import_threads(client, file, force=True)
+        threads = await import_threads(client, file)
         replays = Mock(wraps=erasures._all_events)
         monkeypatch.setattr(erasures, "_all_events", replays)
         items = await import_threads(client, file, ItemImporter)
@@ -242,6 +239,11 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeyp
         assert await client.list_keys("erased") == await client.list_keys("store/ada") == []
         assert await client.list_keys("store/memories") == ["ben/:card"]
         assert await StatehouseSaver(client).aget_tuple(config_of("grows")) == expected
+
+        await ask(bot(Plain, StatehouseSaver(client)), config_of("switched"), "question")
+        await trim()
+        with pytest.raises(RefusedError, match="an application has written"):
+            await import_threads(client, file)
 
     with_retention(scenario)
 

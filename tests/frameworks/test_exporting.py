@@ -498,6 +498,53 @@ def test_an_export_resumes_and_notices_a_running_application(saver, target, monk
     assert target.export() == (0, "1 threads exported, 2 already present\n")
 
 
+def test_going_back_takes_one_export_beside_the_bot_and_one_after_its_stop(
+    statehouse, saver, target, monkeypatch
+):
+    ours, memories = data.chat_graph(saver), StatehouseStore(statehouse)
+
+    def say(user, text):
+        ours.invoke({"messages": [text]}, config(user) | {"metadata": {"user_id": user}})
+        memories.put(("memories", user), "note", {"text": text})
+
+    for user in ("active", "cleared", "forgotten", "idle", "restarted"):
+        say(user, f"card of {user}")
+    copy_thread = procedure.copy_thread
+
+    def copy_beside_the_bot(*arguments):
+        say("active", "more")
+        return copy_thread(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(procedure, "copy_thread", copy_beside_the_bot)
+        code, output = target.export()
+    assert (code, output.splitlines()[0]) == (1, "5 threads exported, 0 already present")
+    assert "stop the application, and run this command again with --replace" in output
+    assert b"card of forgotten" in target.stored_values()
+
+    for user in ("cleared", "restarted"):
+        saver.delete_thread(user)
+    for user in ("active", "restarted", "new"):
+        say(user, "hello")
+    options = "--memories=memories/forgotten", "--reason=request", "--yes"
+    assert statehousectl(["forget", "user_id=forgotten", *options]) == 0
+
+    assert target.export("--replace") == (
+        0,
+        "3 threads exported, 1 already present, 2 deleted\n"
+        "3 store items exported, 2 already present, 1 deleted\n",
+    )
+    with target.saver() as official, target.store() as store:
+        for user in ("active", "idle", "restarted", "new"):
+            assert history(data.chat_graph(official), user) == history(ours, user)
+        assert official.get_tuple(config("cleared")) is None
+        assert {item.namespace: item.value for item in store.search(())} == {
+            item.namespace: item.value for item in memories.search(())
+        }
+    assert "forgotten" not in str(target.contents())
+    assert b"card of restarted" not in target.stored_values()
+
+
 def test_a_repeated_export_reads_only_the_threads_that_changed(
     statehouse, saver, target, monkeypatch
 ):

@@ -15,6 +15,7 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, interrupt
+from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._saver import writer
 
@@ -136,7 +137,9 @@ def test_store_items_keep_their_times_and_never_replace_newer_ones(statehouse, t
         assert statehouse.touch("store/memories", "ada/:mood", "ada/:likes") == ["ada/:mood"]
         official.put(ada, "likes", {"is": 2})
         official.put(ada, "mood", {"is": 2})
-        store.put(ada, "mood", {"is": 3})
+        assert (
+            statehousectl(["memory", "edit", "memories/ada/mood", '{"is": 3}', "--reason=x"]) == 0
+        )
         code, output = run(file)
         assert (code, "store item 'mood' in 'memories.ada'" in output) == (1, True)
         assert {item.key: item.value["is"] for item in store.search(ada)} == {"likes": 2, "mood": 3}
@@ -172,7 +175,13 @@ def test_interrupted_import_resumes(statehouse, tmp_path, monkeypatch):
         code, output = run(file)
     assert (code, len(calls) in (6, 7)) == (1, True), output  # Each thread fails at most once.
     assert "repeat the import to resume" in output
-    assert run(file) == (0, f"{total - 5} checkpoints imported, 5 already present\n")
+    # A checkpoint is not complete if the results of its tasks were waiting for the next one.
+    with SqliteSaver.from_conn_string(str(file)) as official, StatehouseSaver() as saver:
+        originals = list(official.list(None))
+        done = sum(saved in originals for saved in saver.list(None))
+        assert done >= 3
+        assert run(file) == (0, f"{total - done} checkpoints imported, {done} already present\n")
+        assert list(saver.list(None)) == originals
     assert run(file) == (0, f"0 checkpoints imported, {total} already present\n")
 
 
@@ -204,7 +213,7 @@ def test_thread_that_advanced_in_the_source_is_imported_again(statehouse, tmp_pa
         for app, answer in ((our_graph, "yes"), (official_graph, "no")):
             app.invoke(Command(resume=answer), thread("a"))
     code, output = run(file, "--force")
-    assert (code, "thread a: it has changed both in Statehouse" in output) == (1, True)
+    assert (code, "an application has written" in output) == (1, True)
     assert our_graph.get_state(thread("a")).values["messages"][-1].content == "yes"
 
 

@@ -1,6 +1,9 @@
 """Repeats an import while its source changes. LangGraph's own savers and stores are the truth."""
 
+import asyncio
+import os
 import random
+import signal
 import subprocess
 import sys
 import threading
@@ -22,12 +25,25 @@ from langgraph.store.postgres import PostgresStore
 from langgraph.store.sqlite import SqliteStore
 from langgraph.types import Command, interrupt
 from statehouse.cli.main import run as statehousectl
+from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.integrations._base.database import Database, open_postgres, open_writable
+from statehouse.integrations.importers import cli
 from statehouse.integrations.importers.cli import main
-from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore, correct_threads
+from statehouse.integrations.langgraph import (
+    StatehouseSaver,
+    StatehouseStore,
+    correct_threads,
+    migration,
+)
 from statehouse.integrations.langgraph._format.layout import Serialized
-from statehouse.integrations.langgraph._saver import writer
-from statehouse.integrations.langgraph._transfer.importer import procedure, store, tables, threads
+from statehouse.integrations.langgraph._transfer.importer import (
+    procedure,
+    sources,
+    store,
+    tables,
+    threads,
+    workers,
+)
 from statehouse.integrations.langgraph._transfer.importer.checkpoints import ThreadCopier
 from statehouse.integrations.langgraph._transfer.importer.store_table import StoreTable
 
@@ -41,7 +57,8 @@ from statehouse import (
 )
 from tests.frameworks.databases import as_new_role, create_database
 from tests.frameworks.langgraph_support import with_deltas
-from tests.helpers.embedded import is_open
+from tests.helpers.console import Browser, running_console
+from tests.helpers.embedded import is_open, node_pid
 from tests.helpers.waiting import eventually
 
 
@@ -270,29 +287,30 @@ def test_a_thread_is_gone_once_its_checkpoints_are_even_if_its_writes_remain(
 
 
 def test_what_is_gone_is_deleted_unless_it_was_written_in_statehouse(source, ours, statehouse):
-    source.meet("idle", "cleared", "reused", "continued", "noted")
+    source.meet("idle", "cleared", "reused", "repaired", "noted")
     source.import_()
-    ours.meet("continued", "native")
-    ours.saver.copy_thread("idle", "fork")
+    correct_threads(ours.graph, ["repaired"], {"card": "name"})
+    assert statehousectl(["memory", "edit", "memories/repaired/note", "{}", "--reason=wrong"]) == 0
+    statehouse.fork("idle", "fork")
     statehouse.put("noted", "priority", "high")
-    source.clear("cleared", "reused", "continued", "noted")
+    source.clear("cleared", "reused", "repaired", "noted")
     source.say("reused", "a new start")
 
-    output = source.import_("--force")
+    output = source.import_()
     assert (
         "3 checkpoints imported, 3 already present, 1 threads deleted, 1 threads replaced\n"
         in output
     )
     assert "0 store items imported, 1 already present, 3 deleted\n" in output
     assert "3 imported threads are not in the source, but were kept" in output
-    kept = {"idle", "continued", "native"}
+    kept = {"idle", "repaired"}
     assert ours.users() == (kept | {"reused", "noted"}, kept)
     assert ours.saver.get_tuple(config("fork"))
     assert list(ours.saver.list(config("reused"))) == list(source.saver.list(config("reused")))
 
     before = ours.contents()
-    source.say("continued", "a new start")
-    assert "thread continued: it has changed both in Statehouse" in source.import_(code=1)
+    source.say("repaired", "a new start")
+    assert "thread repaired: it has changed both in Statehouse" in source.import_(code=1)
     assert ours.contents() == before
 
 
@@ -304,7 +322,7 @@ def assert_refused(source, ours, reason, *options):
         assert (ours.contents(), list(client.replay(last=1))) == before
 
 
-SWITCHED = "An application has written checkpoints"
+SWITCHED = "an application has written to the namespace"
 ANOTHER_DATABASE = "are a copy of another database"
 
 
@@ -317,25 +335,146 @@ def test_the_scheduled_repeat_after_the_switch_is_refused(source, ours):
     ours.approve("paid")
     ours.clear("paid")
     source.clear("waiting")  # The old database's cleanup jobs still run.
-    for _ in range(2):
-        assert_refused(source, ours, SWITCHED)
+    assert_refused(source, ours, SWITCHED)
+    assert_refused(source, ours, SWITCHED, "--force")
     assert ours.graph.get_state(config("waiting")).interrupts
 
-    assert source.import_("--force").count("left out as deleted") == 2
-    assert ours.contents() == ({}, {})
+
+APPLICATION_WRITES = {
+    "turn": lambda bot: bot.say("tester", "hello"),
+    "memory": lambda bot: bot.remember("ada", "a test"),
+    "deleted memory": lambda bot: bot.store.delete(("memories", "ada"), "note"),
+    "cleared chat": lambda bot: bot.saver.delete_thread("ada"),
+    "pruned chat": lambda bot: bot.saver.prune(["ada"]),
+}
 
 
 @on_sqlite
-def test_a_switch_during_an_import_is_noticed_by_the_next(source, ours, monkeypatch):
+@pytest.mark.parametrize("write", APPLICATION_WRITES)
+def test_any_write_of_an_application_ends_the_imports(source, ours, write):
     source.meet("ada")
-
-    def switch(*_):
-        with ThreadPoolExecutor(1) as pool:
-            pool.submit(ours.say, "ben", "hello").result()
-
-    before_each_call(monkeypatch, tables.SaverTables, "outline", switch)
     source.import_()
-    assert_refused(source, ours, SWITCHED)
+    APPLICATION_WRITES[write](ours)
+    source.meet("ben")
+    assert_refused(source, ours, "a new namespace", "--force")
+
+
+@on_sqlite
+def test_a_switch_stops_the_import_that_is_running(source, ours, monkeypatch):
+    source.meet("ada", "ben")
+    monkeypatch.setattr(workers, "WORKERS", 1)
+    monkeypatch.setattr(workers, "_CHECK_INTERVAL_S", 0.01)
+    noticed, copy = asyncio.Event(), ThreadCopier.run
+    before_each_call(monkeypatch, sources, "_in_use_message", lambda *_: noticed.set())
+
+    async def switch_and_copy(copier):
+        await asyncio.to_thread(ours.say, "cy", "hello")
+        await asyncio.wait_for(noticed.wait(), 60)
+        await copy(copier)
+
+    monkeypatch.setattr(ThreadCopier, "run", switch_and_copy)
+    assert SWITCHED in source.import_(code=1)
+    assert ours.users()[0] == {"ben", "cy"}
+
+
+@on_sqlite
+def test_force_compares_afresh_what_looks_unchanged(source, ours):
+    source.say("ada", "Oslo")
+    source.import_()
+    source.saver.conn.create_function("moved", 1, lambda data: data.replace(b"Oslo", b"Rome"))
+    with source.saver.conn as connection:  # This keeps all rowids and lengths.
+        connection.execute("UPDATE checkpoints SET checkpoint = moved(checkpoint)")
+    assert "1 threads replaced" in source.import_("--force")
+    assert ours.texts("ada") == ["Rome", "Noted: Rome"]
+
+
+def test_the_newest_threads_come_first_and_the_items_beside_them(source, statehouse, monkeypatch):
+    source.meet("ben", "ada", "dan", "cy")
+    source.say("ben", "more")
+    monkeypatch.setattr(workers, "WORKERS", 1)
+    assert "already open the console" in source.import_()
+    agents = list(dict.fromkeys(event.operations[0].agent_id for event in statehouse.replay()))
+    assert [name for name in agents if "/" not in name] == ["ben", "cy", "dan", "ada"]
+    assert agents.index("store/memories") < agents.index("ada")
+
+
+def test_each_step_is_one_commit_and_can_be_read_as_of_it(source, statehouse):
+    source.say("ada", "hello")
+    source.import_()
+    assert len(list(statehouse.replay("ada"))) == 3 + 1  # The last one stores the fingerprint.
+    for text in ("more", "and more"):
+        source.say("ada", text)
+    source.import_()
+    steps, texts = conversations.read(statehouse, "ada").steps, source.texts("ada")
+    assert len(steps) == len(texts)
+    for count, step in enumerate(steps, start=1):
+        earlier = conversations.read(statehouse, "ada", step.commit_ts)
+        assert [message.text for message in earlier.messages] == texts[:count]
+
+
+def interrupt_an_import(source, monkeypatch, owner, name):
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, Mock(side_effect=UnavailableError("no node responds")))
+        source.import_(code=1)
+
+
+@on_sqlite
+def test_a_copy_is_called_incomplete_until_its_first_import_has_finished(
+    source, statehouse, url, monkeypatch, capsys
+):
+    source.meet("ada", "ben")
+    forget = ["forget", "user_id=ben", "--memories=memories/ben", "--reason=request", "--yes"]
+    forget.append("--accept=lost-link=1")
+
+    def warnings(browser):
+        outputs = [browser.get(f"/threads?ns={statehouse.namespace}").text]
+        for command in (
+            ["threads", "--search", "card"],
+            ["trace", "ada", "--text", "card of"],
+            ["trace", "missing", "--text", "card of"],
+            forget,
+        ):
+            statehousectl(command)
+            outputs.append("".join(capsys.readouterr()))
+        return ["copy is incomplete" in output for output in outputs]
+
+    with running_console(url) as address:
+        browser = Browser(address)
+        interrupt_an_import(source, monkeypatch, procedure.Importer, "finish")
+        assert warnings(browser) == [True] * 5
+        assert statehousectl(forget) == 1
+        source.clear("ben")
+        source.import_()  # It finds nothing left to copy.
+        source.say("ada", "more")
+        interrupt_an_import(source, monkeypatch, ThreadCopier, "run")
+        assert warnings(browser) == [False] * 5
+        assert statehousectl(forget) == 0
+
+
+@pytest.mark.slow
+@on_sqlite
+def test_an_import_waits_for_a_node_that_does_not_respond(source, tmp_path, monkeypatch):
+    source.say("ada", "hello")
+    directory = tmp_path / "copy"
+    with Statehouse(directory) as client:
+        client.head()
+        pid, waits = node_pid(directory), []
+
+        def resume_after_three_seconds(note):
+            if "the import waits" in note:
+                waits.append(note)
+                if len(waits) >= 6:
+                    os.kill(pid, signal.SIGCONT)
+
+        monkeypatch.setenv("STATEHOUSE_TIMEOUT", "0.5")
+        monkeypatch.setattr(migration, "_SILENCE_S", 0.25)
+        before_each_call(monkeypatch, ThreadCopier, "run", lambda _: os.kill(pid, signal.SIGSTOP))
+        before_each_call(monkeypatch, cli, "_note", resume_after_three_seconds)
+        try:
+            source.import_("--url", str(directory))
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        assert Bot(StatehouseSaver(client), StatehouseStore(client)).contents() == source.contents()
 
 
 def test_staging_is_refused_and_leaves_no_trace_if_it_was_forced(new_source, source, ours):
@@ -440,52 +579,6 @@ def test_a_second_schema_is_another_source(new_source, ours, postgres):
     assert ours.contents() == sales.contents()
 
 
-@on_postgres
-def test_a_rehearsal_needs_force_once_and_the_switch_is_still_noticed(source, ours, statehouse):
-    source.meet("ada", "ben")
-    source.import_()
-    ours.meet("tester")
-    ours.say("ben", "a test")
-    assert_refused(source, ours, SWITCHED)
-    source.import_("--force")
-    assert "a test" in ours.texts("ben")
-
-    statehouse.remove_agent("ben")
-    source.say("ada", "more")
-    source.import_()
-    assert ours.texts("tester")
-    ours.clear("tester")
-    assert ours.contents() == source.contents()
-    ours.say("ada", "after the switch")
-    assert_refused(source, ours, SWITCHED)
-
-
-@on_postgres
-def test_a_gradual_switch_keeps_what_the_moved_customers_did(source, ours):
-    source.meet("moved", "cleared", "restarted", "stays")
-    source.say("moved", "refund")
-    source.import_()
-    ours.approve("moved")
-    ours.remember("moved", "was refunded")
-    ours.clear("cleared", "restarted")
-    ours.say("restarted", "hello")
-    source.say("stays", "more")
-    assert_refused(source, ours, SWITCHED)
-
-    source.import_("--force")
-    assert ours.texts("stays") == source.texts("stays")
-    assert ours.texts("moved")[-1] == "Noted: yes really"
-    assert ours.texts("restarted") == ["hello", "Noted: hello"]
-    assert ours.store.get(("memories", "moved"), "note").value == {"text": "was refunded"}
-    assert ours.users() == ({"moved", "restarted", "stays"}, {"moved", "stays"})
-
-    source.say("cleared", "back on the old bot")
-    source.remember("cleared", "is back")
-    source.import_()
-    assert ours.texts("cleared") == source.texts("cleared")
-    assert ours.store.get(("memories", "cleared"), "note").value == {"text": "is back"}
-
-
 @on_sqlite
 def test_the_threads_and_the_items_may_have_different_databases(new_source, ours):
     with_threads, with_items = new_source(), new_source()
@@ -526,6 +619,7 @@ def test_working_on_a_copy_needs_no_force_and_is_not_undone(source, ours, stateh
 
     source.say("ben", "more")
     source.import_()
+    source.import_("--force")
     assert ours.texts("ben") == source.texts("ben")
     assert ours.texts("ada")[-1] == "Noted: Returns take 30 days."
     assert ours.store.get(("memories", "ada"), "note").value == {"text": "Returns take 30 days."}
@@ -689,15 +783,19 @@ def test_a_forgotten_customer_stays_forgotten_but_may_start_again(source, ours, 
 def test_an_erasure_counts_after_a_deletion_and_after_a_reuse_of_the_id(source, ours, statehouse):
     source.meet("ada", "deleted")
     source.import_()
-    ours.clear("ada", "deleted")
+    for user in ("ada", "deleted"):
+        statehouse.remove_agent(user)
+        statehouse.delete("store/memories", f"{user}/:note")
     statehouse.erase("ada", everything=True, timeout=0)
     statehouse.erase("store/memories", prefix="ada/", timeout=0)
-    ours.meet("ada")
-    ours.clear("ada")
+    statehouse.put("ada", "priority", "high")
+    statehouse.remove_agent("ada")
+    statehouse.put("store/memories", "ada/:note", {})
+    statehouse.delete("store/memories", "ada/:note")
     for user in ("ada", "deleted"):
         source.say(user, "more")
         source.remember(user, "more")
-    assert source.import_("--force").count("left out as erased") == 2
+    assert source.import_().count("left out as erased") == 2
     assert ours.users() == ({"deleted"}, {"deleted"})
 
 
@@ -710,7 +808,7 @@ def test_a_thread_that_is_erased_while_it_is_copied_stays_erased(
     def erase(*_):
         statehouse.erase("ada", everything=True, remove=True, timeout=0)
 
-    before_each_call(monkeypatch, writer, "put_writes", erase)
+    before_each_call(monkeypatch, ThreadCopier, "_put_writes", erase)
     assert "1 threads left out as erased" in source.import_()
     assert statehouse.list_keys("ada") == []
 
@@ -726,7 +824,7 @@ def test_a_thread_that_is_continued_just_before_its_deletion_stays(source, ours,
             pool.submit(ours.say, "ada", "still here").result()
 
     before_each_call(monkeypatch, threads.ThreadImporter, "_remove", continue_thread)
-    assert "were kept: thread ada" in source.import_()
+    assert SWITCHED in source.import_(code=1)
     assert len(ours.graph.get_state(config("ada")).values["messages"]) == 4
 
 
@@ -745,9 +843,7 @@ def test_a_claimed_thread_is_reported_and_left_alone(source, ours, statehouse):
 @on_sqlite
 def test_an_unfinished_copy_is_deleted_too(source, ours, monkeypatch):
     source.say("ada", "hello")
-    with monkeypatch.context() as patch:
-        patch.setattr(writer, "put_writes", Mock(side_effect=UnavailableError("no node responds")))
-        source.import_(code=1)
+    interrupt_an_import(source, monkeypatch, ThreadCopier, "_put_writes")
     source.clear("ada")
     assert "1 threads deleted" in source.import_()
     assert ours.contents() == ({}, {})
@@ -765,7 +861,7 @@ def test_a_wrong_copy_is_reported_and_replaced_by_the_next_repeat(source, ours, 
 
     with monkeypatch.context() as patch:
         patch.setattr(ThreadCopier, "_put", put_other_values)
-        assert source.import_(code=1).count("its copy differs from the source") == 3
+        assert source.import_(code=1).count("its copy differs from the source") == 1
     source.import_()
     assert ours.contents() == source.contents()
 
@@ -838,18 +934,20 @@ def test_what_0_5_0_imported_needs_force_once(source, ours, statehouse, url, tmp
 
 @pytest.mark.slow
 @on_postgres
-def test_an_embedded_copy_of_0_6_0_goes_on_with_its_own_source(new_source, source, tmp_path):
+@pytest.mark.parametrize("commit", ["c2d207a8", "a656d80e"], ids=["0.6.0", "0.7.0"])
+def test_a_copy_of_an_earlier_release_goes_on_with_its_source(new_source, source, tmp_path, commit):
     directory = tmp_path / "copy"
     options = "--url", str(directory)
     source.meet("idle", "grown", "cleared")
     source.remember("grown", "tea", ttl=60)
-    environment = checkout.environment(checkout.export("c2d207a8", tmp_path / "release"))
+    environment = checkout.environment(checkout.export(commit, tmp_path / "release"))
     command = [sys.executable, "-P", "-m", "statehouse.integrations.importers", source.location]
     subprocess.run([*command, *options], env=environment, check=True)
     eventually(lambda: not is_open(directory))
 
     with Statehouse(str(directory)) as client:
         ours = Bot(StatehouseSaver(client), StatehouseStore(client))
+        assert not is_copy_incomplete(client)
         idle_events = list(client.replay("idle"))
         assert ANOTHER_DATABASE in new_source().import_(*options, code=1)
         source.clear("cleared")
@@ -861,6 +959,19 @@ def test_an_embedded_copy_of_0_6_0_goes_on_with_its_own_source(new_source, sourc
         assert client.get_state("store/memories", "idle/:note").version == 1
         ours.say("idle", "after the switch")
         assert SWITCHED in source.import_(*options, code=1)
+
+
+@on_sqlite
+def test_a_rehearsal_that_0_7_0_accepted_with_force_counts_too(source, ours, statehouse):
+    source.meet("ada")
+    source.import_()
+    ours.remember("ada", "a test")
+    record = {
+        "sources": statehouse.get(".statehouse/settings", "import")["sources"],
+        "checked_through": statehouse.head().commit_ts,
+    }
+    statehouse.put(".statehouse/settings", "import", record)
+    assert_refused(source, ours, SWITCHED)
 
 
 def test_a_scheduled_import_does_not_repeat_the_warning_about_personal_ids(source, ours):

@@ -398,18 +398,17 @@ def test_the_importer_counts_threads_without_a_user_and_a_repeat_assigns_them(cl
     source = str(tmp_path / "source.db")
     with SqliteSaver.from_conn_string(source) as official:
         talk(graph_of(official), "known", {}, {"customer": 7})
-        talk(graph_of(official), "continued", {"customer": 8})
+        talk(graph_of(official), "other", {"customer": 8})
         talk(graph_of(official), "visitor", {})
         talk(graph_of(official), "config", {}, user_id="ada")
     result = CliRunner().invoke(import_command, [source])
     assert result.exit_code == 0
     assert "warning: 3 of 4 threads have no user" in result.stderr
     assert "--user-field" in result.stderr
-    talk(graph_of(StatehouseSaver(client)), "continued", {})
-    result = CliRunner().invoke(import_command, [source, "--user-field", "customer", "--force"])
+    result = CliRunner().invoke(import_command, [source, "--user-field", "customer"])
     assert result.exit_code == 0
     assert "warning: 1 of 4 threads have no user" in result.stderr
-    assert users(client) == {"known": ["7"], "continued": ["8"], "visitor": [], "config": ["ada"]}
+    assert users(client) == {"known": ["7"], "other": ["8"], "visitor": [], "config": ["ada"]}
 
 
 def test_a_file_names_the_users_of_imported_threads_that_stored_none(client, tmp_path):

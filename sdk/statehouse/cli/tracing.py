@@ -15,7 +15,9 @@ from statehouse.cli import output, questions
 from statehouse.cli.model import load_judge, model_option
 from statehouse.cli.settings import Point, Settings, at_option, command, key_address
 from statehouse.conversations._attribution.causes import UNRECORDED_NOTICE
+from statehouse.conversations._settings.imports import INCOMPLETE_COPY_NOTICE, is_copy_incomplete
 from statehouse.conversations.users import no_user_notice
+from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.provenance import (
     Appearance,
     Copy,
@@ -177,15 +179,21 @@ def run_trace(
     start: dict[str, Any] = {"thread": agent} if is_thread else {"memory": key_address(agent, key)}
     if at is not None:
         start["at"] = settings.client.as_of(at, agent).commit_ts
-    with output.stage_progress() as report:
-        return provenance.trace(
-            settings.client,
-            text,
-            **start,
-            version=version,
-            search_limit=search_limit,
-            progress=report,
-        )
+    try:
+        with output.stage_progress() as report:
+            return provenance.trace(
+                settings.client,
+                text,
+                **start,
+                version=version,
+                search_limit=search_limit,
+                progress=report,
+            )
+    except (InvalidRequestError, NotFoundError):
+        # The start may be among what has not been copied yet.
+        if is_copy_incomplete(settings.client):
+            output.note(INCOMPLETE_COPY_NOTICE)
+        raise
 
 
 def trace_lines(trace: Trace) -> Iterator[str]:

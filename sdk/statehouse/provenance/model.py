@@ -27,6 +27,7 @@ GapReason = Literal[
     "encryption",
     "unrecorded",
     "imported",
+    "incomplete_copy",
     "partial",
     "pending",
 ]
@@ -295,7 +296,7 @@ class Gap(Model):
 
     Attributes:
         reason: `retention`, `erasure`, `permissions`, `encryption`, `unrecorded`, `imported`,
-            `partial` or `pending`.
+            `incomplete_copy`, `partial` or `pending`.
         message: A sentence for a person.
         names: The threads or memories concerned, if they are known.
     """

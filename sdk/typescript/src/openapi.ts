@@ -1682,7 +1682,7 @@ export interface components {
             message: string;
             names: string[];
             /** @enum {unknown} */
-            reason: "encryption" | "erasure" | "imported" | "partial" | "pending" | "permissions" | "retention" | "unrecorded";
+            reason: "encryption" | "erasure" | "imported" | "incomplete_copy" | "partial" | "pending" | "permissions" | "retention" | "unrecorded";
         };
         /**
          * LikelySource

@@ -25,7 +25,7 @@ Progress = Callable[..., AbstractContextManager[Iterable[Any]]]
 
 
 class RefusedError(Exception):
-    """An import has not begun, because it could do harm. The message says what to do."""
+    """An import does not go on, because it could do harm. The message says what to do."""
 
 
 @dataclass(slots=True)
@@ -64,7 +64,7 @@ class Migration:
         user_field: For an import, the field of a LangGraph state that has the id of its user.
         max_deletions: For an import, how many threads, and how many items, may be gone from the
             source. None stands for half of them.
-        force: For an import, whether to go on if the namespace is not a copy of this source.
+        force: For an import, whether to accept another or an older source, and compare all afresh.
         note: Shows a message that is no failure.
         progress: Shows the progress through items, given optionally their number and a `label`.
         unread: The tables that no integration has taken yet.

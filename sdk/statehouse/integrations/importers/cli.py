@@ -54,8 +54,8 @@ _url_option = click.option(
     "--force",
     is_flag=True,
     help="Make SOURCE the source of the namespace, even if that is a copy of another database or of"
-    " a later state, or an application has written checkpoints to it. What was only imported is"
-    " overwritten or deleted to match SOURCE. Do not put this in a schedule.",
+    " a later state, and compare everything afresh. What was only imported is overwritten or"
+    " deleted to match SOURCE. Do not put this in a schedule.",
 )
 def main(
     source: str, url: str | None, user_field: str | None, max_deletions: int | None, force: bool
@@ -64,13 +64,14 @@ def main(
 
     SOURCE is a SQLite file or a postgresql:// URL that contains LangGraph threads, a LangGraph
     store, OpenAI Agents SDK sessions or Google ADK sessions. It is opened read-only. Values are
-    copied in serialized form, and each copy is compared with its source. The exit code is 1 if
-    anything was skipped.
+    copied in serialized form, the newest threads first. The latest state of each copy is compared
+    with its source. The exit code is 1 if anything was skipped.
 
     The application may keep running. Run the command again to resume, or to copy what has changed.
-    A repeat also deletes the LangGraph threads and items that are gone from SOURCE, unless they
-    were written in Statehouse, and leaves out those that were erased in Statehouse. It refuses
-    another database, an older state of SOURCE, and a namespace that an application has switched to.
+    A repeat also deletes the LangGraph threads and items that are gone from SOURCE, unless you
+    changed them in Statehouse, and leaves out those that were erased in Statehouse. It refuses
+    another database and an older state of SOURCE. Even with --force, it refuses a namespace that a
+    LangGraph application has written to.
     """
     with _reported_errors("import"), _open(source) as database:
         migration = Migration(
@@ -115,8 +116,11 @@ def export(target: str, url: str | None, serde: str | None, replace: bool) -> No
     TARGET is a SQLite file or a postgresql:// URL, in which LangGraph's own savers and stores then
     continue them. It should be empty: if it has other data for these threads or items, nothing is
     written without --replace. Each copy is read back through LangGraph and compared with its
-    source. Run the command again to resume an interrupted export. Statehouse is only read. The exit
-    code is 1 if anything was skipped.
+    source. Statehouse is only read. The exit code is 1 if anything was skipped, or has changed
+    meanwhile.
+
+    Export while the application runs. Then stop it, and export again with --replace, which copies
+    only what has changed. That also resumes an interrupted export.
     """
     with _reported_errors("export"):
         with requires_extra("export"):

@@ -16,6 +16,7 @@ from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._settings.answer_tools import read_answer_tools
+from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
@@ -126,6 +127,8 @@ class HistoryCache:
     async def search_threads(self, namespace: str, texts: Iterable[str]) -> None:
         """Search for the texts that have no `known_hits`, in as few requests as possible."""
         new_texts = [text for text in texts if (namespace, text) not in self._hits]
+        if new_texts and await is_copy_incomplete(self.client(namespace), self.end_ts):
+            self.gaps.add("incomplete_copy")
         for start in range(0, len(new_texts), SEARCH_TEXTS_MAX):
             batch = new_texts[start : start + SEARCH_TEXTS_MAX]
             threads: dict[Agent, list[Read]] = {}

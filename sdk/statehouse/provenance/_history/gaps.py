@@ -5,10 +5,12 @@ from datetime import datetime
 from typing import Final
 
 from statehouse._values.formatting import format_ts
+from statehouse.conversations._settings.imports import INCOMPLETE_COPY_NOTICE
 from statehouse.conversations.model import Placeholder
 from statehouse.provenance.model import Gap, GapReason
 
 _MESSAGES: Final[dict[GapReason, str]] = {
+    "incomplete_copy": INCOMPLETE_COPY_NOTICE,
     "retention": "Retention or a removal limits the history, so copies or readers may be missing.",
     "erasure": "Some values were erased. Whether they had the text is unknown.",
     "permissions": "You may not read all threads and memories, so some may be missing.",

@@ -9,6 +9,7 @@ from statehouse import AsyncStatehouse
 from statehouse._text_matching import is_only_punctuation
 from statehouse.conversations._decoding.decoders import decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
+from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.conversations._text.wording import Wording
 from statehouse.conversations._threads.reading import list_paths, read
 from statehouse.conversations.clients import for_both_clients
@@ -221,6 +222,8 @@ class _CurrentStateSearch:
 
     async def run(self, client: AsyncStatehouse) -> None:
         """Search the client's namespace, and add what is found to the attributes."""
+        if await is_copy_incomplete(client):
+            self.gaps.add("incomplete_copy")
         matches_by_agent: dict[str, list[TextMatch]] = {}
         for wording in self._wordings:
             for agent_id, matches in (await self._find_candidates(client, wording)).items():

@@ -28,6 +28,8 @@ AGENTS: Final = "store/"
 
 STORE_ACTOR: Final = "langgraph"
 """The actor of the store's commits."""
+BACKFILL_REASON: Final = "embedding backfill"
+"""The reason of the commits that only add embeddings to items."""
 
 WRITER_NAME_CHARS_MAX: Final = 256
 """A write's metadata has this much of the names of the thread and the node that made it."""

@@ -23,7 +23,12 @@ from statehouse.errors import IdempotencyKeyError
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations._base.deletion import erase_values
 from statehouse.integrations._base.fence import Fences, commit_memory
-from statehouse.integrations.langgraph._format.store_layout import STORE_ACTOR, USERS, item_address
+from statehouse.integrations.langgraph._format.store_layout import (
+    BACKFILL_REASON,
+    STORE_ACTOR,
+    USERS,
+    item_address,
+)
 from statehouse.integrations.langgraph._runtime.recorded_reads import CallingStep
 from statehouse.integrations.langgraph._store.items import (
     StoredItem,
@@ -190,9 +195,7 @@ async def attach(client: AsyncStatehouse, items: Iterable[tuple[StoredItem, byte
             by_agent.setdefault(item.agent_id, []).append((item.row, attachment))
     written = 0
     for agent_id, attachments in by_agent.items():
-        keys = await client.attach(
-            agent_id, attachments, actor=STORE_ACTOR, reason="embedding backfill"
-        )
+        keys = await client.attach(agent_id, attachments, actor=STORE_ACTOR, reason=BACKFILL_REASON)
         written += len(keys)
     return written
 

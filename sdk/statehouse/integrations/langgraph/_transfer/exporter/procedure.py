@@ -1,6 +1,7 @@
 """One run of `statehouse-export`: copies a namespace, and reports what it did not copy."""
 
-from typing import Any
+from contextlib import aclosing
+from typing import Any, Final
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
@@ -19,6 +20,11 @@ from statehouse.integrations.langgraph._transfer.exporter.threads import copy_th
 from statehouse.integrations.langgraph._transfer.exporter.values import cipher_of
 from statehouse.models.events import ErasureChange, ForkChange, RemovalChange
 
+_NEXT_STEP: Final = (
+    "stop the application, and run this command again with --replace. That copies only what has"
+    " changed, and deletes what was cleared or forgotten since"
+)
+
 
 async def export(
     client: AsyncStatehouse, migration: Migration, serde: SerializerProtocol | None, replace: bool
@@ -36,8 +42,9 @@ async def export(
         migration.skipped += [
             "nothing was exported, because the database already has other data:",
             *(f"  {line}" for line in conflicts),
-            "Export to an empty database. Or pass --replace to overwrite and delete these there,"
-            " which loses whatever only the database has of them.",
+            "If only an earlier export has written to this database, pass --replace to bring it up"
+            " to date. Otherwise export to an empty database: --replace overwrites and deletes"
+            " these, which loses whatever only the database has of them.",
         ]
         return
     agents = await client.list_agents(live=True)
@@ -59,17 +66,20 @@ async def export(
     if await _was_written_after(client, started_at):
         migration.skipped.append(
             "threads or items were written or erased during the export, so the copy is not up to"
-            " date; stop the application, and export again"
+            f" date. Next, {_NEXT_STEP}"
         )
+    elif migration.results and not replace:
+        migration.note(f"If Statehouse is still in use, {_NEXT_STEP}")
 
 
 async def _was_written_after(client: AsyncStatehouse, commit_ts: int) -> bool:
     if (await client.head()).commit_ts == commit_ts:
         return False
-    is_written = False
-    async for event in client.replay(start_ts=commit_ts + 1, preview_bytes=0):
-        is_written |= any(map(_is_langgraph_write, event.operations))
-    return is_written
+    async with aclosing(client.replay(start_ts=commit_ts + 1, preview_bytes=0)) as events:
+        async for event in events:
+            if any(map(_is_langgraph_write, event.operations)):
+                return True
+    return False
 
 
 def _is_langgraph_write(operation: Any) -> bool:

@@ -1,8 +1,11 @@
 """Copies the checkpoints of one thread, and compares the copy with its source.
 
-Each checkpoint and each task is a commit of its own, as if the thread had run in Statehouse. The
-source is read, and the copy is read back, a page at a time. Most threads are one page.
-A repeat reads only the checkpoints whose rows have changed.
+Each step is one commit, as if the thread had run in Statehouse: a task's result is committed with
+the checkpoint that applies it. Steps are addressed by their commits, so larger commits would make
+reading as of a step inexact. Of parallel tasks, only the last shares the checkpoint's commit.
+
+The source is read a page at a time, and most threads are one page. A repeat reads only the
+checkpoints whose rows have changed.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -36,10 +39,12 @@ from statehouse.integrations.langgraph._format.layout import (
     unpack_records,
 )
 from statehouse.integrations.langgraph._format.user_field import UserField, user_id_of
+from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS
 from statehouse.integrations.langgraph._saver import writer
+from statehouse.integrations.langgraph._saver.group_commit import takes_results, task_result
 from statehouse.integrations.langgraph._saver.reader import ancestors, read_channels
 from statehouse.integrations.langgraph._saver.records import RawCodec
-from statehouse.integrations.langgraph._saver.tagging import Tag, Tagger
+from statehouse.integrations.langgraph._saver.tagging import Tag, Tagger, no_tag
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.tables import (
     Original,
@@ -83,6 +88,22 @@ class _Copy:
         return original.checkpoint is not None and not self.record
 
 
+@dataclass(frozen=True, slots=True)
+class _HeldResult:
+    """The result of a task, which waits for the checkpoint that applies it."""
+
+    graph: GraphKeys
+    checkpoint_id: str
+    key: str
+    record: bytes
+
+    def fits(self, graph: GraphKeys, child: writer.Checkpoint) -> bool:
+        """Return whether a checkpoint applies this result, and has room for it in its commit."""
+        if (graph, child.parent_id) != (self.graph, self.checkpoint_id):
+            return False
+        return takes_results(child.metadata, child.content["channel_values"], NO_INPUTS)
+
+
 @dataclass(kw_only=True)
 class ThreadCopier:
     """One attempt to copy a thread, oldest checkpoint first.
@@ -90,7 +111,7 @@ class ThreadCopier:
     Attributes:
         counts: Receives the result, unless the attempt raises.
         is_new: Whether Statehouse has nothing of the thread.
-        copied: The `Outline.digests` of the checkpoints that earlier imports have verified.
+        copied: The `Outline.digests` of the checkpoints that earlier imports have copied.
         unchanged_since: The last commit of this attempt, or the one at which the thread was read.
             Each commit fails after any other, so it neither undoes an erasure nor disturbs a run.
     """
@@ -109,9 +130,10 @@ class ThreadCopier:
         self._states: dict[GraphKeys, writer.GraphState] = {}
         self._tagger = Tagger(self.user_field)
         self._result = Counts()
-        self._verified = set(self.outline.digests.values())
+        self._digests = set(self.outline.digests.values())
         self._resumable = set(self.outline.resumable())
         self._has_written = False
+        self._held: _HeldResult | None = None
 
     async def run(self) -> None:
         """Copy the thread. If it is then complete, record the fingerprint of its source.
@@ -128,7 +150,7 @@ class ThreadCopier:
             await self._copy_page(originals)
         if not self._result.skipped:
             await self._store_stamp(self.outline.summary.fingerprint)
-        elif self._verified != self.copied:
+        elif self._digests != self.copied:
             await self._store_stamp("")  # Every repeat tries the skipped checkpoints again.
         self.counts.new += self._result.new
         self.counts.present += self._result.present
@@ -138,7 +160,7 @@ class ThreadCopier:
         stamp = structs.replace(self.stamp, fingerprint=fingerprint)
         tx = self._begin()
         tx.write(self.outline.agent_id, IMPORT_STAMP, stamp.to_dict())
-        tx.write(self.outline.agent_id, IMPORT_DIGESTS, " ".join(sorted(self._verified)))
+        tx.write(self.outline.agent_id, IMPORT_DIGESTS, " ".join(sorted(self._digests)))
         await tx.commit()
 
     async def _copy_page(self, originals: list[Original]) -> None:
@@ -153,9 +175,27 @@ class ThreadCopier:
                 else:
                     await self._write(original, copy)
                     written.append(original)
-        for original, copy in zip(written, await self._read(written), strict=True):
+        await self._commit_held()
+        await self._read_back(written)
+
+    async def _read_back(self, written: list[Original]) -> None:
+        """Compare new copies with the source, and count them.
+
+        Reading every checkpoint would take half of the node's time, because each has the whole
+        conversation so far. So of a new thread, this reads those that the next run may load. A
+        `DeltaChannel` is rebuilt from earlier checkpoints, which are then read too.
+        """
+        has_deltas = any(each.checkpoint and each.checkpoint.deltas for each in written)
+        selected = []
+        for original in written:
+            if has_deltas or not self.is_new or (original.graph, original.id) in self._resumable:
+                selected.append(original)
+            else:
+                self._result.new += original.checkpoint is not None
+        for original, copy in zip(selected, await self._read(selected), strict=True):
             with self._skip_invalid(original):
                 if copy.lacks_checkpoint_of(original) or copy.differs_from(original):
+                    self._digests.clear()  # The next import then compares every checkpoint.
                     raise ValueError("its copy differs from the source, or was deleted meanwhile")
                 if copy.writes != original.writes:
                     error = ValueError if self.is_new else DivergedError
@@ -168,7 +208,7 @@ class ThreadCopier:
         try:
             yield
         except (ValueError, LostValueError) as error:
-            self._verified.discard(self.outline.digests[original.graph, original.id])
+            self._digests.discard(self.outline.digests[original.graph, original.id])
             self._result.skipped.append(
                 f"thread {self.outline.thread_id}: checkpoint {original.id}: {error}"
             )
@@ -239,6 +279,9 @@ class ThreadCopier:
                 await self._put_writes(original, writes, node=nodes.get(writes[0].task, ""))
 
     async def _put(self, graph: GraphKeys, checkpoint: writer.Checkpoint) -> None:
+        if self._held and not self._held.fits(graph, checkpoint):
+            await self._commit_held()
+        results = {self._held.key: self._held.record} if self._held else {}
         # `delete_for_runs` finds checkpoints by the run id of their commits.
         run_id = str(checkpoint.metadata.get("run_id") or "")
         state = self._states.pop(graph, None)
@@ -256,16 +299,18 @@ class ThreadCopier:
             codec=_CODEC,
             graph=graph,
             checkpoint=checkpoint,
-            begin=lambda: (self._begin(run_id=run_id), {}),
+            begin=lambda: (self._begin(run_id=run_id), results),
             state=state,
             tag=partial(self._tag_with_stamp, tag),
         )
         tx, state = await writer.put(write)
+        self._held = None
         self._states = {graph: state}  # The graphs are copied one after the other.
         self._note_commit(tx)
 
     async def _put_writes(self, original: Original, writes: list[StoredWrite], node: str) -> None:
-        """Commit the writes of one attempt of a task."""
+        """Commit the writes of one attempt of a task, or hold them for the next checkpoint."""
+        await self._commit_held()
         graph, path, task = original.graph, writes[0].path, writes[0].task
         numbered = [(write.idx, write.channel, write.value) for write in writes]
         packed = [
@@ -278,8 +323,21 @@ class ThreadCopier:
         tag = self._tagger.for_task(
             graph, set(written), time_of_id(original.id), state_user=self._state_user(written)
         )
+        result = task_result(IMPORT_REASON, packed, path or node)
+        if result and tag is no_tag and self._has_written:
+            self._held = _HeldResult(graph, original.id, result.key, result.record)
+            return
         tag = partial(self._tag_with_stamp, tag)
         self._note_commit(await writer.put_writes(self._begin, graph.thread, packed, tag=tag))
+
+    async def _commit_held(self) -> None:
+        if self._held is None:
+            return
+        tx = self._begin()
+        tx.create(self.outline.agent_id, self._held.key, self._held.record)
+        await tx.commit()
+        self._held = None
+        self._note_commit(tx)
 
     def _begin(self, **metadata: Any) -> AsyncTransaction:
         tx = self.client.begin_transaction(actor="langgraph", reason=IMPORT_REASON, **metadata)

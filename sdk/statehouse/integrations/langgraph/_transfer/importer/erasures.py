@@ -1,4 +1,4 @@
-"""Finds what was erased or deleted in Statehouse, which an import must not bring back.
+"""Finds what was erased in Statehouse, which an import must not bring back.
 
 An erasure leaves no value and no digest. What it does leave is its own event, which retention never
 trims, and for a while the names of the keys.
@@ -7,11 +7,9 @@ trims, and for a while the names of the keys.
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Final
 
 from statehouse import AsyncStatehouse, StateResult
-from statehouse.conversations.model import THREAD_DELETED
 from statehouse.errors import AgentNotFoundError
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
@@ -23,32 +21,19 @@ from statehouse.models.events import ErasureChange, ReplayEvent
 _CACHED_AGENTS_MAX: Final = 1000
 
 
-@dataclass(slots=True)
-class Removals:
-    """What was taken out of a thread in Statehouse.
+async def last_erased_id(client: AsyncStatehouse, agent_id: str) -> str | None:
+    """Return the highest id of a checkpoint that any thread of this id had before an erasure.
 
-    Attributes:
-        erased_id: The highest id of a checkpoint that it had before an erasure. That is None if it
-            was never erased, and "" if retention has removed those ids.
-        deleted_ids: The checkpoints that it had when an application last called `delete_thread`.
+    That is None if it was never erased, and "" if retention has removed those ids.
     """
-
-    erased_id: str | None = None
-    deleted_ids: set[str] = field(default_factory=set)
-
-
-async def removals_of(client: AsyncStatehouse, agent_id: str) -> Removals:
-    """Read the history of every thread that has had an id."""
-    removals, ids = Removals(), set[str]()
+    erased_id, highest_id = None, ""
     async for event in _all_events(client, agent_id):
         if erases_thread(event):
-            removals.erased_id = max(ids, default="")
-        if event.metadata.reason == THREAD_DELETED:
-            removals.deleted_ids = set(ids)
+            erased_id = highest_id
         for operation in event.operations:
             if operation.key.startswith(CHECKPOINTS):
-                ids.add(GraphKeys.of_checkpoint(agent_id, operation.key)[1])
-    return removals
+                highest_id = max(highest_id, GraphKeys.of_checkpoint(agent_id, operation.key)[1])
+    return erased_id
 
 
 def erases_thread(event: ReplayEvent) -> bool:
@@ -129,7 +114,7 @@ async def _last_point_before_reuse(
 ) -> int:
     """Bisect for the last `end_ts`, up to a limit, with which a replay shows a removed agent.
 
-    A replay that ends at the removal would miss a later erasure, as `erase_on_delete` commits.
+    A replay that ends at the removal would miss a later erasure, as by `forget`.
     """
     low, high, point = removed_at, limit, limit  # Most ids are not reused.
     while low < high:

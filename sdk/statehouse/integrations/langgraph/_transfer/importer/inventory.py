@@ -70,6 +70,11 @@ class Inventory:
         query = "SELECT count(*) FROM entries WHERE state = ?"
         return int(self._connection.execute(query, (state,)).fetchone()[0])
 
+    def size(self, state: State) -> int:
+        """Add up the sizes of the entries in a state."""
+        query = "SELECT total(size) FROM entries WHERE state = ?"
+        return int(self._connection.execute(query, (state,)).fetchone()[0])
+
     def close(self) -> None:
         """Delete the file."""
         self._connection.close()

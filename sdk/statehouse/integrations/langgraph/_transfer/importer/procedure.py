@@ -4,17 +4,17 @@
 2. List the source, with a fingerprint of each entry in place of its values.
 3. Compare that list with the `Stamp` of each copy in Statehouse.
 4. Delete the copies of what is gone from the source.
-5. Copy the entries that are new or have changed, several at a time.
+5. Copy the entries that are new or have changed, several at a time. The newest threads come first,
+   and the items are copied beside them, so that a copy is useful long before it is complete.
 
 The source is read in many short transactions, while its application may write. A fingerprint is
 never newer than the rows that were copied, so a repeat finds whatever changed meanwhile. See
 docs/design/integrations.md#importing.
 """
 
-import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import closing
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import count
 from typing import Any, ClassVar, Final
@@ -28,10 +28,9 @@ from statehouse.integrations._base.migration import Counts, Migration, RefusedEr
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
 from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord, Source
+from statehouse.integrations.langgraph._transfer.importer.workers import Step, Workers
 
 PAGE_SIZE: Final = 500
-WORKERS: Final = 32
-"""Enough for commits to share an fsync, and to hide the network's latency."""
 
 _DELETIONS_ALWAYS_ALLOWED: Final = 5
 """In a trial with three threads, clearing two is no sign of a wrong database."""
@@ -40,11 +39,12 @@ _NAMES_SHOWN_MAX: Final = 10
 _WHAT_FORCE_DOES: Final = (
     "--force goes on anyway, and makes this database the source. Every thread and item that was"
     " only imported then becomes what it is there, and is deleted if it is missing there, even if"
-    " your application needs it. What was written or erased in Statehouse stays as it is. To keep"
+    " your application needs it. What you repaired or erased in Statehouse stays as it is. To keep"
     " both, import into another namespace, with STATEHOUSE_NAMESPACE."
 )
-
-Step = Callable[[Entry], Awaitable[None]]
+_CONSOLE_WORKS: Final = (
+    "Copying the newest threads first. You can already open the console on this copy."
+)
 
 
 class Importer(ABC):
@@ -63,6 +63,8 @@ class Importer(ABC):
         self._database = migration.database
         self._record = record
         self._source = Source.of_table(migration.database, self.table)
+        self._is_first = False
+        self._inventory = Inventory()
         self._counts = Counts()
         self._kept_count = 0
         self._kept_names: list[str] = []
@@ -70,16 +72,17 @@ class Importer(ABC):
     async def check_source(self) -> str | None:
         """Return the reason to refuse this source, if there is one.
 
-        Call this before `run`. It also decides whether the stored fingerprints are still valid: if
-        `--force` overrides the refusal, `run` compares every entry in full.
+        Call this before `plan`. With `--force`, it makes the stored fingerprints invalid even if
+        there is no such reason: a replica that was promoted after losing commits may look current.
         """
         earlier = self._record.sources.get(self.table)
         if earlier is None:
             earlier = await Source.of_stamps(stamp async for _, stamp in self._list_copies())
         if earlier is None:
+            self._is_first = True
             return None
         objection = earlier.objection_to(self._source, self.noun)
-        if objection is None:
+        if objection is None and not self._migration.force:
             self._source = replace(earlier, position=self._source.position)
         else:
             self._source = replace(self._source, epoch=(await self._client.head()).commit_ts)
@@ -90,29 +93,56 @@ class Importer(ABC):
         with self._database.snapshot():
             return not list(self._database.query(f"SELECT 1 FROM {self.table} LIMIT 1"))
 
-    async def run(self) -> Counts:
-        """Bring Statehouse up to date with the source.
+    async def plan(self) -> bool:
+        """Compare the source with its copy, and return whether there is anything to write.
 
         Raises:
             StatehouseError: A call failed, or too many entries are gone from the source.
         """
-        progress = self._migration.progress
-        with closing(Inventory()) as inventory:
-            with progress(self._list_source(), label=f"Listing {self.noun}") as entries:
-                inventory.put(entries, "changed")
-            await self._compare(inventory)
-            has_changes = inventory.count("gone") or inventory.count("changed")
-            lacks_record = self.table not in self._record.sources and inventory.count("unchanged")
-            if has_changes or lacks_record or self._migration.force:
-                await self._apply(inventory)
-            await self._add_notes(inventory)
+        inventory = self._inventory
+        with self._migration.progress(self._list_source(), label=f"Listing {self.noun}") as entries:
+            inventory.put(entries, "changed")
+        await self._compare(inventory)
+        if self.size_of_changes():
+            return True
+        is_record_outdated = not (self._is_first or self._record.is_finished(self.table))
+        return is_record_outdated or self._migration.force
+
+    def size_of_changes(self) -> int:
+        """Return the total `Entry.size` of what `apply` deletes and copies."""
+        return self._inventory.size("gone") + self._inventory.size("changed")
+
+    async def begin(self) -> None:
+        """Record the source, before anything is copied from it."""
+        await self._record.store(self.table, self._source, begins_copy=self._is_first)
+
+    async def apply(self, workers: Workers) -> None:
+        """Delete and copy what `plan` has found."""
+        delete, copy = partial(self._run_step, self._delete), partial(self._run_step, self._copy)
+        await workers.for_each(self._inventory.entries("gone"), delete)
+        await self._copy_all(workers, self._inventory.entries("changed"), copy)
+
+    async def finish(self) -> None:
+        """Record that every entry was copied, or is reported as skipped."""
+        # The copy may include whatever the source has committed meanwhile.
+        position = Source.of_table(self._database, self.table).position
+        source = replace(self._source, position=position)
+        await self._record.store(self.table, source, finishes_copy=True)
+
+    async def report(self) -> None:
+        """Show the result."""
+        await self._add_notes(self._inventory)
         if self._kept_count:
             more = ", ..." if self._kept_count > _NAMES_SHOWN_MAX else ""
             self._migration.note(
                 f"{self._kept_count:,} imported {self.noun} are not in the source, but were kept:"
                 f" {', '.join(self._kept_names)}{more}. They were written in Statehouse since"
             )
-        return self._counts
+        self._migration.report(self.counted_noun, self._counts)
+
+    def close(self) -> None:
+        """Delete the list of the source."""
+        self._inventory.close()
 
     @abstractmethod
     def _list_source(self) -> Iterator[Entry]:
@@ -176,43 +206,12 @@ class Importer(ABC):
         if gone > limit:
             raise StatehouseError(
                 f"{gone:,} of the {total:,} imported {self.noun} are missing from this"
-                f" source, so no {self.noun} were deleted or copied. Check that it was not emptied"
+                " source, so nothing was deleted or copied. Check that it was not emptied"
                 f" or replaced. Only to delete them in Statehouse too, pass --max-deletions {gone}"
             )
 
-    async def _apply(self, inventory: Inventory) -> None:
-        await self._record.store(self.table, self._source)
-        progress = self._migration.progress
-        gone, changed = inventory.count("gone"), inventory.count("changed")
-        with progress(inventory.entries("gone"), gone, f"Deleting {self.noun}") as entries:
-            await self._for_each(entries, self._delete)
-        with progress(inventory.entries("changed"), changed, f"Copying {self.noun}") as entries:
-            await self._copy_all(entries)
-        # Move `checked_through` past this import's own commits. Otherwise the next import would
-        # have to read them, perhaps while the bot is stopped.
-        await self._record.find_application_thread(progress)
-        # The copy may include whatever the source has committed meanwhile.
-        position = Source.of_table(self._database, self.table).position
-        await self._record.store(self.table, replace(self._source, position=position))
-
-    async def _copy_all(self, entries: Iterable[Entry]) -> None:
-        await self._for_each(entries, self._copy)
-
-    async def _for_each(self, entries: Iterable[Entry], step: Step, workers: int = WORKERS) -> None:
-        """Run a step for each entry. After a failure, only the steps in progress are finished."""
-        remaining = iter(entries)
-        failures: list[Exception] = []
-
-        async def work() -> None:
-            try:
-                while not failures and (entry := next(remaining, None)):
-                    await self._run_step(step, entry)
-            except Exception as error:  # raised below
-                failures.append(error)
-
-        await asyncio.gather(*(work() for _ in range(workers)))
-        if failures:
-            raise failures[0]
+    async def _copy_all(self, workers: Workers, entries: Iterable[Entry], copy: Step) -> None:
+        await workers.for_each(entries, copy)
 
     async def _run_step(self, step: Step, entry: Entry) -> None:
         name = self._describe(entry)
@@ -232,13 +231,28 @@ class Importer(ABC):
 async def import_all(
     client: AsyncStatehouse, migration: Migration, kinds: Iterable[type[Importer]]
 ) -> None:
-    """Check the sources of all kinds of entries, and only then import and report each kind.
+    """Check the sources of all kinds of entries, and only then import and report them.
 
     Raises:
         RefusedError: The namespace is not, or is no longer, a copy of this database.
     """
     record = await ImportRecord.read(client)
-    candidates = [kind(client, migration, record) for kind in kinds]
+    await record.check_no_application(migration.progress)
+    with ExitStack() as stack:
+        candidates = [
+            stack.enter_context(closing(kind(client, migration, record))) for kind in kinds
+        ]
+        importers = await _check_sources(candidates, migration, client.namespace)
+        if outdated := [importer for importer in importers if await importer.plan()]:
+            await _apply(outdated, migration, record)
+        for importer in importers:
+            await importer.report()
+
+
+async def _check_sources(
+    candidates: list[Importer], migration: Migration, namespace: str
+) -> list[Importer]:
+    """Return the importers that this database is the source of, or raise RefusedError."""
     has_data = not all(importer.is_source_empty() for importer in candidates)
     importers, reasons = [], []
     for importer in candidates:
@@ -252,15 +266,25 @@ async def import_all(
         if objection:
             reasons.append(objection)
 
-    if migration.force:
-        record.checked_through = (await client.head()).commit_ts
-    elif thread := await record.find_application_thread(migration.progress):
-        reasons.append(
-            f"An application has written checkpoints to it, as in the thread {thread!r}. If your"
-            " application has switched to Statehouse, stop importing, and remove the schedule."
-        )
     if reasons and not migration.force:
-        heading = f"no threads or store items were written to the namespace {client.namespace!r}:"
+        heading = f"no threads or store items were written to the namespace {namespace!r}:"
         raise RefusedError("\n  ".join([heading, *reasons]) + f"\n{_WHAT_FORCE_DOES}")
+    return importers
+
+
+async def _apply(importers: list[Importer], migration: Migration, record: ImportRecord) -> None:
+    await record.check_no_application()  # Listing a large source takes minutes.
     for importer in importers:
-        migration.report(importer.counted_noun, await importer.run())
+        await importer.begin()
+    if "checkpoints" in record.unfinished:
+        migration.note(_CONSOLE_WORKS)
+    total = sum(importer.size_of_changes() for importer in importers)
+    label = f"Copying {' and '.join(importer.counted_noun for importer in importers)}"
+    with migration.progress(range(total), label=label) as progress:
+        workers = Workers(progress)
+        # The checks also move past this import's own commits. Otherwise the next import would have
+        # to read them, perhaps while the bot is stopped.
+        jobs = [importer.apply(workers) for importer in importers]
+        await workers.run(jobs, record.check_no_application)
+    for importer in importers:
+        await importer.finish()

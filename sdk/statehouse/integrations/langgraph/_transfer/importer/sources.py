@@ -5,7 +5,7 @@ source is the same as last time, has not gone back in time, and is still what th
 """
 
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count
 from typing import Any, Final, Self
 
@@ -14,16 +14,19 @@ from msgspec.structs import replace
 
 from statehouse import AsyncStatehouse, StatehouseError
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
-from statehouse.conversations.model import IMPORT_REASON
+from statehouse.conversations._settings.imports import IMPORT_KEY, UNFINISHED_FIELD
+from statehouse.conversations.model import ASSIGNMENT_REASON, IMPORT_REASON
 from statehouse.errors import TrimmedError
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.database import Database
-from statehouse.integrations._base.migration import Progress
-from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_CORRECTED
+from statehouse.integrations._base.migration import Progress, RefusedError
+from statehouse.integrations.langgraph._format.layout import THREAD_CORRECTED
+from statehouse.integrations.langgraph._format.store_layout import BACKFILL_REASON, STORE_ACTOR
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import digest_of
 from statehouse.models.events import ReplayEvent
 
-_KEY: Final = "import"
+_OPERATOR_REASONS: Final = (IMPORT_REASON, ASSIGNMENT_REASON, THREAD_CORRECTED, BACKFILL_REASON)
+"""The commits that have the actor of the saver and the store, but are not an application's."""
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -32,7 +35,7 @@ class Source(msgspec.Struct, frozen=True):
     Attributes:
         id: Identifies the table. It is empty if the source of a copy is not known.
         position: The database's next transaction id when it was last read. It is 0 for SQLite.
-        epoch: Changes when `--force` replaces the source. Another database, or a restored one, uses
+        epoch: Changes with each import with `--force`. Another database, or a restored one, uses
             the same transaction ids for other rows, so earlier fingerprints then prove nothing.
         renewed_until: For items, the source's Unix time up to which renewals of TTLs were copied.
     """
@@ -96,7 +99,9 @@ class Source(msgspec.Struct, frozen=True):
 
 class _Stored(msgspec.Struct):
     sources: dict[str, Source] = {}
-    checked_through: int = 0
+    unfinished: list[str] = msgspec.field(default_factory=list, name=UNFINISHED_FIELD)
+    # The `checked_through` of 0.7.0 proves less: it ignored the store, and `--force` advanced it.
+    checked_through: int = msgspec.field(default=0, name="no_application_through")
 
 
 class ImportRecord:
@@ -104,40 +109,52 @@ class ImportRecord:
 
     Attributes:
         sources: The source of the threads and that of the items, by the name of their table.
-        checked_through: Up to this commit, no application has written a checkpoint, or `--force`
-            has accepted it. So one rehearsal needs `--force` once, and the switch is still noticed.
+        unfinished: The tables whose first import has begun, but not finished.
+        checked_through: Up to this commit, no application has written to the namespace.
     """
 
     def __init__(self, client: AsyncStatehouse, stored: _Stored) -> None:
         self._client = client
         self.sources = stored.sources
+        self.unfinished = stored.unfinished
         self.checked_through = stored.checked_through
+        self._was_checked = stored.checked_through > 0
 
     @classmethod
     async def read(cls, client: AsyncStatehouse) -> Self:
         """Read the record of the client's namespace, which is empty before the first import."""
-        return cls(client, _parse((await client.get_state(SETTINGS_AGENT, _KEY)).value))
+        return cls(client, _parse((await client.get_state(SETTINGS_AGENT, IMPORT_KEY)).value))
 
-    async def find_application_thread(self, progress: Progress) -> str | None:
-        """Advance `checked_through` to an application's next checkpoint, and name its thread."""
-        with progress(count(), label="Checking who wrote the checkpoints") as counter:
+    def is_finished(self, table: str) -> bool:
+        """Return whether an import of a table has finished, and has stored all of this record."""
+        return table in self.sources and table not in self.unfinished and self._was_checked
+
+    async def check_no_application(self, progress: Progress | None = None) -> None:
+        """Advance `checked_through` to the namespace's latest commit.
+
+        Raises:
+            RefusedError: An application has made one of those commits.
+        """
+        label = "Checking who wrote to the copy"
+        with progress(count(), label=label) if progress else nullcontext(count()) as counter:
             steps = iter(counter)
             async for event in self._unchecked_events():
                 next(steps)
-                if agent_id := _thread_run_by_application(event):
-                    return agent_id
+                if _is_from_application(event):
+                    raise RefusedError(_in_use_message(self._client.namespace, event))
                 self.checked_through = event.commit_ts
-        return None
 
-    async def store(self, table: str, source: Source) -> None:
-        """Store a table's source, and `checked_through`.
+    async def store(
+        self, table: str, source: Source, *, begins_copy: bool = False, finishes_copy: bool = False
+    ) -> None:
+        """Store a table's source, whether its first import is unfinished, and `checked_through`.
 
         Raises:
             StatehouseError: A concurrent import has recorded another source.
         """
 
         async def attempt() -> None:
-            row = await self._client.get_state(SETTINGS_AGENT, _KEY)
+            row = await self._client.get_state(SETTINGS_AGENT, IMPORT_KEY)
             stored = _parse(row.value)
             previous, position = stored.sources.get(table), source.position
             if previous and (previous.id, previous.epoch) == (source.id, source.epoch):
@@ -145,10 +162,15 @@ class ImportRecord:
             elif previous != self.sources.get(table):
                 raise StatehouseError("another import has changed this namespace's source")
             stored.sources[table] = replace(source, position=position)
+            if begins_copy and previous is None:
+                stored.unfinished.append(table)
+            if finishes_copy:
+                stored.unfinished = [name for name in stored.unfinished if name != table]
+            self.unfinished = stored.unfinished
             stored.checked_through = max(stored.checked_through, self.checked_through)
             if (value := msgspec.to_builtins(stored)) != row.value:
                 tx = self._client.begin_transaction(reason=IMPORT_REASON)
-                tx.put(SETTINGS_AGENT, _KEY, value, if_version=row.version)
+                tx.put(SETTINGS_AGENT, IMPORT_KEY, value, if_version=row.version)
                 await tx.commit()
 
         await retry_conflicts(self._client, attempt)
@@ -159,12 +181,12 @@ class ImportRecord:
             async for event in self._events_from(self.checked_through or None):
                 yield event
         except TrimmedError:
-            # Retention keeps the event of every checkpoint that still exists.
+            # Retention keeps the event of every checkpoint and item that still exists.
             async for event in self._events_from(None):
                 yield event
 
     async def _events_from(self, start: int | None) -> AsyncIterator[ReplayEvent]:
-        async for event in self._client.replay(start_ts=start, prefix=CHECKPOINTS, preview_bytes=0):
+        async for event in self._client.replay(start_ts=start, preview_bytes=0):
             if event.commit_ts > self.checked_through:
                 yield event
 
@@ -176,13 +198,18 @@ def _parse(value: Any) -> _Stored:
     return _Stored()
 
 
-def _thread_run_by_application(event: ReplayEvent) -> str | None:
-    if event.metadata.reason in (IMPORT_REASON, THREAD_CORRECTED):
-        return None
-    for operation in event.operations:
-        if operation.key.startswith(CHECKPOINTS) and not operation.deleted:
-            return operation.agent_id
-    return None
+def _is_from_application(event: ReplayEvent) -> bool:
+    """Return whether a saver or a store made a commit. Both have the same actor."""
+    return event.metadata.actor == STORE_ACTOR and event.metadata.reason not in _OPERATOR_REASONS
+
+
+def _in_use_message(namespace: str, event: ReplayEvent) -> str:
+    return (
+        f"an application has written to the namespace {namespace!r} (commit {event.commit_ts}, to"
+        f" {event.operations[0].agent_id!r}), so nothing more is imported there, even with --force."
+        " If your application has switched to Statehouse, stop importing, and remove the schedule."
+        " Otherwise import into a new namespace (STATEHOUSE_NAMESPACE) or a new directory (--url)."
+    )
 
 
 def _server_of(database: Database) -> str:

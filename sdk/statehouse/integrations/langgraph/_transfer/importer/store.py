@@ -33,16 +33,16 @@ from statehouse.integrations.langgraph._transfer.importer.fingerprints import St
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
 from statehouse.integrations.langgraph._transfer.importer.procedure import (
     PAGE_SIZE,
-    WORKERS,
     Importer,
 )
 from statehouse.integrations.langgraph._transfer.importer.sources import ImportRecord
 from statehouse.integrations.langgraph._transfer.importer.store_table import ItemRow, StoreTable
+from statehouse.integrations.langgraph._transfer.importer.workers import Step, Workers
 from statehouse.limits import ATTACHMENT_BYTES_MAX
 from statehouse.models import Attached, Embedding
 
 _IMPORTED: Final = "imported"
-"""The detail that marks a copy. A `put` or an edit in Statehouse drops it."""
+"""The detail that marks a copy. A repair or an edit in Statehouse drops it."""
 _STAMP: Final = "origin"
 _LAST_ERASURE: Final = f"{RESERVED}erasures"
 """In a precondition, this key stands for the last erasure of its agent."""
@@ -53,7 +53,7 @@ _FIRST_PAGE_SIZE: Final = 8
 class ItemImporter(Importer):
     """Imports items with their timestamps and vectors.
 
-    An item replaces the copy of an earlier import, but never what was written in Statehouse.
+    An item replaces the copy of an earlier import, but never what was repaired in Statehouse.
     """
 
     noun = "store items"
@@ -115,11 +115,11 @@ class ItemImporter(Importer):
                 " store.backfill_embeddings() embeds those that now have none"
             )
 
-    async def _copy_all(self, entries: Iterable[Entry]) -> None:
+    async def _copy_all(self, workers: Workers, entries: Iterable[Entry], copy: Step) -> None:
         # The store orders items with a future `updated_at` by their commits.
         now = self._table.now().timestamp()
         for is_future, group in groupby(entries, key=lambda entry: entry.rank > now):
-            await self._for_each(group, self._copy, workers=1 if is_future else WORKERS)
+            await workers.for_each(group, copy, in_order=is_future)
         self._source = structs.replace(self._source, renewed_until=self._listed_at)
 
     async def _delete(self, entry: Entry) -> None:

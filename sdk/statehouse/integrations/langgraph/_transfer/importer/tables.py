@@ -59,6 +59,16 @@ class Summary(NamedTuple):
     """Changes whenever one of its rows is inserted, updated or deleted."""
     checkpoints: int
     largest_value_bytes: int
+    newest_id: str = ""
+    """The id of its newest checkpoint."""
+
+
+class _TableSummary(NamedTuple):
+    """A thread's rows in one table. The stored fingerprints depend on exactly these fields."""
+
+    digest: str
+    rows: int
+    largest_value_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,17 +217,22 @@ class SaverTables:
         return originals
 
     def _summaries(self, condition: str, *parameters: str) -> dict[str, Summary]:
+        newest_id_column = f"max({self._id_column})"
         queries = [
             f"SELECT thread_id, '{table}', count(*), max({size}),"
-            f" {self._concatenate}({version}, ',')"
+            f" {self._concatenate}({version}, ','),"
+            f" {newest_id_column if table == 'checkpoints' else 'NULL'}"
             f" FROM {table} WHERE {condition} GROUP BY thread_id"
             for table, (version, size) in self._row_versions_and_sizes().items()
         ]
         tables_by_thread: dict[str, dict[str, Any]] = defaultdict(dict)
         rows = self.database.query(" UNION ALL ".join(queries), *parameters * len(queries))
-        for thread_id, table, count, size, versions in rows:
+        newest_ids = {}
+        for thread_id, table, count, size, versions, newest_id in rows:
             digest = digest_of(sorted(versions.split(",")))
-            tables_by_thread[thread_id][table] = Summary(digest, count, size or 0)
+            tables_by_thread[thread_id][table] = _TableSummary(digest, count, size or 0)
+            if newest_id:
+                newest_ids[thread_id] = str(newest_id)
         summaries = {}
         for thread_id, tables in tables_by_thread.items():
             # Some applications clear a chat with only `DELETE FROM checkpoints`. The rows left in
@@ -225,8 +240,9 @@ class SaverTables:
             if "checkpoints" in tables:
                 summaries[thread_id] = Summary(
                     digest_of(sorted(tables.items())),
-                    tables["checkpoints"].checkpoints,
+                    tables["checkpoints"].rows,
                     max(part.largest_value_bytes for part in tables.values()),
+                    newest_ids.get(thread_id, ""),
                 )
         return summaries
 

@@ -15,6 +15,7 @@ from statehouse.integrations.langgraph._format.layout import (
     THREAD_KEYS,
     WRITES,
     GraphKeys,
+    time_of_id,
 )
 from statehouse.integrations.langgraph._format.store_layout import AGENTS
 from statehouse.integrations.langgraph._format.thread_ids import thread_agent
@@ -27,9 +28,8 @@ from statehouse.integrations.langgraph._transfer.importer.checkpoints import (
     writes_in,
 )
 from statehouse.integrations.langgraph._transfer.importer.erasures import (
-    Removals,
     erases_thread,
-    removals_of,
+    last_erased_id,
 )
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
 from statehouse.integrations.langgraph._transfer.importer.inventory import Entry, Inventory
@@ -50,11 +50,11 @@ class _StoredThread:
     Attributes:
         read_at: The commit at which it was read. Every write requires that it is unchanged since.
         stamp: What the last import stored with it.
-        copied: The `Outline.digests` of the checkpoints that imports have verified.
+        copied: The `Outline.digests` of the checkpoints that imports have copied.
         ids: The graph and the id of each checkpoint, oldest first within a graph.
         write_prefixes: The `GraphKeys.writes` of the checkpoints that have pending writes.
         is_written: Whether anything but an import has changed its agent, if only by a label.
-        is_continued: Whether such a change, after the last import, was to the saver's keys.
+        is_corrected: Whether such a change, after the last import, was to the saver's keys.
         is_partly_erased: Whether such a change was an erasure.
     """
 
@@ -64,7 +64,7 @@ class _StoredThread:
     ids: list[tuple[GraphKeys, str]] = field(default_factory=list)
     write_prefixes: set[str] = field(default_factory=set)
     is_written: bool = False
-    is_continued: bool = False
+    is_corrected: bool = False
     is_partly_erased: bool = False
 
     @property
@@ -87,11 +87,13 @@ class ThreadImporter(Importer):
 
     def _list_source(self) -> Iterator[Entry]:
         for thread_id, summary in self._tables.summaries(PAGE_SIZE):
+            last_activity = time_of_id(summary.newest_id)
             yield Entry(
                 thread_agent(thread_id),
                 name=thread_id,
                 fingerprint=summary.fingerprint,
                 size=summary.checkpoints,
+                rank=-last_activity.timestamp() if last_activity else 0,
             )
 
     async def _compare(self, inventory: Inventory) -> None:
@@ -146,14 +148,11 @@ class ThreadImporter(Importer):
         if not outline.summary.checkpoints:
             await self._delete(entry)  # It was deleted after the listing.
             return
-        removals = await self._removals(entry.agent_id, stored)
-        if self._was_erased(outline, removals.erased_id):
+        if self._was_erased(outline, await self._erased_id(entry.agent_id, stored)):
             self._leave_out(outline, stored)
-        elif stored.is_empty and _newest_id(outline.ids) in removals.deleted_ids:
-            self._counts.left_deleted += 1
-        elif stored.is_empty or not stored.is_continued:
+        elif stored.is_empty or not stored.is_corrected:
             await self._update_or_replace(outline, stored)
-        elif await self._has_new_steps(outline, stored, removals):
+        elif await self._has_new_steps(outline, stored):
             self._report_conflict(outline)
         else:
             self._counts.present += outline.summary.checkpoints
@@ -211,7 +210,7 @@ class ThreadImporter(Importer):
             stored.is_written |= _is_local_change(event)
             stored.is_partly_erased |= event.commit_ts > row.commit_ts and erases_thread(event)
             if any(operation.key.startswith(THREAD_KEYS) for operation in event.operations):
-                stored.is_continued = event.metadata.reason != IMPORT_REASON
+                stored.is_corrected = event.metadata.reason != IMPORT_REASON
         return stored
 
     async def _remove(self, agent_id: str, *, unchanged_since: int) -> int:
@@ -220,11 +219,11 @@ class ThreadImporter(Importer):
         tx.remove_agent(agent_id)
         return await tx.commit()
 
-    async def _removals(self, agent_id: str, stored: _StoredThread) -> Removals:
+    async def _erased_id(self, agent_id: str, stored: _StoredThread) -> str | None:
         is_from_source = stored.stamp is not None and stored.stamp.epoch == self._source.epoch
         if is_from_source and not stored.is_partly_erased:
-            return Removals()  # The import that stored the stamp has checked the earlier ones.
-        return await removals_of(self._client, agent_id)
+            return None  # The import that stored the stamp has checked the earlier ones.
+        return await last_erased_id(self._client, agent_id)
 
     def _was_erased(self, outline: Outline, erased_id: str | None) -> bool:
         """Return whether the source's thread may hold anything that was erased in Statehouse.
@@ -249,22 +248,17 @@ class ThreadImporter(Importer):
                 " checkpoints were not copied"
             )
 
-    async def _has_new_steps(
-        self, outline: Outline, stored: _StoredThread, removals: Removals
-    ) -> bool:
-        """Return whether the source has gone on with a thread that was continued in Statehouse."""
+    async def _has_new_steps(self, outline: Outline, stored: _StoredThread) -> bool:
+        """Return whether the source has gone on with a thread that was corrected in Statehouse."""
         for graph, checkpoint_id in outline.resumable():
-            is_unchanged = outline.digests[graph, checkpoint_id] in stored.copied
-            if is_unchanged or checkpoint_id in removals.deleted_ids:
+            if outline.digests[graph, checkpoint_id] in stored.copied:
                 continue
             if (graph, checkpoint_id) not in stored.ids:
                 return True
             rows = await self._client.scan_prefix(graph.thread, graph.writes(checkpoint_id))
             with self._database.snapshot():
                 (original,) = self._tables.read([(graph, checkpoint_id)])
-            # Resuming a thread replaces its interrupts and errors, so only positions are compared.
-            positions = {(write.task, write.idx) for write in writes_in(rows)}
-            if any((write.task, write.idx) not in positions for write in original.writes):
+            if not set(writes_in(rows)).issuperset(original.writes):
                 return True
         return False
 
