@@ -192,7 +192,7 @@ def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
             (tmp_path / f"{node}.log").unlink()
         page.run("statehoused restore")
         page.wait_for_log("n1", "now=serving")
-        page.run("cluster add", "-export")
+        page.run("cluster add", "-export", "--replace")
         assert page.unused == []
 
     with on_postgres(new_database) as bot:

@@ -74,14 +74,16 @@ def measure(run: Run) -> Iterator[Row]:
     lengths = {STATEHOUSE: long_turns, SHORT: SHORT_TURNS}
     url = start_statehouse(run).url
     database = str(run.directory / "threads.db")
-    with StatehouseSaver(url) as saver, SqliteSaver.from_conn_string(database) as sqlite:
+    with SqliteSaver.from_conn_string(database) as sqlite:
+        for turns in lengths.values():
+            _write(sqlite, MessagesState, f"imported-{turns}", turns)
+    importer = [sys.executable, "-m", "statehouse.integrations.importers", "--url", url, database]
+    subprocess.run(importer, check=True, stdout=subprocess.DEVNULL)
+    with StatehouseSaver(url) as saver:
         for turns in lengths.values():
             _write(saver, MessagesState, f"MessagesState-{turns}", turns)
             _write(saver, DeltaState, f"DeltaChannel-{turns}", turns)
             _write(saver, MessagesState, f"subgraph-{turns}", turns, is_nested=True)
-            _write(sqlite, MessagesState, f"imported-{turns}", turns)
-    importer = [sys.executable, "-m", "statehouse.integrations.importers", "--url", url, database]
-    subprocess.run(importer, check=True, stdout=subprocess.DEVNULL)
 
     client = run.enter(Statehouse(url))
     for kind in ("MessagesState", "DeltaChannel", "subgraph", "imported"):
