@@ -396,6 +396,8 @@ def test_the_newest_threads_come_first_and_the_items_beside_them(source, stateho
     agents = list(dict.fromkeys(event.operations[0].agent_id for event in statehouse.replay()))
     assert [name for name in agents if "/" not in name] == ["ben", "cy", "dan", "ada"]
     assert agents.index("store/memories") < agents.index("ada")
+    listed = conversations.find_threads(statehouse)
+    assert [thread.thread_id for thread in listed] == ["ben", "cy", "dan", "ada"]
 
 
 def test_each_step_is_one_commit_and_can_be_read_as_of_it(source, statehouse):

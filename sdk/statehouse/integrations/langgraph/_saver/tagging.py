@@ -78,9 +78,16 @@ class _Tagged:
 
 
 class Tagger:
-    """Decides which commits of one saver update the attributes."""
+    """Decides which commits of one saver update the attributes.
 
-    def __init__(self, user_field: UserField | None = None) -> None:
+    An import knows a thread's `last_activity` in advance. The first commit then stores the final
+    sort key, and the node need not move the thread in its indexes for every step.
+    """
+
+    def __init__(
+        self, user_field: UserField | None = None, last_activity: datetime | None = None
+    ) -> None:
+        self._last_activity = last_activity
         self._user_field = user_field
         self._has_warned_of_field = False
         self._tagged: dict[GraphKeys, _Tagged] = {}
@@ -133,7 +140,7 @@ class Tagger:
         else:
             attributes = labels.attributes()
         time = time_of_id(checkpoint_id)
-        sort_key = sort_key_of(time) if time else None
+        sort_key = sort_key_of(max(time, self._last_activity or time)) if time else None
         is_unknown = parent_id is not None and not is_parent_latest
         may_have_status = not graph.ns and (is_unknown or graph.thread in self._stopped)
         last = self._tagged.get(graph) if is_parent_latest else None

@@ -8,7 +8,7 @@ The source is read a page at a time, and most threads are one page. A repeat rea
 checkpoints whose rows have changed.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -114,6 +114,7 @@ class ThreadCopier:
         copied: The `Outline.digests` of the checkpoints that earlier imports have copied.
         unchanged_since: The last commit of this attempt, or the one at which the thread was read.
             Each commit fails after any other, so it neither undoes an erasure nor disturbs a run.
+        on_commit: Is called with the commit_ts of each of its commits.
     """
 
     client: AsyncStatehouse
@@ -125,10 +126,11 @@ class ThreadCopier:
     copied: set[str]
     unchanged_since: int
     user_field: UserField | None
+    on_commit: Callable[[int], None]
 
     def __post_init__(self) -> None:
         self._states: dict[GraphKeys, writer.GraphState] = {}
-        self._tagger = Tagger(self.user_field)
+        self._tagger = Tagger(self.user_field, time_of_id(self.outline.summary.newest_id))
         self._result = Counts()
         self._digests = set(self.outline.digests.values())
         self._resumable = set(self.outline.resumable())
@@ -162,6 +164,7 @@ class ThreadCopier:
         tx.write(self.outline.agent_id, IMPORT_STAMP, stamp.to_dict())
         tx.write(self.outline.agent_id, IMPORT_DIGESTS, " ".join(sorted(self._digests)))
         await tx.commit()
+        self._note_commit(tx)
 
     async def _copy_page(self, originals: list[Original]) -> None:
         copies = [_Copy() for _ in originals] if self.is_new else await self._read(originals)
@@ -352,6 +355,7 @@ class ThreadCopier:
 
     def _note_commit(self, tx: Any) -> None:
         self.unchanged_since = tx.commit_ts
+        self.on_commit(tx.commit_ts)
         self._has_written = True
 
     def _state_user(self, values: Mapping[str, Any]) -> str | None:

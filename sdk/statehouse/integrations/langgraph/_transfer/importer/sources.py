@@ -119,6 +119,7 @@ class ImportRecord:
         self.unfinished = stored.unfinished
         self.checked_through = stored.checked_through
         self._was_checked = stored.checked_through > 0
+        self._own_commits: set[int] = set()
 
     @classmethod
     async def read(cls, client: AsyncStatehouse) -> Self:
@@ -129,12 +130,19 @@ class ImportRecord:
         """Return whether an import of a table has finished, and has stored all of this record."""
         return table in self.sources and table not in self.unfinished and self._was_checked
 
+    def note_own_commit(self, commit_ts: int) -> None:
+        """Spare the next check a commit of this import. Reading them all would add a tenth."""
+        self._own_commits.add(commit_ts)
+
     async def check_no_application(self, progress: Progress | None = None) -> None:
         """Advance `checked_through` to the namespace's latest commit.
 
         Raises:
             RefusedError: An application has made one of those commits.
         """
+        while self.checked_through + 1 in self._own_commits:
+            self.checked_through += 1
+        self._own_commits.clear()
         label = "Checking who wrote to the copy"
         with progress(count(), label=label) if progress else nullcontext(count()) as counter:
             steps = iter(counter)

@@ -222,7 +222,9 @@ class ItemImporter(Importer):
     async def _put(self, entry: Entry, row: ItemRow, stored: Attached, old: StoredItem) -> None:
         async with self._begin_replacing(old) as tx:
             tx.put(entry.agent_id, entry.key, stored, ttl=server_ttl(row.lifetime_minutes))
-        copy = await self._read(entry, at=tx.commit_ts)
+            commit_ts = await tx.commit()
+        self._record.note_own_commit(commit_ts)
+        copy = await self._read(entry, at=commit_ts)
         if not (is_same(copy.value, _value_of(row)) and copy.row.attachment == stored.attachment):
             # Otherwise a repeat would trust its fingerprint.
             async with self._begin_replacing(copy) as tx:

@@ -190,6 +190,7 @@ class ThreadImporter(Importer):
             copied=stored.copied & {outline.digests[pair] for pair in stored.ids},
             unchanged_since=stored.read_at,
             user_field=self._user_field,
+            on_commit=self._record.note_own_commit,
         )
 
     async def _read(self, agent_id: str) -> _StoredThread:
