@@ -545,6 +545,15 @@ def test_going_back_takes_one_export_beside_the_bot_and_one_after_its_stop(
     assert b"card of restarted" not in target.stored_values()
 
 
+def test_a_state_that_is_erased_between_two_exports_is_deleted(statehouse, saver, tmp_path):
+    target = Target(tmp_path / "export.db", True)
+    data.chat(saver, "t", 1)
+    assert target.export()[0] == 0
+    statehouse.erase("t", prefix=CHANNELS, timeout=0)
+    assert "1 deleted" in target.export("--replace")[1]
+    assert target.rows("SELECT * FROM checkpoints") == []
+
+
 def test_a_repeated_export_reads_only_the_threads_that_changed(
     statehouse, saver, target, monkeypatch
 ):

@@ -45,6 +45,7 @@ class Differences:
     Attributes:
         unchanged_agents: The threads that have changed on neither side since their last export.
         changed_threads: Threads with a checkpoint or a pending write that Statehouse lacks.
+            With `--replace`, also all that have changed since their last export.
         deleted_threads: Threads that were deleted or erased in Statehouse.
         uncompared_agents: The agents of threads that cannot be converted, and so not compared.
         changed_items: Items that have another value in Statehouse.
@@ -80,13 +81,13 @@ class Differences:
 
 
 async def compare(
-    client: AsyncStatehouse, migration: Migration, serde: SerializerProtocol | None
+    client: AsyncStatehouse, migration: Migration, serde: SerializerProtocol | None, replace: bool
 ) -> Differences:
     """Compare each thread and item of the database with Statehouse."""
     comparison = _Comparison(client, migration, serde)
     tables = migration.database.tables
     if tables.get("checkpoints", set()) >= {"thread_id", "checkpoint_ns", "checkpoint_id"}:
-        await comparison.compare_threads()
+        await comparison.compare_threads(replace)
     if tables.get("store", set()) >= {"key", "value"}:
         await comparison.compare_items()
     return comparison.differences
@@ -102,7 +103,7 @@ class _Comparison:
         self._removals: dict[str, bool] = {}
         self.differences = Differences()
 
-    async def compare_threads(self) -> None:
+    async def compare_threads(self, replace: bool) -> None:
         thread_ids = SaverTables(self._migration.database).threads()
         if not thread_ids:
             return
@@ -117,6 +118,10 @@ class _Comparison:
                     thread = await SourceThread.read(self._client, agent_id, cipher_of(self._serde))
                     if thread is None:
                         await self._add_missing_thread(thread_id)
+                    elif replace and target.receipts.has(thread_id):
+                        # The bot may be stopped, and copying anew is faster than comparing first.
+                        await thread.check_latest()
+                        self.differences.changed_threads.add(thread_id)
                     elif await has_other_data(thread, target):
                         self.differences.changed_threads.add(thread_id)
                 except LostValueError:

@@ -37,7 +37,7 @@ async def export(
     # This fails for a user who may read only some agents, from whom a list would hide the others.
     async for _ in client.replay(last=1, preview_bytes=0):
         pass
-    differences = await compare(client, migration, serde)
+    differences = await compare(client, migration, serde, replace)
     if (conflicts := differences.conflicts()) and not replace:
         migration.skipped += [
             "nothing was exported, because the database already has other data:",
@@ -114,6 +114,7 @@ async def _export_threads(
     remaining = [agent_id for agent_id in agents if agent_id not in differences.unchanged_agents]
     with migration.progress(remaining, label="Copying threads") as progress:
         for agent_id in progress:
+            is_changed = False
             try:
                 thread = await SourceThread.read(client, agent_id, cipher_of(serde))
                 if thread is None:
@@ -126,7 +127,7 @@ async def _export_threads(
                 is_new = await copy_thread(thread, target, is_changed)
             except (ValueError, LostValueError) as error:
                 message = f"thread {agent_id}: not copied: {error}"
-                if agent_id in differences.uncompared_agents:
+                if agent_id in differences.uncompared_agents or is_changed:
                     message += ". The database keeps its own copy, which may be outdated"
                 counts.skipped.append(message)
                 continue

@@ -47,6 +47,11 @@ class Receipts:
                 return Receipt(lost, *map(bool, flags))
         return None
 
+    def has(self, thread_id: str) -> bool:
+        """Return whether a thread has a receipt, even one that is no longer valid."""
+        query = f"SELECT 1 FROM {_TABLE} WHERE thread_id = ?"
+        return self._had_table and bool(list(self._database.query(query, thread_id)))
+
     def put(self, thread_id: str, commit: str, receipt: Receipt) -> None:
         """Store a receipt, given the `last_commit` from before the thread was read."""
         if not self._is_permitted:

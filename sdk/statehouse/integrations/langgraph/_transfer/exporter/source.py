@@ -174,6 +174,14 @@ class SourceThread:
                 needed[key].add(channel)
             yield checkpoint
 
+    async def check_latest(self) -> None:
+        """Raise what `checkpoints` would raise for the latest checkpoint of each graph."""
+        for ns, checkpoint_id in self.latest.items():
+            record = self.records[ns, checkpoint_id]
+            checkpoint = self._converted(ns, record, await self._values(ns, record))
+            async for _ in self._delta_history(checkpoint):
+                pass
+
     def encrypted_as(self, copy: SavedCheckpoint, checkpoint: SavedCheckpoint) -> SavedCheckpoint:
         """Take equal values from an earlier copy, because each export encrypts transcripts anew."""
         if not self.has_transcripts:
