@@ -105,7 +105,8 @@ class Bot:
     def users(self):
         """Those who have a thread, and those who have a memory."""
         checkpoints, items = self.contents()
-        with_thread = {saved.metadata["user_id"] for saved in checkpoints.values()}
+        with_thread = {saved.metadata.get("user_id") for saved in checkpoints.values()}
+        with_thread.discard(None)  # The checkpoint of a correction names no user.
         return with_thread, {user for user, _ in items}
 
     def texts(self, user):
@@ -429,6 +430,7 @@ def test_a_copy_is_called_incomplete_until_its_first_import_has_finished(
     forget.append("--accept=lost-link=1")
 
     def warnings(browser):
+        capsys.readouterr()
         outputs = [browser.get(f"/threads?ns={statehouse.namespace}").text]
         for command in (
             ["threads", "--search", "card"],
