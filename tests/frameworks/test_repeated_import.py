@@ -28,7 +28,7 @@ from statehouse.cli.main import run as statehousectl
 from statehouse.conversations._settings.imports import is_copy_incomplete
 from statehouse.integrations._base.database import Database, open_postgres, open_writable
 from statehouse.integrations.importers import cli
-from statehouse.integrations.importers.cli import main
+from statehouse.integrations.importers.cli import export, main
 from statehouse.integrations.langgraph import (
     StatehouseSaver,
     StatehouseStore,
@@ -453,6 +453,26 @@ def test_a_copy_is_called_incomplete_until_its_first_import_has_finished(
         interrupt_an_import(source, monkeypatch, ThreadCopier, "run")
         assert warnings(browser) == [False] * 5
         assert statehousectl(forget) == 0
+
+
+@on_sqlite
+def test_a_switch_to_an_incomplete_copy_is_reported_until_it_is_accepted(
+    source, ours, monkeypatch, tmp_path
+):
+    source.meet("ada")
+    interrupt_an_import(source, monkeypatch, ThreadCopier, "run")
+    ours.say("ben", "hello")
+    refusal = source.import_(code=1)
+    assert "Its first import had not finished" in refusal
+    target = str(tmp_path / "export.db")
+    result = CliRunner().invoke(export, [target])
+    assert result.exit_code == 1
+    assert "copy is incomplete" in result.output
+
+    advised_command = refusal.split("`")[1]
+    assert statehousectl(advised_command.split()[1:]) == 0
+    assert CliRunner().invoke(export, [target]).exit_code == 0
+    assert_refused(source, ours, SWITCHED, "--force")
 
 
 @pytest.mark.slow

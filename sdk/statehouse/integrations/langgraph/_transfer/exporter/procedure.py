@@ -7,6 +7,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
+from statehouse.conversations._settings.imports import INCOMPLETE_COPY_NOTICE, is_copy_incomplete
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.migration import Counts, Migration
 from statehouse.integrations.langgraph._format.layout import THREAD_KEYS
@@ -37,6 +38,8 @@ async def export(
     # This fails for a user who may read only some agents, from whom a list would hide the others.
     async for _ in client.replay(last=1, preview_bytes=0):
         pass
+    if await is_copy_incomplete(client):
+        migration.skipped.append(INCOMPLETE_COPY_NOTICE)
     differences = await compare(client, migration, serde, replace)
     if (conflicts := differences.conflicts()) and not replace:
         migration.skipped += [

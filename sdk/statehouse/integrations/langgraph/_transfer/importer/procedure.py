@@ -282,8 +282,8 @@ async def _apply(importers: list[Importer], migration: Migration, record: Import
     label = f"Copying {' and '.join(importer.counted_noun for importer in importers)}"
     with migration.progress(range(total), label=label) as progress:
         workers = Workers(progress)
-        # The checks also move past this import's own commits. Otherwise the next import would have
-        # to read them, perhaps while the bot is stopped.
+        # The regular check stops this import once an application writes. It also advances
+        # `checked_through`, so that the next import need not read this one's commits.
         jobs = [importer.apply(workers) for importer in importers]
         await workers.run(jobs, record.check_no_application)
     for importer in importers:

@@ -100,7 +100,8 @@ class Source(msgspec.Struct, frozen=True):
 class _Stored(msgspec.Struct):
     sources: dict[str, Source] = {}
     unfinished: list[str] = msgspec.field(default_factory=list, name=UNFINISHED_FIELD)
-    # The `checked_through` of 0.7.0 proves less: it ignored the store, and `--force` advanced it.
+    # The stored name differs from that of 0.7.0, whose value cannot be trusted: that release
+    # ignored the store's writes, and its `--force` skipped past an application's commits.
     checked_through: int = msgspec.field(default=0, name="no_application_through")
 
 
@@ -127,11 +128,17 @@ class ImportRecord:
         return cls(client, _parse((await client.get_state(SETTINGS_AGENT, IMPORT_KEY)).value))
 
     def is_finished(self, table: str) -> bool:
-        """Return whether an import of a table has finished, and has stored all of this record."""
+        """Return whether a table's first import has finished, and its record needs no update.
+
+        A record of 0.7.0 needs one, or every import would check the whole history again.
+        """
         return table in self.sources and table not in self.unfinished and self._was_checked
 
     def note_own_commit(self, commit_ts: int) -> None:
-        """Spare the next check a commit of this import. Reading them all would add a tenth."""
+        """Let `check_no_application` skip a commit that this import has made.
+
+        Reading those commits back would make the import cost about a tenth more.
+        """
         self._own_commits.add(commit_ts)
 
     async def check_no_application(self, progress: Progress | None = None) -> None:
@@ -149,7 +156,9 @@ class ImportRecord:
             async for event in self._unchecked_events():
                 next(steps)
                 if _is_from_application(event):
-                    raise RefusedError(_in_use_message(self._client.namespace, event))
+                    is_incomplete = bool(self.unfinished)
+                    namespace = self._client.namespace
+                    raise RefusedError(_in_use_message(namespace, event, is_incomplete))
                 self.checked_through = event.commit_ts
 
     async def store(
@@ -211,12 +220,22 @@ def _is_from_application(event: ReplayEvent) -> bool:
     return event.metadata.actor == STORE_ACTOR and event.metadata.reason not in _OPERATOR_REASONS
 
 
-def _in_use_message(namespace: str, event: ReplayEvent) -> str:
-    return (
+def _in_use_message(namespace: str, event: ReplayEvent, is_incomplete: bool) -> str:
+    refusal = (
         f"an application has written to the namespace {namespace!r} (commit {event.commit_ts}, to"
         f" {event.operations[0].agent_id!r}), so nothing more is imported there, even with --force."
-        " If your application has switched to Statehouse, stop importing, and remove the schedule."
-        " Otherwise import into a new namespace (STATEHOUSE_NAMESPACE) or a new directory (--url)."
+    )
+    start_over = "import into a new namespace (STATEHOUSE_NAMESPACE) or a new directory (--url)"
+    if is_incomplete:
+        return (
+            f"{refusal} Its first import had not finished, so older threads and some memories may"
+            f" be missing. Keep your old database. For a complete copy, {start_over}; that will"
+            " lack what the application wrote here. To accept this copy as it is, and end its"
+            f" warnings, run `statehousectl delete {SETTINGS_AGENT} {IMPORT_KEY}`."
+        )
+    return (
+        f"{refusal} If your application has switched to Statehouse, stop importing, and remove the"
+        f" schedule. Otherwise {start_over}."
     )
 
 
