@@ -170,7 +170,7 @@ def test_the_conversation_in_the_console(application):
         assert ("Waiting for approval" in page) == bool(thread.pending)
         assert "not part of the conversation" not in page
         assert 'class="step pending' not in page
-        assert not re.search(r'class="step completed quiet.*title="input"', page)
+        assert not re.search(r'class="step completed quiet[^>]*> ?<a [^>]*title="input"', page)
 
 
 def test_explain_without_a_key_explains_the_last_answer(application):

@@ -101,7 +101,7 @@ def test_a_step_does_not_show_what_a_parallel_branch_read(browser, client, stora
     keys_read_by_step = {}
     for step in conversations.read(client, "parallel").steps:
         page = get(browser, f"/agent?id=parallel&at={step.commit_ts}")
-        keys_read_by_step[step.name] = sorted(re.findall(r"<b>sides/(\w+)</b></a>", page))
+        keys_read_by_step[step.name] = sorted(re.findall(r"<b>sides/(\w+)</b> </a>", page))
     assert keys_read_by_step == {
         "input": [],
         "left": ["left"],

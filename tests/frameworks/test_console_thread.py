@@ -41,7 +41,7 @@ from statehouse.testing import Server
 from statehouse import AsyncStatehouse, Statehouse, conversations
 from tests.frameworks import support_bot as bot
 from tests.frameworks.console_thread_support import code_in, execute, ids_in
-from tests.helpers.console import Browser, get, link_in, running_console, text_of
+from tests.helpers.console import Browser, get, link_in, running_console, text_of, unwrapped
 from tests.helpers.secure_cluster import SecureCluster
 
 COUNT = 32
@@ -268,7 +268,7 @@ async def respond(url, query, is_last, path="/threads"):
         console = Console(client=client, nodes=Nodes(client, now), feeds={}, now=now)
         response = await PAGES[path](RequestContext(console, Request(scope)))
         await response(scope, receive, send)
-    return "".join(parts)
+    return unwrapped("".join(parts))
 
 
 @pytest.mark.parametrize(
@@ -360,7 +360,7 @@ async def test_a_long_list_is_counted_in_full_only_on_request(node, generated, m
     first = await respond(node.url, "tag=support", lambda _: False)
     assert "More than 30 threads" in first
     query = link_in(first, "Count all").partition("?")[2]
-    assert f">{COUNT} threads<" in await respond(node.url, query, lambda _: False)
+    assert f"> {COUNT} threads <" in await respond(node.url, query, lambda _: False)
 
 
 async def test_a_scan_covers_a_thread_that_becomes_active_meanwhile(client, async_client):
@@ -448,7 +448,7 @@ def test_forks_are_listed_and_erased_text_is_neither_shown_nor_found(client, pag
     client.erase("original", prefix="langgraph/", reason="asked to")
     for shown in (page("/"), page("/inbox"), page("/threads", q="approve")):
         assert "secret" not in shown
-    assert "Found in 0 of 2 threads.</p>" in page("/threads", q="secret")
+    assert "Found in 0 of 2 threads. </p>" in page("/threads", q="secret")
     for name in ("original", "copy"):
         assert "Some messages could not be read" in page("/search", id=name, q="approve")
     client.erase("original", everything=True, reason="asked to")
@@ -475,10 +475,10 @@ def test_a_limited_user_sees_only_their_own_threads(tmp_path):
                 "/agent?id=ada-1&raw=1",
                 "/threads?where=user_id=shared",
             ):
-                assert "…</a>" not in get(browser, path), "a button for a change"
+                assert not re.search("… ?</a>", get(browser, path)), "a button for a change"
             with cluster.client() as admin:
                 admin.put("ada-own", "note", 1)
-            buttons = re.findall(r">(\w+)…</a>", get(browser, "/key?id=ada-own&key=note"))
+            buttons = re.findall(r"> ?(\w+)… ?</a>", get(browser, "/key?id=ada-own&key=note"))
             assert buttons == ["Write", "Delete"]
 
 

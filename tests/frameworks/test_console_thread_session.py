@@ -145,4 +145,4 @@ async def test_search_finds_the_state_that_an_adk_session_was_created_with(async
     for word in ("zebra", "oslo", "horse"):
         assert "Found in 1 of 1 thread." in page("/threads", q=word)
         assert page("/search", id="google-adk/shop/ada/s", q=word).count("<mark>") == 1
-    assert "Found in 0 of 1 thread.<" in page("/threads", q="okapi")
+    assert "Found in 0 of 1 thread. <" in page("/threads", q="okapi")

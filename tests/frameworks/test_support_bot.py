@@ -67,7 +67,7 @@ def say(graph, thread, user, turn, **options):
 
 def lines(page):
     """Return the line of each memory that was read."""
-    return re.findall(r'<summary><span class="line">(.*?)</summary>', page, re.DOTALL)
+    return re.findall(r'<summary> <span class="line">(.*?)</summary>', page, re.DOTALL)
 
 
 def test_every_memory_is_a_line_and_the_one_that_the_answer_repeats_is_first(browser, threads):

@@ -64,6 +64,8 @@ class Browser:
         with response:
             text = response.read().decode(errors="backslashreplace")
             response_headers = {name.lower(): text for name, text in response.headers.items()}
+            if response.headers.get_content_type() == "text/html":
+                text = unwrapped(text)
             return Response(response.status, response_headers, text)
 
     def wait_for_text(self, text: str, path: str) -> str:
@@ -74,6 +76,15 @@ class Browser:
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *_):
         return None
+
+
+def unwrapped(page: str) -> str:
+    """Join a page's lines, so that no assertion depends on where a template wraps them.
+
+    Attribute values, and elements whose line breaks a browser shows, are left alone.
+    """
+    verbatim = r'(?:<pre|<textarea|class="prose")[^<]*|="[^"]*"'
+    return re.sub(rf"({verbatim})|\s{{2,}}|\n", lambda match: match[1] or " ", page)
 
 
 def get(browser, path):

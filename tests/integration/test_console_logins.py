@@ -14,7 +14,7 @@ from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._demo import RIGHT_TEXT, WRONG_TEXT, Bot, play
 from statehouse.models import Grant
 
-from tests.helpers.console import fields_in, running_console, text_of
+from tests.helpers.console import fields_in, running_console, text_of, unwrapped
 from tests.helpers.gateway import Gateway, running_gateway
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.waiting import eventually
@@ -94,7 +94,7 @@ def test_each_user_has_their_own_permissions_and_name_on_every_replica(secure, r
         assert b"a fortune" in console.request("/key?id=salaries&key=k", cookie=boss).body
         assert console.request("/key?id=salaries&key=k", cookie=clerk).status == 403
         assert b"salaries" not in console.request("/agents", cookie=clerk).body
-        form = fields_in(console.request(EDIT, cookie=clerk).body.decode())
+        form = fields_in(unwrapped(console.request(EDIT, cookie=clerk).body.decode()))
         form |= {"value": value, "reason": "to see", "actor": "boss"}
         assert b"may not write" in post(console, EDIT, boss, **form).body
         assert post(console, EDIT, clerk, origin="https://evil.example", **form).status == 403
@@ -147,7 +147,7 @@ def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(s
         def finished():
             response = console.request(path, cookie=cookie)
             assert response.status == 200, path
-            return b"<progress" not in response.body and response.body.decode()
+            return b"<progress" not in response.body and unwrapped(response.body.decode())
 
         return eventually(finished)
 
@@ -169,7 +169,7 @@ def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(s
         *(f"/agent?id={thread}", f"/agent?id={thread}&raw=1", f"/key?{memory}"),
     ):
         # The label of each control that opens a form ends with an ellipsis.
-        controls = re.findall(r'class="(?:button|more)[^>]*>([^<]*…)<', page(reader, path))
+        controls = re.findall(r'class="(?:button|more)[^>]*>([^<]*…) ?<', page(reader, path))
         assert controls == [], path
     for path in ("/trace?", "/trace/download?", "/trace/repair?"):
         assert console.request(address.replace("/trace?", path), cookie=editor).status == 404
@@ -178,7 +178,7 @@ def test_a_trace_is_private_and_offers_only_the_changes_that_its_user_may_make(s
     assert "Repair…" in page(editor, address)
     repair = address.replace("/trace?", "/trace/repair?")
     assert post(console, repair, reader, replacement=RIGHT_TEXT).status == 404
-    preview = post(console, repair, editor, replacement=RIGHT_TEXT).body.decode()
+    preview = unwrapped(post(console, repair, editor, replacement=RIGHT_TEXT).body.decode())
     choices = dict(re.findall(r'name="(action-\d+)" value="(\w+)" checked', preview))
     post(console, repair, editor, **fields_in(preview), **choices, reason="planted")
     outcome = text_of(page(editor, address))
