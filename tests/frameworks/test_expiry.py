@@ -226,6 +226,10 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeyp
                 await client.erase(agent_id, everything=True, remove=True, timeout=0)
             await client.erase("store/memories", prefix="ada/", timeout=0)
             await client.delete("store/memories", "ben/:card")
+            switched = client.with_options(namespace="switched")
+            await import_threads(switched, file)
+            await ask(bot(Plain, StatehouseSaver(switched)), config_of("new"), "question")
+            await switched.retention.set(versions=1)
             await trim()
             await ask(bot(Plain, official), config_of("grows"), "another")
             expected = await official.aget_tuple(config_of("grows"))
@@ -239,11 +243,8 @@ def test_an_import_is_repeated_after_retention(with_retention, tmp_path, monkeyp
         assert await client.list_keys("erased") == await client.list_keys("store/ada") == []
         assert await client.list_keys("store/memories") == ["ben/:card"]
         assert await StatehouseSaver(client).aget_tuple(config_of("grows")) == expected
-
-        await ask(bot(Plain, StatehouseSaver(client)), config_of("switched"), "question")
-        await trim()
         with pytest.raises(RefusedError, match="an application has written"):
-            await import_threads(client, file)
+            await import_threads(switched, file)
 
     with_retention(scenario)
 
