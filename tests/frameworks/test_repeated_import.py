@@ -422,6 +422,7 @@ def interrupt_an_import(source, monkeypatch, owner, name):
 
 
 @on_sqlite
+@pytest.mark.slow
 def test_a_copy_is_called_incomplete_until_its_first_import_has_finished(
     source, statehouse, url, monkeypatch, capsys
 ):
