@@ -11,7 +11,7 @@ from scripts.bench.loads.support_agent import support_agents
 from scripts.bench.machine import cpu_clock
 from scripts.bench.results import STATEHOUSE, Row
 from scripts.bench.run import Run, Samples, log
-from scripts.bench.servers import network, start_peers, start_statehouse
+from scripts.bench.servers import network, slow_disk, start_peers, start_statehouse
 from scripts.bench.servers.base import Server
 from scripts.bench.workers import Load
 
@@ -34,8 +34,13 @@ def sample_support(load: Load, server: Server) -> dict[str, float]:
 
 
 def _support_turns(run: Run, cluster: Server) -> dict[str, Samples]:
-    """Compare a cluster with the peers, on the same kind of network."""
-    peers = start_peers(run, ("postgresql-quorum", "postgresql"), distant=cluster.is_distant)
+    """Compare a cluster with the peers, on the same kind of network and disk."""
+    peers = start_peers(
+        run,
+        ("postgresql-quorum", "postgresql"),
+        distant=cluster.is_distant,
+        variables=cluster.variables,
+    )
     servers = {STATEHOUSE: cluster} | peers
     threads = 2 if run.quick else THREADS
     # A process each, so that one column's garbage is not collected in another's time.
@@ -76,7 +81,14 @@ def measure(run: Run) -> Iterator[Row]:
     near = _support_turns(run, cluster)
     plain_rows = list(_plain_turns(run, cluster))
     distant = _support_turns(run, start_statehouse(run, distant=True))
-    for title, samples in ((f"{network.ROUND_TRIP_MS} ms round trip", distant), ("loopback", near)):
+    round_trip = f"{network.ROUND_TRIP_MS} ms round trip"
+    if slow_disk.is_available():
+        slow_cluster = start_statehouse(run, distant=True, variables=slow_disk.build(run.directory))
+        title = f"Support agent, {round_trip}, syncs {slow_disk.SYNC_DELAY_MS} ms slower: a turn"
+        yield Row(title, "ms", _support_turns(run, slow_cluster)["turn_ms"])
+    else:
+        log("skipping the slower syncs: install a C compiler")
+    for title, samples in ((round_trip, distant), ("loopback", near)):
         yield Row(f"Support agent, {title}: a turn", "ms", samples["turn_ms"])
         yield Row(f"Support agent, {title}: server CPU per turn", "ms", samples["servers_ms"])
         yield Row(f"Support agent, {title}: application CPU per turn", "ms", samples["clients_ms"])

@@ -1,7 +1,7 @@
 """Starts the servers that a section compares. They run until the section ends."""
 
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from uuid import uuid4
@@ -23,9 +23,12 @@ def start_statehouse(
     tls: bool = False,
     distant: bool = False,
     copy_of: Path | None = None,
+    variables: Mapping[str, str] | None = None,
 ) -> StatehouseCluster:
     """Start three nodes, with new data or a copy of saved data."""
-    return run.enter(StatehouseCluster(*_directories(run, tls, copy_of), distant=distant))
+    cluster = StatehouseCluster(*_directories(run, tls, copy_of), distant=distant)
+    cluster.variables = variables or {}
+    return run.enter(cluster)
 
 
 def start_peers(
@@ -35,10 +38,11 @@ def start_peers(
     tls: bool = False,
     distant: bool = False,
     copy_of: Path | None = None,
+    variables: Mapping[str, str] | None = None,
 ) -> dict[str, Server]:
     """Start the peers that are installed and selected. Returns them by column name.
 
-    Only PostgreSQL can be `distant`, or start from a copy of saved data.
+    Only PostgreSQL can be `distant`, get environment `variables`, or start from saved data.
     """
     servers = {}
     for peer in (peer for peer in peers if peer in run.options.peers):
@@ -58,11 +62,11 @@ def start_peers(
         else:
             standbys = peer == "postgresql-quorum"
             run.versions[POSTGRESQL] = postgresql.version(program)
-            servers[f"{POSTGRESQL} with standbys" if standbys else POSTGRESQL] = run.enter(
-                postgresql.PostgresqlServer(
-                    *_directories(run, tls, copy_of), program, standbys=standbys, distant=distant
-                )
+            server = postgresql.PostgresqlServer(
+                *_directories(run, tls, copy_of), program, standbys=standbys, distant=distant
             )
+            server.variables = variables or {}
+            servers[f"{POSTGRESQL} with standbys" if standbys else POSTGRESQL] = run.enter(server)
     return servers
 
 

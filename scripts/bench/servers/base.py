@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final, Self
@@ -44,6 +44,8 @@ class Server(ABC):
         self.directory = directory
         self.certificates = certificates
         self.is_distant = distant
+        self.variables: Mapping[str, str] = {}
+        """More environment variables for the nodes. Set them before the start."""
         self._host = DISTANT_HOST if distant else HOST
         """The host at which others reach the nodes."""
         self._exposed_ports: list[int] = []
@@ -135,7 +137,7 @@ class Server(ABC):
 
     def _environment(self) -> dict[str, str]:
         # libpq looks for certificates in the home directory, which another user cannot read.
-        return checkout.environment() | {"HOME": str(self.directory)}
+        return checkout.environment() | {"HOME": str(self.directory), **self.variables}
 
     def _wait_for(self, is_ready: Callable[[], bool], timeout_s: float = START_TIMEOUT_S) -> None:
         deadline_s = time.monotonic() + timeout_s
