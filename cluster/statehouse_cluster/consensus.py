@@ -57,8 +57,8 @@ class Consensus:
     Args:
         settings: The node's name, addresses, data directory and limits.
         machine: The state machine that committed commands are applied to.
-        deliver: Receives the outcomes of `propose_all` and `barrier`. Runs on the Raft thread and
-            must not block.
+        deliver: Receives the outcomes of `propose_all` and `barrier`. Runs on any thread and must
+            not block.
         on_status: Receives each new status. Runs on the Raft thread and must not block.
         on_fatal: Receives the error that stopped the Raft thread. The process must stop serving.
         report: Receives log messages.
@@ -130,13 +130,20 @@ class Consensus:
         self._commands.extend(proposals)
         self._wake()
 
-    def barrier(self, waiter: Waiter) -> None:
+    def barrier(self, waiter: Waiter) -> bool:
         """Request a linearizable read. The outcome is the applied index, or NotLeaderError.
 
         A follower asks the leader, and fails unless it catches up within an election timeout.
+
+        Returns:
+            Whether the applied state is already recent enough. The caller may then read it at
+            once, but must reveal nothing of it unless the outcome is a success.
         """
+        if self._components is not None and self._components.raft.reads.try_start(waiter):
+            return True
         self._readers.append(waiter)
         self._wake()
+        return False
 
     def call(self, action: Callable[[RaftNode], _T]) -> _T:
         """Run `action` on the Raft thread between two ticks, and return its result.
@@ -269,6 +276,7 @@ class Consensus:
             self._wake = self._components.wakeup.set
             raft = self._components.raft
             self._components.gate.before_wait = partial(self._before_wait, self._components)
+            raft.reads.deliver, raft.reads.wake = self._deliver_outcomes, self._wake
             raft.before_flush = lambda: self._deliver_outcomes(raft.take_outcomes())
             try:
                 while not self._stop.is_set():

@@ -105,6 +105,7 @@ class FakeConsensus:
             self._complete(Outcome(waiter, result=self.index))
         else:
             self._complete(Outcome(waiter, error=NotLeaderError()))
+        return self._status.ready
 
     def add_member(self, peer_address, progress):
         if peer_address.endswith(":9"):

@@ -42,6 +42,7 @@ class Request:
     Attributes:
         operation: Recorded in the history.
         needed: The commit_ts that a read must include.
+        is_stale_early: Whether the read may run at once, although another node has applied more.
     """
 
     clients: Clients
@@ -50,6 +51,7 @@ class Request:
     client_id: bytes = b""
     operation: Commit | Get | Scan | None = None
     needed: int = 0
+    is_stale_early: bool = False
     callback: Callable[[Outcome], None] | None = None
 
     def on_outcome(self, node: SimulatedNode, outcome: Outcome) -> None:
@@ -115,7 +117,11 @@ class Clients:
             operation = Scan(client=client, called_at_ns=now_ns, prefix="")
         request = Request(self, "read", operation=operation, needed=self._world.checker.max_seen_ts)
         self._track(node, request)
-        node.reads.append(lambda raft: raft.read([request]))
+        latest_index = self._world.checker.last_committed[0]
+        request.is_stale_early = node.is_up and node.raft.applied_index() < latest_index
+        if not node.try_start_read(request):
+            request.is_stale_early = False
+            node.reads.append(lambda raft: raft.read([request]))
         return request
 
     def change(
@@ -173,6 +179,8 @@ class Clients:
             return
         if outcome.error is not None:
             raise Violation(f"a read ended with {outcome.error!r}")
+        if request.is_stale_early:
+            raise Violation(f"{node.name} confirmed a read that ran early on a stale state")
         if not node.raft.is_leader():
             self._world.cover("read served by a follower")
         if node.awaits_disk:

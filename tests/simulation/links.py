@@ -68,6 +68,19 @@ class SimulatedLinks:
         self.node.monitor.sending(link, message)
         return self._network.send(link, payload)
 
+    def send_on_read_link(self, name: str, message: Mapping[str, object]) -> bool:
+        """A read link is open whenever its Raft link is, if both releases have them."""
+        link = self._outgoing.get(name)
+        if not self.node.has_read_links or name not in self.incoming:
+            return False
+        if link is None or link.route is None:
+            return False
+        if not link.route.receiver.has_read_links:
+            self.node.cover("read link missing at an older release")
+            return False
+        self._network.send_on_read_link(link.route, encode(message))
+        return True
+
     def is_full(self, name: str) -> bool:
         link = self._outgoing.get(name)
         return link is not None and self._network.is_full(link)
@@ -123,10 +136,7 @@ class SimulatedLinks:
     def on_payload(self, connection: Connection, payload: bytes) -> None:
         """Deliver a message. A late one is dropped unless its sender is still connected."""
         name = connection.hello.name
-        current = self.incoming.get(name)
-        if current is None or current.hello.uuid != connection.hello.uuid:
-            return
-        if current is not connection and not connection.may_be_late:
+        if not self._accepts(connection):
             return
         if self._peek is not None:
             self._held.append((connection, payload))
@@ -140,7 +150,19 @@ class SimulatedLinks:
                     raise
                 self._network.close(connection, notify_sender=True)
 
+    # -- Called by the network, at any time
+
+    def on_read_payload(self, connection: Connection, payload: bytes) -> None:
+        if self._accepts(connection):
+            self._admission.on_read_message(connection.hello, decode(payload))
+
     # -- Internals
+
+    def _accepts(self, connection: Connection) -> bool:
+        current = self.incoming.get(connection.hello.name)
+        if current is None or current.hello.uuid != connection.hello.uuid:
+            return False
+        return current is connection or connection.may_be_late
 
     def hello_for(self, link: Link) -> Hello:
         return msgspec.structs.replace(self.me, purpose="raft", target_name=link.name)

@@ -38,6 +38,20 @@ class NodeMonitor:
         elif kind == "append_entries" and raft and message["commit_index"] < raft.commit_index():
             self._world.cover("commit left for a heartbeat")
         self._world.kinds_sent[kind] += 1
+        if raft is not None:
+            self._check_published_state(raft, message)
+
+    def _check_published_state(self, raft: RaftNode, message: Mapping[str, Any]) -> None:
+        """Check what a read would use if another thread started it in the middle of this tick."""
+        state, index, label = raft.reads._state, raft.reads._index, self._node.label
+        if state is None:
+            return
+        if not raft.is_leader() or index.term != raft.term():
+            raise Violation(f"{label} still confirms reads of term {index.term}")
+        if message["type"] == "append_entries" and message["commit_index"] > state.commit_index:
+            raise Violation(f"{label} announces a commit that its reads would not wait for")
+        if index.other_voters != {m.uuid for m in raft.configuration().members} - {raft.uuid}:
+            raise Violation(f"{label} confirms reads with the voters of another configuration")
 
     def _check_acknowledgement(self, leader: Node, index: int) -> None:
         """Check that the log is durable and matches the leader's up to the acknowledged entry."""

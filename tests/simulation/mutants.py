@@ -21,6 +21,7 @@ from statehouse_cluster.membership import admission, rollback_detection
 from statehouse_cluster.raft import rules
 from statehouse_cluster.raft.batching import Batching
 from statehouse_cluster.raft.follower_reads import FollowerReads
+from statehouse_cluster.raft.leader_reads import LeaderReads
 from statehouse_cluster.raft.log import RaftLog
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.raft.read_index import ReadIndex
@@ -82,7 +83,7 @@ _LAST_FLUSH = """self.log.flush()
 _FIRST_FLUSH = """self.log.flush()
     super()._onTick("""
 
-# In these names, a "round" is the round of heartbeats with which ReadIndex confirms leadership, and
+# In these names, a "round" is the round of messages with which ReadIndex confirms leadership, and
 # an "echo" is the round number that a follower returns in its response.
 _ALL = (
     _mutant(
@@ -157,22 +158,62 @@ _ALL = (
         "reads without a round",
         ReadIndex,
         "take_ready",
-        "acks * 2 <= len(other_voters) + 1 or applied_index",
+        "not self.is_quorum(peers) or applied_index",
         "applied_index",
     ),
     _mutant(
         "reads without an echo",
         RaftNode,
         "_on_append_response",
-        'self._record_read_ack(node, message["x_round"])',
-        "self._record_read_ack(node, self._reads.round)",
+        'message["x_term"], message["x_round"])',
+        'message["x_term"], self.reads.round)',
     ),
     _mutant(
         "reads before the no-op",
         RaftNode,
-        "_serve_reads",
-        "if self.is_ready() and self._reads.start_round",
-        "if self._reads.start_round",
+        "_publish_read_state",
+        "if self.is_ready():",
+        "if self.is_leader():",
+    ),
+    _mutant("a voter confirms any term", LeaderReads, "received", "term == self._term()", "True"),
+    _mutant(
+        "a reply before the confirmation",
+        LeaderReads,
+        "try_start",
+        "self._index.add([waiter])",
+        "self.deliver([Outcome(waiter, state.applied_index)])",
+    ),
+    _mutant("an earlier answer reused", ReadIndex, "take_ready", " if acked >= batch.round", ""),
+    _mutant(
+        "an answer of any term counted", ReadIndex, "acknowledge", "term == self.term and ", ""
+    ),
+    _mutant(
+        "a leader confirms reads after its vote",
+        LeaderReads,
+        "suspend",
+        "self._state = None",
+        "pass",
+    ),
+    _mutant(
+        "a removed member confirms reads",
+        RaftNode,
+        "_refresh_configuration",
+        "self._publish_voters()",
+        "pass",
+    ),
+    _mutant(
+        "a learner confirms reads",
+        ReadIndex,
+        "is_quorum",
+        "self.other_voters.intersection(uuids)",
+        "set(uuids)",
+    ),
+    _mutant(
+        "an early read behind a follower",
+        LeaderReads,
+        "try_start",
+        " or state.applied_index < state.commit_index",
+        "",
     ),
     _mutant(
         "follower reads before applying",

@@ -189,6 +189,27 @@ class Network:
             self._transmit(connection, payload, after_s)
         return True
 
+    def send_on_read_link(self, route: Connection, payload: bytes) -> None:
+        """Send beside a connection, in any order, and without waiting for the sender's disk."""
+        chance, options = self._random.random, self._options
+        if self.adversarial and chance() < options.lost:
+            return
+        for _ in range(2 if self.adversarial and chance() < options.duplicated else 1):
+            delay_s = self._adversarial_delay_s() if self.adversarial else self.draw_delay_s()
+            delay_s += self._random.uniform(0.0, self.slow_s.get(route.pair, 0.0))
+            self._arrive_on_read_link(route, payload, delay_s)
+
+    def _arrive_on_read_link(self, route: Connection, payload: bytes, delay_s: float) -> None:
+        def arrive() -> None:
+            receiver = route.receiver
+            if route.pair in self.blocked or route.pair in self.clogged or receiver.is_suspended:
+                if self._random.random() < 0.8:
+                    self._arrive_on_read_link(route, payload, self._random.uniform(0.01, 1.0))
+            elif receiver.is_up and receiver.disk_id == route.disk:
+                receiver.receive_on_read_link(route, payload)
+
+        self._world.at(self._world.now + delay_s, arrive)
+
     def is_full(self, link: Link) -> bool:
         if self.adversarial:
             return self._random.random() < 0.02

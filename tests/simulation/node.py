@@ -16,7 +16,7 @@ from random import Random
 from statehouse_cluster import startup
 from statehouse_cluster.disk.identity import IdentityError
 from statehouse_cluster.disk.record import JournalFailedError
-from statehouse_cluster.interfaces import LEVEL_MIN, Member
+from statehouse_cluster.interfaces import LEVEL_MIN, Member, Outcome
 from statehouse_cluster.membership.admission import (
     Admission,
     OutdatedNodeError,
@@ -115,6 +115,9 @@ class SimulatedNode:
         self._world = world
         self._wake_at: float | None = None
         self._busy_until = 0.0
+        self._suspended_until = 0.0
+        self.has_read_links = False
+        """Whether its release has them."""
 
     @property
     def is_up(self) -> bool:
@@ -123,6 +126,11 @@ class SimulatedNode:
     @property
     def paused(self) -> bool:
         return self._busy_until > self._world.now + 0.05
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether all its threads are stopped, and not only the Raft thread."""
+        return self._suspended_until > self._world.now
 
     @property
     def label(self) -> str:
@@ -231,6 +239,7 @@ class SimulatedNode:
         )
         if not world.options.has("follower-reads"):
             raft._read_index_source = lambda: None
+        raft.reads.deliver, raft.reads.wake = self._deliver_reads, lambda: self.wake(world.now)
         admission.raft, admission.snapshots = raft, self.snapshots
         self.components = startup.Components(
             settings=settings,
@@ -257,6 +266,9 @@ class SimulatedNode:
         self.monitor, self.inbox = NodeMonitor(world, self), SimulatedPoller(self)
         self._disk_random = Random(f"disk {world.options.seed} {self.host} {self.incarnation}")
         self.awaits_disk = False
+        self._suspended_until = 0.0
+        release = Random(f"read links {world.options.seed} {self.host} {self.incarnation}")
+        self.has_read_links = world.options.has("read-links") and release.random() < 0.9
 
     def _choose_release(self) -> None:
         """Randomly upgrade or downgrade the node's release."""
@@ -326,9 +338,11 @@ class SimulatedNode:
         self.start()
 
     def pause(self, until: float) -> None:
-        """Suspend the process, like SIGSTOP."""
+        """Suspend the process, like SIGSTOP, or only its Raft thread."""
         self._world.cover("process paused")
         self._busy_until = max(self._busy_until, until)
+        if self.has_read_links and self._world.random.random() < 0.5:
+            self._suspended_until = max(self._suspended_until, until)
 
     # -- Used by service.py
 
@@ -342,6 +356,27 @@ class SimulatedNode:
     def decided(self, submission: Submission, result: object) -> None:
         """Report the result of a commit, so that retries can be compared with it."""
         self._world.decided(self.name, submission, result)
+
+    # -- Beside the Raft thread
+
+    def try_start_read(self, waiter: object) -> bool:
+        """The first step of `Consensus.barrier`. After False, the Raft thread takes the read."""
+        if self.raft is None or not self.has_read_links or self.is_suspended:
+            return False
+        return self.raft.reads.try_start(waiter)
+
+    def receive_on_read_link(self, connection: Connection, payload: bytes) -> None:
+        if self.has_read_links:
+            self._world.trace(self.host, connection.link.node.host, payload)
+            if self.awaits_disk or self.paused:
+                self.cover("read link used while the Raft thread is busy")
+            self.links.on_read_payload(connection, payload)
+
+    def _deliver_reads(self, outcomes: list[Outcome]) -> None:
+        if len(self.raft.configuration().members) > 1:
+            self.cover("read confirmed on a read link")
+        for outcome in outcomes:
+            outcome.waiter.on_outcome(self, outcome)
 
     # -- Ticks
 

@@ -84,6 +84,8 @@ WORKLOADS = {
     "idempotency-keys": 0.25,
     # Members move to other addresses, and slow leaders step down.
     "maintenance": 0.2,
+    # Most processes confirm reads on read links. Otherwise all use appends, like release 0.7.0.
+    "read-links": 0.85,
     # The disks of removed members come back.
     "reattached-disks": 0.2,
     # Retention rules trim the data of "erasers", and clocks jump often.

@@ -128,6 +128,103 @@ def _stale_reads(cluster: RaftCluster) -> list[str]:
     return ["a read missed an earlier acknowledged write"] if stale else []
 
 
+def lead_with_read_links(cluster: RaftCluster) -> None:
+    """Give every node read links, and elect A."""
+    cluster.read_links.update(cluster.nodes)
+    cluster.campaign("A")
+    cluster.settle("".join(cluster.nodes))
+
+
+def _read_on_links(cluster: RaftCluster, peers: str) -> list[str]:
+    """Read at A, whose Raft thread does not run, and let these peers answer."""
+    cluster.nodes["A"].reads.try_start("a read")
+    cluster.answer("A", peers)
+    return _stale_reads(cluster)
+
+
+def question_after_a_vote(cluster: RaftCluster) -> list[str]:
+    """A's question reaches C after it has voted for B, and restarted."""
+    lead_with_read_links(cluster)
+    _depose_silently(cluster, is_started=True)
+    cluster.restart("C")
+    return _read_on_links(cluster, "BC")
+
+
+def answer_from_before_a_vote(cluster: RaftCluster) -> list[str]:
+    """C answers a question, and then votes for B. A gets the answer during a later read."""
+    lead_with_read_links(cluster)
+    assert cluster.nodes["A"].reads.try_start("an earlier read")
+    cluster.deliver_on_read_link("A", "C")
+    _depose_silently(cluster, is_started=True)
+    return _read_on_links(cluster, "C")
+
+
+def answer_from_an_earlier_term(cluster: RaftCluster) -> list[str]:
+    """The same, but A has led another term in between, in which the round's number recurs."""
+    lead_with_read_links(cluster)
+    assert cluster.nodes["A"].reads.try_start("an earlier read")
+    cluster.deliver_on_read_link("A", "C")
+    for name in "BA":
+        cluster.campaign(name)
+        cluster.settle("ABC")
+    _depose_silently(cluster, is_started=True)
+    return _read_on_links(cluster, "C")
+
+
+def read_at_a_leader_that_has_voted(cluster: RaftCluster) -> list[str]:
+    """A votes for B, as in a transfer, and has not finished that tick. C is still in A's term."""
+    lead_with_read_links(cluster)
+    cluster.campaign("B")
+    for _ in range(2):
+        cluster.deliver("B", "A")
+        cluster.deliver("A", "B")
+        cluster.write("B", "later")
+        cluster.tick("B")
+    assert "later" in cluster.acked
+    return _read_on_links(cluster, "C")
+
+
+def answers_from_removed_members(cluster: RaftCluster) -> list[str]:
+    """D and E never learn of their removal, and so stay in A's term."""
+    lead_with_read_links(cluster)
+    for name in "DE":
+        cluster.nodes["A"].change(Change.REMOVE, cluster.member(name), f"remove {name}")
+        cluster.settle("ABC")
+        assert f"remove {name}" in cluster.acked
+    _depose_silently(cluster, is_started=True)
+    return _read_on_links(cluster, "DE")
+
+
+def answer_from_a_learner(cluster: RaftCluster) -> list[str]:
+    """Learner D stays in A's term, and answers a question that was meant for a voter."""
+    lead_with_read_links(cluster)
+    cluster.nodes["D"] = cluster.make("D", "")
+    cluster.nodes["A"].add_learner(cluster.member("D"))
+    cluster.connect("A", "D")
+    cluster.read_links.add("D")
+    cluster.settle("ABCD")
+    _depose_silently(cluster, is_started=True)
+    cluster.read_queues["A", "D"] = cluster.read_queues["A", "C"]
+    return _read_on_links(cluster, "D")
+
+
+def follower_ahead_of_its_leader(cluster: RaftCluster) -> list[str]:
+    """A announces commits that it has not applied yet, and B applies them first."""
+    lead_with_read_links(cluster)
+    write_all(cluster, "A", ["earlier", "later"])
+    cluster.tick("A")
+    cluster.deliver("A", "B")
+    cluster.deliver("B", "A")
+    cluster.heartbeat("A")
+    cluster.deliver("A", "B")
+    cluster.tick("B")
+    cluster.tick("B")
+    assert "later" in cluster.data("B")
+    assert "later" not in cluster.data("A")
+    may_run_early = cluster.nodes["A"].reads.try_start("a read")
+    return ["a read may miss what a follower has served"] if may_run_early else []
+
+
 def concurrent_additions(cluster: RaftCluster) -> list[str]:
     """A adds D and E while its messages to B and C are lost, creating two disjoint quorums.
 
@@ -417,6 +514,18 @@ SCENARIOS: dict[str, tuple[Callable[[RaftCluster], list[str]], str, dict[str, in
     "votes counted twice": (duplicated_vote, "ABCDE", {}),
     "reads without a round": (read_at_deposed_leader, "ABC", {}),
     "reads without an echo": (read_confirmed_by_old_response, "ABC", {}),
+    "a voter confirms any term": (question_after_a_vote, "ABC", {}),
+    "a reply before the confirmation": (question_after_a_vote, "ABC", {}),
+    "an earlier answer reused": (answer_from_before_a_vote, "ABC", {}),
+    "an answer of any term counted": (answer_from_an_earlier_term, "ABC", {}),
+    "a leader confirms reads after its vote": (read_at_a_leader_that_has_voted, "ABC", {}),
+    "a removed member confirms reads": (answers_from_removed_members, "ABCDE", {}),
+    "a learner confirms reads": (answer_from_a_learner, "ABC", {}),
+    "an early read behind a follower": (
+        follower_ahead_of_its_leader,
+        "ABC",
+        {"apply_entries_max": 1},
+    ),
     "concurrent membership changes": (concurrent_additions, "ABC", {}),
     "acknowledge unverified entries": (unverified_tail, "ABC", {"batch_bytes": 10}),
     "commit not capped": (commit_index_beyond_message, "ABC", {"batch_bytes": 10}),

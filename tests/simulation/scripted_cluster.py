@@ -13,7 +13,7 @@ from typing import Any
 
 import pysyncobj.syncobj as library
 from statehouse_cluster.disk.journal import Journal
-from statehouse_cluster.interfaces import Member, Offer, Position
+from statehouse_cluster.interfaces import Member, Offer, Outcome, Position
 from statehouse_cluster.network.wire import decode, encode
 from statehouse_cluster.raft.configuration import Change, Configuration
 from statehouse_cluster.raft.node import RaftNode
@@ -162,12 +162,19 @@ class ScriptedCluster:
 
 
 class _ScriptedLinks:
-    def __init__(self, cluster: ScriptedCluster, name: str) -> None:
+    def __init__(self, cluster: "RaftCluster", name: str) -> None:
         self.cluster = cluster
         self.name = name
 
     def send(self, name: str, message: dict[str, Any]) -> bool:
         return self.cluster.send(self.name, name, encode(message))
+
+    def send_on_read_link(self, name: str, message: dict[str, Any]) -> bool:
+        cluster, pair = self.cluster, (self.name, name)
+        if pair not in cluster.links or not cluster.read_links.issuperset(pair):
+            return False
+        cluster.read_queues[pair].append(encode(message))
+        return True
 
     def is_full(self, name: str) -> bool:
         return False
@@ -240,6 +247,9 @@ class RaftCluster(ScriptedCluster):
         **sizes: int,
     ) -> None:
         self.batching = batching
+        self.read_links: set[str] = set()
+        """The nodes that have read links; set by the script."""
+        self.read_queues: dict[tuple[str, str], list[bytes]] = defaultdict(list)
         self.checker = Checker(commands_of)
         self.apply_entries_max = apply_entries_max
         self.segment_bytes = segment_bytes
@@ -268,7 +278,7 @@ class RaftCluster(ScriptedCluster):
             report=lambda line: None,
         )
         bootstrap(journal, machine, initial_configuration)
-        return RaftNode(
+        raft = RaftNode(
             name=name,
             uuid=self.member(name).uuid,
             journal=journal,
@@ -286,6 +296,8 @@ class RaftCluster(ScriptedCluster):
             ),
             randomness=Random(1),
         )
+        raft.reads.deliver = self._record
+        return raft
 
     def link_up(self, a: str, b: str) -> None:
         self.nodes[a].link_up(b)
@@ -316,6 +328,17 @@ class RaftCluster(ScriptedCluster):
 
     def read(self, name: str, waiter: str) -> None:
         self.nodes[name].read([waiter])
+
+    def deliver_on_read_link(self, a: str, b: str) -> None:
+        """Deliver what is in flight from a to b, without a tick."""
+        for payload in self.read_queues.pop((a, b), []):
+            self.nodes[b].reads.received(a, self.member(a).uuid, decode(payload))
+
+    def answer(self, leader: str, peers: str) -> None:
+        """Deliver the leader's questions to these peers, and their answers."""
+        for name in peers:
+            self.deliver_on_read_link(leader, name)
+            self.deliver_on_read_link(name, leader)
 
     def checkpoint(self, name: str) -> None:
         """Create the snapshot that the node will offer, from its current state."""
@@ -360,6 +383,9 @@ class RaftCluster(ScriptedCluster):
         if snapshots.incoming is not None and not snapshots.is_broken:
             offer, snapshots.incoming = snapshots.incoming, None
             raft.install(Path(offer.snapshot_id), Position(*offer.position))
-        for outcome in raft.take_outcomes():
+        self._record(raft.take_outcomes())
+
+    def _record(self, outcomes: list[Outcome]) -> None:
+        for outcome in outcomes:
             if outcome.error is None:
                 self.acked.add(str(outcome.waiter))

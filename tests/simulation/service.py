@@ -47,7 +47,9 @@ def serve(
             reply(_read(node, name, request))
         else:
             (_require_serving if request.allow_follower else _require_leader)(raft)
-            raft.read([_ReadWaiter(address, reply, name, request)])
+            reader = _ReadWaiter(address, reply, name, request)
+            if not node.try_start_read(reader):
+                raft.read([reader])
     except RequestError as failure:
         reply(_failed_attempt(failure, address))
 

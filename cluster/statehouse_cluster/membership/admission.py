@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 import msgspec
 
@@ -47,6 +47,9 @@ from statehouse_cluster.network.tls import Stream
 from statehouse_cluster.raft.configuration import quorum_size
 from statehouse_cluster.raft.node import RaftNode
 from statehouse_cluster.snapshots.transfer import SnapshotTransfer
+
+if TYPE_CHECKING:
+    from statehouse_cluster.raft.messages import ReadMessage
 
 MEMBER_QUERY_INTERVAL_S: Final = 1.0
 """Minimum interval between queries to the other members about unknown nodes."""
@@ -168,6 +171,10 @@ class Admission:
         else:
             raft.received(name, message)
 
+    def on_read_message(self, hello: Hello, message: dict[str, object]) -> None:
+        # The only method that runs off the Raft thread.
+        self._raft().reads.received(hello.name, hello.uuid, cast("ReadMessage", message))
+
     def on_peer_closed(self, name: str) -> None:
         raft = self._raft()
         # The peer may return with a shorter log, under a leader that never saw its progress.
@@ -254,7 +261,7 @@ class Admission:
     def _admit_while_joining(self, hello: Hello, reply: HelloReply) -> HelloReply:
         """Admit an unknown peer on a joining node, which any member of a cluster may contact."""
         if hello.purpose != "raft":
-            return rejected(reply, "not-ready", f"{self.me.name!r} has no snapshot to send")
+            return rejected(reply, "not-ready", f"{self.me.name!r} has not joined a cluster yet")
         if not self.me.cluster_id:
             self._set_cluster_id(hello.cluster_id)
         self._unverified_peers.add(hello.name)
@@ -312,7 +319,7 @@ class Admission:
             state = "member"
         owns_boot = bool(hello.boot_to_verify) and hello.boot_to_verify == self.me.boots.current
         reply = accepted(self.me, state, raft.configuration().members)
-        return msgspec.structs.replace(reply, owns_boot=owns_boot)
+        return msgspec.structs.replace(reply, owns_boot=owns_boot, accepts_read_links=True)
 
     def _raft(self) -> RaftNode:
         if self.raft is None:

@@ -5,8 +5,10 @@ Data that cannot be written immediately waits in a bounded send queue until the 
 """
 
 import socket
+import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
@@ -62,6 +64,8 @@ class Connection:
         self.queued_bytes = 0
         """The size of the send queue."""
         self.closed = False
+        self._lock = threading.Lock()
+        """Keeps `send_now` from using the TLS state during a read, or a closed descriptor."""
         poller.subscribe(sock.fileno(), self._on_event, READ)
 
     @property
@@ -103,6 +107,27 @@ class Connection:
             self._write()
         return True
 
+    def send_now(self, payload: bytes) -> bool:
+        """Write a small payload from any thread, once the owner has stopped calling `send`.
+
+        Nothing is queued. If the socket does not take it all, this returns False and the next poll
+        ends the connection.
+        """
+        data = frame(payload)
+        with self._lock:
+            if self.closed or self._failure:
+                return False
+            try:
+                data = data if self._tls is None else self._tls.encrypt(data)
+                if self._socket.send(data) == len(data):
+                    return True
+                self._failure = "the peer is not reading"
+            except OSError as error:
+                self._failure = str(error)
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)  # Wakes the polling thread.
+            return False
+
     def fail(self, reason: str) -> None:
         """Close the connection and call `on_end`. Call this only from a poll callback."""
         if not self.closed:
@@ -127,7 +152,8 @@ class Connection:
             self._receive(b"")
 
     def _release(self) -> socket.socket:
-        self.closed = True
+        with self._lock:
+            self.closed = True
         self._poller.unsubscribe(self._socket.fileno())
         self._queue.clear()
         self.queued_bytes = 0
@@ -161,7 +187,10 @@ class Connection:
 
     def _receive(self, data: bytes | memoryview) -> None:
         try:
-            payloads = self._reader.feed(data if self._tls is None else self._tls.decrypt(data))
+            if self._tls is not None:
+                with self._lock:
+                    data = self._tls.decrypt(data)
+            payloads = self._reader.feed(data)
         except (TlsError, WireError) as error:
             self.fail(str(error))
             return

@@ -30,7 +30,7 @@ Id = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,64}\Z")]
 Address = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,300}\Z")]
 Text = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,2000}\Z")]
 Word = Annotated[str, msgspec.Meta(pattern=r"\A[a-z-]{0,40}\Z")]
-Purpose = Literal["raft", "snapshot", "probe"]
+Purpose = Literal["raft", "reads", "snapshot", "probe"]
 State = Literal["forming", "joining", "member", "removed"]
 Code = Literal[
     "",
@@ -101,6 +101,8 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether `Hello.boot_to_verify` is this process's boot ID."""
     level: int = 0
     """The highest feature level that the accepting node's release supports; 0 if unreported."""
+    accepts_read_links: bool = False
+    """Whether the accepting node knows the purpose "reads". Releases up to 0.7.0 do not."""
 
 
 class ProtocolVersionError(WireError):
@@ -162,7 +164,7 @@ def check_hello(hello: Hello, me: HelloReply, known: Iterable[Member] = ()) -> H
     Args:
         hello: The received hello.
         me: This node's accepting reply.
-        known: The members and learners, which may open Raft and snapshot connections. A joining
+        known: The members and learners, which may open connections of any purpose. A joining
             node that knows none yet accepts any cluster.
     """
     if hello.target_name not in ("", me.name) or hello.name == me.name:

@@ -26,6 +26,7 @@ from statehouse_cluster.network.handshake import (
 )
 from statehouse_cluster.network.outgoing import HELLO_TIMEOUT_S, LinkContext
 from statehouse_cluster.network.poller import READ
+from statehouse_cluster.network.read_links import IncomingReadLink
 from statehouse_cluster.network.resolver import lookup
 from statehouse_cluster.network.tls import Handshake, Stream, Tls, TlsError
 from statehouse_cluster.network.wire import FRAME_BYTES_MAX, WireError, decode
@@ -46,13 +47,16 @@ _RESOURCE_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOM
 
 
 class IncomingCallbacks(Protocol):
-    """Callbacks of accepted connections, always invoked from within a poll."""
+    """Callbacks of accepted connections, invoked from within a poll unless noted."""
 
     def admit(self, hello: Hello) -> HelloReply:
         """Return the reply to a hello of any purpose. A rejection is sent to the peer too."""
 
     def on_message(self, name: str, message: dict[str, object]) -> None:
         """Handle a message from an admitted peer. Raise WireError for a protocol violation."""
+
+    def on_read_message(self, hello: Hello, message: dict[str, object]) -> None:
+        """Handle a message on the read link that `hello` opened. Runs on that link's thread."""
 
     def on_peer_closed(self, name: str) -> None:
         """The peer's connection has closed and was not replaced by a newer one."""
@@ -127,6 +131,7 @@ class IncomingLinks:
         self._pending: dict[_Pending, None] = {}
         """Oldest first."""
         self._links: dict[str, Connection] = {}
+        self._read_links: dict[str, IncomingReadLink] = {}
         self._peek: Peek | None = None
         self._held: list[tuple[str, Connection, Message]] = []
         self.held_bytes = 0
@@ -137,8 +142,14 @@ class IncomingLinks:
         self._listener = listener
         self._context.poller.subscribe(listener.fileno(), self._on_acceptable, READ)
 
+    def has_read_link(self, name: str) -> bool:
+        """Whether a peer's read link is open. Thread-safe."""
+        link = self._read_links.get(name)
+        return link is not None and link.is_open
+
     def drop(self, name: str) -> None:
-        """Close a peer's connection, if any, without invoking callbacks."""
+        """Close a peer's connections, if any, without invoking callbacks."""
+        self._drop_read_link(name)
         connection = self._links.pop(name, None)
         if connection is not None:
             connection.close()
@@ -299,6 +310,9 @@ class IncomingLinks:
             self._link(connection, hello.name)
         elif connection.queued_bytes:
             self._close_pending(pending, "the reply to its hello could not be sent")
+        elif hello.purpose == "reads":
+            del self._pending[pending]
+            self._link_reads(connection.detach(), hello)
         else:
             del self._pending[pending]
             self._callbacks.on_snapshot_request(connection.detach(), hello)
@@ -312,6 +326,21 @@ class IncomingLinks:
         )
         self._links[name] = connection
         self._on_linked(name)
+
+    def _link_reads(self, stream: Stream, hello: Hello) -> None:
+        self._drop_read_link(hello.name)
+        if hello.name not in self._links:
+            stream.close()  # Its Raft link has closed in the meantime.
+            return
+        on_message = partial(self._callbacks.on_read_message, hello)
+        try:
+            self._read_links[hello.name] = IncomingReadLink(stream, on_message)
+        except RuntimeError:  # There are too many threads. The peer dials again.
+            stream.close()
+
+    def _drop_read_link(self, name: str) -> None:
+        if link := self._read_links.pop(name, None):
+            link.close()
 
     def _on_payload(self, name: str, connection: Connection, payload: bytes) -> None:
         try:
@@ -334,6 +363,6 @@ class IncomingLinks:
 
     def _on_end(self, name: str, connection: Connection, reason: str) -> None:
         if self._links.get(name) is connection:
-            del self._links[name]
+            self.drop(name)
             self._context.report(f"link from {name}: {reason}")
             self._callbacks.on_peer_closed(name)

@@ -4,7 +4,8 @@ Everything runs on the Raft thread, inside `Poller.poll` and `tick`. Nothing blo
 never raises into the loop: the offending connection is closed and logged. `send` never invokes a
 callback. Frames on one connection arrive in order or not at all. There is no ordering across a
 peer's connections, but the old one is closed before the first frame of the new one is delivered.
-The message format is defined in wire.py.
+The message format is defined in wire.py. Each link is accompanied by a read link, which other
+threads use: see read_links.py.
 """
 
 import socket
@@ -18,6 +19,7 @@ from statehouse_cluster.network.incoming import IncomingCallbacks, IncomingLinks
 from statehouse_cluster.network.outgoing import LinkContext, OutgoingCallbacks, OutgoingLink
 from statehouse_cluster.network.poller import BackgroundJobs, Poller
 from statehouse_cluster.network.probe import BackgroundProber
+from statehouse_cluster.network.read_links import OutgoingReadLinks
 
 REPORTS_MAX: Final = 60
 """Maximum log lines about peers per minute. The rest are only counted, to protect the disk."""
@@ -29,7 +31,7 @@ _TRACKED_KEYS_MAX: Final = 256
 
 
 class LinkCallbacks(OutgoingCallbacks, IncomingCallbacks, Protocol):
-    """The callbacks of `PeerLinks`. They run on the Raft thread and must not block."""
+    """The callbacks of `PeerLinks`. They must not block."""
 
 
 class PeerLinks:
@@ -62,6 +64,7 @@ class PeerLinks:
         self._prober = BackgroundProber(self._jobs, certificates)
         self._incoming = IncomingLinks(self._context, callbacks, self._reset_backoff)
         self._outgoing: dict[str, OutgoingLink] = {}
+        self._read_links = OutgoingReadLinks(self._context)
 
     @property
     def me(self) -> Hello:
@@ -99,13 +102,15 @@ class PeerLinks:
                 link.addresses = addresses
                 return
             link.close()
+            self._read_links.drop(name)
         self._outgoing[name] = OutgoingLink(name, addresses, uuid, self._context, self._callbacks)
 
     def drop(self, name: str) -> None:
-        """Close both links with a peer and stop dialing it, without invoking callbacks."""
+        """Close all links with a peer and stop dialing it, without invoking callbacks."""
         link = self._outgoing.pop(name, None)
         if link is not None:
             link.close()
+        self._read_links.drop(name)
         self._incoming.drop(name)
 
     def disconnect(self, name: str) -> None:
@@ -120,6 +125,10 @@ class PeerLinks:
         """
         link = self._outgoing.get(name)
         return link is not None and link.send(message)
+
+    def send_on_read_link(self, name: str, message: Mapping[str, object]) -> bool:
+        """Send from any thread. Return False unless there are read links in both directions."""
+        return self._incoming.has_read_link(name) and self._read_links.send(name, message)
 
     def send_probe(
         self, address: str, hello: Hello, done: Callable[[HelloReply | str], None]
@@ -157,12 +166,14 @@ class PeerLinks:
             # A callback earlier in this loop may have dropped the link.
             if self._outgoing.get(link.name) is link:
                 link.tick(now)
+                self._read_links.tick(link, now)
         self._incoming.tick(now)
 
     def close(self) -> None:
         """Close all links without invoking callbacks. The object is unusable afterwards."""
         for link in self._outgoing.values():
             link.close()
+            self._read_links.drop(link.name)
         self._outgoing.clear()
         self._incoming.close()
         self._jobs.close()

@@ -28,6 +28,7 @@ from statehouse_cluster.network.handshake import (
     TRANSIENT_CODES,
     Hello,
     HelloReply,
+    Purpose,
     decode_reply,
     encode_hello,
     verify,
@@ -108,6 +109,7 @@ class OutgoingLink:
         uuid: str,
         context: LinkContext,
         callbacks: OutgoingCallbacks,
+        purpose: Purpose = "raft",
     ) -> None:
         self.name = name
         self.addresses = addresses
@@ -115,6 +117,9 @@ class OutgoingLink:
         """The address of the current or latest attempt."""
         self.uuid = uuid
         """The peer's expected UUID; empty matches any."""
+        self.accepts_read_links = False
+        """Whether the peer offered read links when it last accepted this link."""
+        self._purpose = purpose
         self._context = context
         self._callbacks = callbacks
         self._phase = _Phase.WAITING
@@ -125,6 +130,8 @@ class OutgoingLink:
         self._connecting_socket: socket.socket | None = None
         self._handshake: Handshake | None = None
         self._connection: Connection | None = None
+        self._accepted_connection: Connection | None = None
+        """The last one that completed its handshake. Other threads may use only this one."""
 
     @property
     def is_connected(self) -> bool:
@@ -142,6 +149,11 @@ class OutgoingLink:
         if connection is None or self._phase is not _Phase.CONNECTED or connection.is_full:
             return False
         return connection.send(encode(message))
+
+    def send_now(self, message: Mapping[str, object]) -> bool:
+        """Like `send`, but from any thread and without a queue. A link uses only one of the two."""
+        connection = self._accepted_connection
+        return connection is not None and connection.send_now(encode(message))
 
     def tick(self, now: float) -> None:
         """Start the next attempt, or abort one that has timed out."""
@@ -260,7 +272,9 @@ class OutgoingLink:
             tls=tls,
         )
         self._phase = _Phase.HELLO_SENT
-        hello = msgspec.structs.replace(self._context.me, purpose="raft", target_name=self.name)
+        hello = msgspec.structs.replace(
+            self._context.me, purpose=self._purpose, target_name=self.name
+        )
         self._connection.send(encode_hello(hello))
 
     def _on_payload(self, payload: bytes) -> None:
@@ -281,6 +295,8 @@ class OutgoingLink:
             "%s accepted the hello (%s, feature level %d)", self.name, reply.state, reply.level
         )
         self._phase = _Phase.CONNECTED
+        self._accepted_connection = self._connection
+        self.accepts_read_links = reply.accepts_read_links
         self._failures = 0
         self._last_reason = ""
         self._callbacks.on_connected(self.name)

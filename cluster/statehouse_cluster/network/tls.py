@@ -43,6 +43,7 @@ class Stream(Protocol):
     def sendall(self, data: bytes, /) -> None: ...
     def recv(self, size_bytes: int, /) -> bytes: ...
     def settimeout(self, timeout_s: float | None, /) -> None: ...
+    def shutdown(self, how: int, /) -> None: ...
     def close(self) -> None: ...
 
 
@@ -135,7 +136,7 @@ class TlsStream:
     def __init__(self, sock: socket.socket, tls: Tls) -> None:
         self._socket = sock
         self._tls = tls
-        self.settimeout, self.close = sock.settimeout, sock.close
+        self.settimeout, self.shutdown, self.close = sock.settimeout, sock.shutdown, sock.close
 
     def sendall(self, data: bytes, /) -> None:
         """Like `socket.sendall`."""

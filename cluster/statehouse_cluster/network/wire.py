@@ -80,6 +80,8 @@ SCHEMAS: Final = (
     _schema(10, "x_snap_offer", "term", "snap_index", "snap_term", "x_round", snapshot_id=True),
     _schema(11, "x_read_index", "request_id", "commit_index"),
     _schema(12, "x_read_index_ok", "request_id", "index"),
+    _schema(13, "x_confirm", "x_round"),
+    _schema(14, "x_confirm_ok", "x_round"),
 )
 _SCHEMAS_BY_TYPE: Final = {schema.type: schema for schema in SCHEMAS}
 _SCHEMAS_BY_NUMBER: Final = {schema.number: schema for schema in SCHEMAS}

@@ -128,6 +128,14 @@ class ReadIndexResponse(_Envelope):
     index: int
 
 
+class ReadMessage(TypedDict):
+    """On a read link: a leader's ReadIndex round, or its echo by a voter in the same term."""
+
+    type: Literal["x_confirm", "x_confirm_ok"]
+    x_term: int
+    x_round: int
+
+
 Message = (
     AppendEntries
     | AppendResponse

@@ -5,12 +5,16 @@ arrived. No later leader can have been elected before the read, so every write a
 is at or below the commit index recorded with it. Each message carries a round number, which the
 response echoes. A rejected append confirms the round too. A read is represented by its `Waiter`, an
 opaque handle from the caller.
+
+This class alone decides when a read is confirmed. leader_reads.py carries its rounds, and
+docs/design/consensus.md#why-a-read-is-never-stale has the whole argument.
 """
 
-from collections.abc import Collection
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from statehouse_cluster.interfaces import Waiter
+from statehouse_cluster.raft.configuration import quorum_size
 
 
 class _Batch(NamedTuple):
@@ -22,15 +26,18 @@ class _Batch(NamedTuple):
 class ReadIndex:
     """The pending linearizable reads of one leader in one term."""
 
-    def __init__(self) -> None:
+    def __init__(self, term: int) -> None:
+        self.term = term
+        self.other_voters: frozenset[str] = frozenset()
+        """Their UUIDs, because names can be reused."""
         self.round = 0
         """The round number on outgoing messages."""
         self._queued: list[Waiter] = []
         self._batches: list[_Batch] = []
         self._acked_rounds: dict[str, int] = {}
 
-    def __len__(self) -> int:
-        return len(self._queued) + sum(len(batch.waiters) for batch in self._batches)
+    def __bool__(self) -> bool:
+        return bool(self._queued or self._batches)
 
     def add(self, waiters: list[Waiter]) -> None:
         """Queue reads for the next round."""
@@ -49,18 +56,23 @@ class ReadIndex:
         self._queued = []
         return True
 
-    def acknowledge(self, voter: str, round_number: int) -> None:
-        """Record that `voter` has responded, in this term, to a message of this round."""
-        if round_number > self._acked_rounds.get(voter, 0):
-            self._acked_rounds[voter] = round_number
+    def acknowledge(self, uuid: str, term: int, round_number: int) -> None:
+        """Record that a peer was in `term` after it received this round of that term."""
+        if term == self.term and self._acked_rounds.get(uuid, 0) < round_number <= self.round:
+            self._acked_rounds[uuid] = round_number
 
-    def take_ready(self, other_voters: Collection[str], applied_index: int) -> list[Waiter]:
+    def is_quorum(self, uuids: Iterable[str]) -> bool:
+        """Whether the leader and these peers include a quorum of the voters."""
+        voters = self.other_voters.intersection(uuids)
+        return 1 + len(voters) >= quorum_size(1 + len(self.other_voters))
+
+    def take_ready(self, applied_index: int) -> list[Waiter]:
         """Remove and return the reads that can be served now."""
         ready: list[Waiter] = []
         while self._batches:
             batch = self._batches[0]
-            acks = 1 + sum(self._acked_rounds.get(name, 0) >= batch.round for name in other_voters)
-            if acks * 2 <= len(other_voters) + 1 or applied_index < batch.commit_index:
+            peers = [uuid for uuid, acked in self._acked_rounds.items() if acked >= batch.round]
+            if not self.is_quorum(peers) or applied_index < batch.commit_index:
                 break
             ready.extend(batch.waiters)
             del self._batches[0]

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from statehouse_cluster.raft.messages import Message
+from statehouse_cluster.raft.messages import Message, ReadMessage
 
 _HELD_UNTIL_SYNC: Final = frozenset({"next_node_idx", "response_vote"})
 """Responses that are sent only after the log is synced."""
@@ -29,6 +29,10 @@ class Links(Protocol):
     """The connections to peers, by name."""
 
     def send(self, name: str, message: Message) -> bool: ...
+
+    def send_on_read_link(self, name: str, message: ReadMessage) -> bool:
+        """Send from any thread. Return False unless there are read links in both directions."""
+        ...
 
     def is_full(self, name: str) -> bool: ...
 

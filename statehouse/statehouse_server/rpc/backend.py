@@ -1,6 +1,6 @@
 """The interface between the RPC services and the node. `node/node.py` implements it."""
 
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from typing import Protocol
 
 from statehouse_cluster.interfaces import AddProgress, MemberStatus
@@ -92,13 +92,21 @@ class Backend(Protocol):
         """Whether commits are in flight, or were very recently."""
 
     async def view(
-        self, *, stale: bool, through_us: int = 0, allow_follower: bool = False
+        self,
+        *,
+        stale: bool,
+        through_us: int = 0,
+        allow_follower: bool = False,
+        read_early: Callable[[StateView], Awaitable[None]] | None = None,
     ) -> StateView:
         """A view of the applied state, which is linearizable unless `stale` is set.
 
         If `through_us`, a time in the past, is given, a linearizable view also includes every
         commit that may still get a timestamp up to it. With `allow_follower`, a follower provides
         a linearizable view too, if it can catch up with the leader within a second.
+
+        A leader may pass the view to `read_early` while it waits for a quorum's confirmation. That
+        function must not raise, and must reveal nothing unless this call then returns the view.
         """
 
     async def wait_for_commit_after(self, commit_ts: int) -> None:

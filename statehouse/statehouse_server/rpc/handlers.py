@@ -113,7 +113,7 @@ class Handlers:
                 request, payload = decoded(method.request, payload), b""
                 spec.admit(caller, request)
                 if caller.is_restricted:
-                    spec.authorize(caller, request)
+                    await spec.authorize(caller, request)
                 async with asyncio.timeout(_time_left_s(context)):
                     extra_args = (client,) * spec.pass_connection + (caller,) * spec.pass_caller
                     pending = spec.handler(request, *extra_args)
@@ -188,7 +188,7 @@ class Handlers:
                 request, payload = decoded(method.request, payload), b""
                 spec.admit(caller, request)
                 if caller.is_restricted:
-                    spec.authorize(caller, request)
+                    await spec.authorize(caller, request)
                 extra_args = (caller,) if spec.pass_caller else ()
                 is_watch = getattr(request, "follow", False)
                 watch_quota = caller.watching() if is_watch else nullcontext()
@@ -222,7 +222,7 @@ class Handlers:
                 if forwarder and (member := forwarder.target(spec, b"", context)):
                     await forwarder.exchange(member, spec, context, caller)
                 else:
-                    spec.authorize(caller, None)
+                    await spec.authorize(caller, None)
                     await spec.handler(context, caller)
             except RequestError as failure:
                 await abort_call(context, failure, spec.error_prefix)

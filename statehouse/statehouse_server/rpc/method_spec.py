@@ -66,12 +66,15 @@ class MethodSpec:
         if self.validate is not None:
             self.validate(request)
 
-    def authorize(self, caller: Caller, request: Any) -> None:
+    async def authorize(self, caller: Caller, request: Any) -> None:
         """Raise RequestError unless the caller may make this call. `Caller.recheck` repeats it."""
         try:
             caller.require(self.requires(request))
         except RequestError:
             self._defer_to_leader(caller, request)
+            if getattr(request, "consistency", _STALE) != _STALE:
+                # A leader that was replaced without knowing it may lack a grant.
+                await caller.confirm_latest_rules()
             raise
 
     def _defer_to_leader(self, caller: Caller, request: Any) -> None:

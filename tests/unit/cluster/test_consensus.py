@@ -6,7 +6,9 @@ import shutil
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
+from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
 import pytest
@@ -22,7 +24,7 @@ from statehouse_cluster.interfaces import (
 from statehouse_cluster.snapshots import transfer
 from statehouse_cluster.startup import StartupError
 
-from tests.helpers.consensus_cluster import FAST_TIMING, Cluster
+from tests.helpers.consensus_cluster import FAST_TIMING, Cluster, Node
 from tests.helpers.waiting import eventually
 
 if TYPE_CHECKING:
@@ -130,6 +132,58 @@ def test_reads_are_served_while_every_disk_is_busy(
             unblock.set()
         assert commit.result() == 2
     assert leader.barrier() > before
+
+
+def _await_read_links(cluster: Cluster) -> None:
+    ignored = {"type": "x_confirm", "x_term": 0, "x_round": 0}
+    eventually(
+        lambda: all(
+            node.consensus._components.links.send_on_read_link(name, ignored)
+            for node in cluster.nodes.values()
+            for name in cluster.nodes.keys() - {node.name}
+        ),
+        description="read links between all nodes",
+    )
+
+
+@contextmanager
+def _hung_raft_threads(*nodes: Node) -> Iterator[None]:
+    hung, resume = [], threading.Event()
+    for node in nodes:
+        node.consensus._inbox.append(lambda raft: (hung.append(raft), resume.wait()))
+    try:
+        eventually(lambda: len(hung) == len(nodes), description="hung Raft threads")
+        yield
+    finally:
+        resume.set()
+
+
+def test_read_needs_no_raft_thread(cluster: Cluster) -> None:
+    _suppress_elections(cluster)
+    _await_read_links(cluster)
+    leader = cluster.leader()
+    with _hung_raft_threads(*cluster.nodes.values()):
+        assert leader.barrier() == leader.machine.position().index
+
+
+def test_hung_leader_is_replaced_despite_its_reads_and_then_serves_none(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3)
+    cluster.commit("before")
+    _await_read_links(cluster)
+    leader, late_read = cluster.leader(), SimpleQueue()
+
+    def is_replaced() -> bool:
+        leader.consensus.barrier(SimpleQueue())
+        return any(node.leads for node in cluster.nodes.values() if node is not leader)
+
+    with _hung_raft_threads(leader):
+        eventually(is_replaced, description="another leader")
+        del cluster.nodes[leader.name]
+        leader.consensus.barrier(late_read)
+        cluster.commit("after")
+        assert late_read.empty()
+    leader.stop()
+    cluster.close()
 
 
 def _suppress_elections(cluster: Cluster) -> None:

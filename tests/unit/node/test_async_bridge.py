@@ -5,6 +5,7 @@ import pytest
 from statehouse_cluster.interfaces import NotLeaderError, Outcome
 from statehouse_server.core import limits
 from statehouse_server.node.async_bridge import (
+    EARLY_READS_MAX,
     QUEUE_DELAY_S_MAX,
     SHORT_QUEUE_MAX,
     Barriers,
@@ -132,6 +133,25 @@ def test_reads_of_one_loop_iteration_share_a_barrier():
         await late
 
     run(scenario)
+
+
+@pytest.mark.parametrize(("is_applied", "expected"), [(True, EARLY_READS_MAX), (False, 0)])
+def test_few_reads_run_early_and_only_on_a_recent_state(is_applied, expected):
+    early_reads = []
+
+    def request(batch):
+        batch.complete(Outcome(batch, result=7))
+        return is_applied
+
+    async def read_early():
+        early_reads.append(None)
+
+    async def scenario():
+        barriers = Barriers(asyncio.get_running_loop(), request, Histogram())
+        await asyncio.gather(*(barriers.wait(read_early) for _ in range(3 * EARLY_READS_MAX)))
+
+    run(scenario)
+    assert len(early_reads) == expected
 
 
 def test_failed_barrier_fails_every_reader():

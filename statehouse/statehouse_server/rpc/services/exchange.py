@@ -6,7 +6,8 @@ independently. With EXCHANGE_CALLS_MAX calls in flight, the stream is no longer 
 calls wait at the client. Calls have no server-side deadline: the client ignores late replies.
 
 A read is authorized after its barrier, so that it cannot use a permission whose revocation was
-already acknowledged.
+already acknowledged. A range read may be executed during its barrier, but its result or error is
+held until then.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import grpc
+from google.protobuf.message import Message
 from statehouse_proto import members, routing
 from statehouse_proto.services import STATE_SERVICE, methods
 from statehouse_proto.v2 import state_pb2
@@ -56,13 +59,17 @@ _DECODE_S_MAX = 0.02
 _MEMBERS_AGE_S_MAX = 0.25
 
 
-class _Read(NamedTuple):
+@dataclass(slots=True)
+class _Read:
     """A validated read."""
 
     call_id: int
     kind: str
     request: Any
     started_s: float
+    has_run: bool = False
+    """Whether this range read was executed during its barrier."""
+    early_result: Message | Exception | None = None
 
 
 class _MembersChecksum:
@@ -275,8 +282,13 @@ class _Stream:
 
     async def _run_reads(self, reads: Sequence[_Read]) -> None:
         first = reads[0].request
+        # One range read takes about as long as a barrier. A point read is too short to matter.
+        serve = self._specs[reads[0].kind].rows
+        read_early = partial(self._read_early, reads[0], serve) if serve else None
         try:
-            view = await self._reads.open(first, *range_reads.points_of(first))
+            view = await self._reads.open(
+                first, *range_reads.points_of(first), read_early=read_early
+            )
         except Exception as error:
             for read in reads:
                 self._fail(read.call_id, read.kind, read.started_s, error)
@@ -303,8 +315,7 @@ class _Stream:
         reply.id = read.call_id
         try:
             await self._response_budget.wait_for_capacity()
-            if self._caller.is_restricted:
-                self._caller.check(self._specs[read.kind].requires(read.request))
+            self._authorize(read)
             if is_separate:
                 await self._reads.verify_read(view, read.request)
             elif not self._reads.try_verify(view, read.request):
@@ -321,18 +332,40 @@ class _Stream:
             self._counts[read.kind].end("OK", read.started_s)
             self._caller.charge_response(self._send(response))
 
-    async def _run_range_read(self, view: StateView, read: _Read, serve: range_reads.Serve) -> None:
-        request = read.request
+    def _authorize(self, read: _Read) -> None:
+        if self._caller.is_restricted:
+            self._caller.check(self._specs[read.kind].requires(read.request))
+
+    async def _read_early(self, read: _Read, serve: range_reads.Serve, view: StateView) -> None:
         try:
-            await self._response_budget.wait_for_capacity()
-            if self._caller.is_restricted:
-                self._caller.check(self._specs[read.kind].requires(request))
-            message = await self._reads.pacer.run_short(
-                partial(range_reads.single_message, serve, self._reads, view, request)
-            )
+            read.early_result = await self._range_result(view, read, serve)
+        except Exception as error:
+            read.early_result = error  # An error reveals state too.
+        read.has_run = True
+
+    async def _range_result(
+        self, view: StateView, read: _Read, serve: range_reads.Serve
+    ) -> Message | None:
+        """Authorize a range read and return its result, or None if it needs a stream."""
+        if read.has_run:
+            self._authorize(read)
+            if isinstance(read.early_result, Exception):
+                raise read.early_result
+            return read.early_result
+        await self._response_budget.wait_for_capacity()
+        self._authorize(read)
+        return await self._reads.pacer.run_short(
+            partial(range_reads.single_message, serve, self._reads, view, read.request)
+        )
+
+    async def _run_range_read(self, view: StateView, read: _Read, serve: range_reads.Serve) -> None:
+        try:
+            message = await self._range_result(view, read, serve)
         except Exception as error:
             self._fail(read.call_id, read.kind, read.started_s, error)
             return
+        finally:
+            read.early_result = None  # An error's traceback would refer back to the read.
         result: dict[str, Any] = {"needs_stream": True}
         if message is not None:
             result = {read.kind: message}

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -83,11 +83,16 @@ class Reads:
         self._verifying: dict[Agent, asyncio.Future[None]] = {}
         """The verifications in progress, by agent."""
 
-    async def open(self, request: Any, *points: common_pb2.Point) -> StateView:
+    async def open(
+        self,
+        request: Any,
+        *points: common_pb2.Point,
+        read_early: Callable[[StateView], Awaitable[None]] | None = None,
+    ) -> StateView:
         """Open a view for reading at the given points. The caller must close it.
 
         A linearizable view includes every commit that will ever have a timestamp up to those
-        points, so reads at a point in time are repeatable.
+        points, so reads at a point in time are repeatable. For `read_early`, see `Backend.view`.
         """
         stale = is_stale(request.consistency)
         if stale:
@@ -100,7 +105,7 @@ class Reads:
             await asyncio.sleep((ahead_us + 1) / 1_000_000)
         allow_follower = getattr(request, "allow_follower", False)
         return await self.backend.view(
-            stale=stale, through_us=time_us, allow_follower=allow_follower
+            stale=stale, through_us=time_us, allow_follower=allow_follower, read_early=read_early
         )
 
     async def _wait_until_applied(self, commit_ts: int) -> None:

@@ -155,6 +155,7 @@ class LeaderRoute:
 
         async def attempt() -> Any:
             if self._backend.is_leader():
+                await _check(spec, request, caller)
                 response = await _call_here(spec, request, caller)
                 caller.recheck()
                 return response
@@ -170,6 +171,7 @@ class LeaderRoute:
     ) -> AsyncGenerator[Any, None]:
         spec = self._specs[name]
         if self._backend.is_leader():
+            await _check(spec, request, caller)
             async with aclosing(_call_here(spec, request, caller)) as encoded:
                 async for message in encoded:
                     caller.recheck()
@@ -184,11 +186,14 @@ class LeaderRoute:
                 yield response
 
 
-def _call_here(spec: MethodSpec, request: Message, caller: Caller) -> Any:
-    """Check a call and start its handler. This node has already charged the v1 call's read."""
+async def _check(spec: MethodSpec, request: Message, caller: Caller) -> None:
+    """Validate and authorize a call. This node has already charged the v1 call's read."""
     if spec.validate is not None:
         spec.validate(request)
-    spec.authorize(caller, request)
+    await spec.authorize(caller, request)
+
+
+def _call_here(spec: MethodSpec, request: Message, caller: Caller) -> Any:
     return spec.handler(request, caller) if spec.pass_caller else spec.handler(request)
 
 

@@ -65,6 +65,8 @@ MESSAGES = st.one_of(
     plain("x_timeout_now", "term"),
     plain("x_read_index", "request_id", "commit_index"),
     plain("x_read_index_ok", "request_id", "index"),
+    plain("x_confirm", "x_round"),
+    plain("x_confirm_ok", "x_round"),
     plain(
         "x_snap_offer",
         "term",
@@ -136,7 +138,7 @@ def test_round_trip_test_covers_every_message_type():
     assert {schema.type for schema in wire.SCHEMAS} == {
         *("next_node_idx", "request_vote", "response_vote", "x_reject"),
         *("x_prevote", "x_prevote_ok", "x_timeout_now", "x_snap_offer"),
-        *("x_read_index", "x_read_index_ok"),
+        *("x_read_index", "x_read_index_ok", "x_confirm", "x_confirm_ok"),
     }
 
 

@@ -51,7 +51,7 @@ def test_removed_disk_cannot_commit_writes_or_confirm_reads(cluster):
     acknowledgement = {"next_node_idx": raft.log.last_index + 1, "reset": False, "success": True}
     extensions = {"x_has_disk_space": True, "x_clock_us": 0}
     receive_from_removed_disk(
-        cluster, "next_node_idx", **acknowledgement, **extensions, x_round=raft._reads.round
+        cluster, "next_node_idx", **acknowledgement, **extensions, x_round=raft.reads.round
     )
     cluster.tick("A")
     assert cluster.acked.isdisjoint({"lost", "stale read"})

@@ -125,6 +125,39 @@ def test_each_call_gets_a_reply_with_its_id(tmp_path):
     run(scenario)
 
 
+@over_both_transports
+@pytest.mark.parametrize("is_confirmed", [True, False])
+@pytest.mark.parametrize("fields", [{}, {"at": {"label": "absent"}}], ids=["result", "error"])
+def test_range_read_runs_during_its_barrier_but_replies_after_it(
+    tmp_path, monkeypatch, fields, is_confirmed
+):
+    async def scenario():
+        runs, single_message = asyncio.Queue(), range_reads.single_message
+
+        def record_run(*arguments):
+            runs.put_nowait(None)
+            return single_message(*arguments)
+
+        monkeypatch.setattr(range_reads, "single_message", record_run)
+        async with open_exchange(tmp_path) as (node, stream):
+            await stream.round_trip(commit(7))
+            node.consensus.hold, node.consensus.confirms_reads = True, is_confirmed
+            await stream.send(range_calls(**fields)[0])
+            await runs.get()
+            assert set(await stream.round_trip(get(8, consistency="CONSISTENCY_STALE"))) == {8}
+            node.consensus.release()
+            reply = (await stream.replies(1))[1]
+            assert runs.empty()
+            if not is_confirmed:
+                assert reason(reply) == "REASON_NO_LEADER"
+            elif fields:
+                assert "absent" in reply.error.message
+            else:
+                assert reply.list_keys.keys == ["k"]
+
+    run(scenario)
+
+
 def range_calls(**fields):
     agent = {"namespace": "ns", "agent_id": "a"}
     return [
