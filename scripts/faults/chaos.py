@@ -2,7 +2,7 @@
 """Inject faults into a real cluster under load, and check every response that it gave.
 
     scripts/faults/chaos.py --minutes 2 [--seed S] [--nodes 3] [--rate 400] [--only KIND ...]
-                            [--balancer] [--transport {fast-path,grpc}]
+                            [--balancer] [--transport {fast-path,grpc}] [--mixed-with CHECKOUT]
 
 The seed determines the fault schedule. Needs root, because the nodes run in temporary network
 namespaces. The last line is a summary. Exit status: 0 if there was no violation; 1 if there was,
@@ -65,6 +65,12 @@ def _parser() -> argparse.ArgumentParser:
         choices=("fast-path", "grpc"),
         help="what carries commits and short reads; fast-path still falls back to gRPC",
     )
+    parser.add_argument(
+        "--mixed-with",
+        type=Path,
+        metavar="CHECKOUT",
+        help="the nodes with even numbers run the code of this checkout, such as an older release",
+    )
     parser.add_argument("--directory", type=Path, help="keep all artifacts here, even on success")
     return parser
 
@@ -104,6 +110,8 @@ def main() -> int:
     options += ["--operations-min", str(arguments.operations_min)]
     options += ["--mutant", arguments.mutant, "--transport", arguments.transport]
     options += ["--balancer"] if arguments.balancer else []
+    if arguments.mixed_with:
+        options += ["--mixed-with", str(arguments.mixed_with.resolve(strict=True))]
     options += [word for kind in arguments.only for word in ("--only", kind)]
     sandbox.run_inside("tests.chaos.run", ["--directory", str(directory), *options])
     report = _report(directory)

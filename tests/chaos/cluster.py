@@ -89,12 +89,18 @@ class Cluster:
     """Nodes by number, from 1. The initial members bootstrap the cluster; later nodes join."""
 
     def __init__(
-        self, directory: Path, initial_members: int, network: Network, mutant: str
+        self,
+        directory: Path,
+        initial_members: int,
+        network: Network,
+        mutant: str,
+        mixed_with: Path | None = None,
     ) -> None:
         self.network = network
         self.violations: list[str] = []
         self._directory = directory
         self._mutant = mutant
+        self._mixed_with = mixed_with
         self._initial_members = range(1, initial_members + 1)
         self.endpoints_file = directory / "endpoints"
         """The file from which new clients read the node addresses."""
@@ -167,7 +173,7 @@ class Cluster:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=_environment(node, self._mutant),
+                env=_environment(node, self._mutant, self._mixed_with),
                 start_new_session=True,
             )
 
@@ -301,8 +307,11 @@ def _command_line(node: Node, initial_members: range) -> list[str]:
     return [sys.executable, "-m", "statehouse_server.daemon", *identity, *listen, *bootstrap]
 
 
-def _environment(node: Node, mutant: str) -> dict[str, str]:
-    path = os.pathsep.join([str(_NODE_SITE), os.environ.get("PYTHONPATH", "")])
+def _environment(node: Node, mutant: str, mixed_with: Path | None) -> dict[str, str]:
+    sources = [_NODE_SITE]
+    if mixed_with is not None and node.number % 2 == 0:
+        sources += [mixed_with / part for part in ("sdk", "cluster", "statehouse")]
+    path = os.pathsep.join([*map(str, sources), os.environ.get("PYTHONPATH", "")])
     return os.environ | {"PYTHONPATH": path, "CHAOS_CLOCK": str(node.clock), "CHAOS_MUTANT": mutant}
 
 

@@ -73,7 +73,7 @@ def run(arguments: argparse.Namespace) -> verdict.Verdict:
     # The nodes and the clients inherit these.
     os.environ["STATEHOUSE_FAST_PATH_PORT"] = str(FAST_PATH_PORT)
     os.environ["STATEHOUSE_FAST_PATH"] = "0" if arguments.transport == "grpc" else "1"
-    cluster = Cluster(directory, arguments.nodes, Network(), arguments.mutant)
+    cluster = Cluster(directory, arguments.nodes, Network(), arguments.mutant, arguments.mixed_with)
     nemesis = Nemesis(cluster, arguments.seed, tuple(arguments.only), directory)
     problems: list[str] = []
     logs: verdict.Logs = {}
@@ -145,6 +145,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--balancer", action="store_true")
     parser.add_argument("--transport", required=True)
     parser.add_argument("--mutant", required=True)
+    parser.add_argument("--mixed-with", type=Path)
     parser.add_argument("--only", action="append", default=[], choices=sorted(BY_KIND))
     return parser
 
