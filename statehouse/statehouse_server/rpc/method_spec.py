@@ -72,10 +72,13 @@ class MethodSpec:
             caller.require(self.requires(request))
         except RequestError:
             self._defer_to_leader(caller, request)
-            if getattr(request, "consistency", _STALE) != _STALE:
-                # A leader that was replaced without knowing it may lack a grant.
-                await caller.confirm_latest_rules()
-            raise
+            if getattr(request, "consistency", _STALE) == _STALE:
+                raise
+            # A leader may lack a grant, because it was replaced or has yet to apply the commit.
+            have_rules_changed = await caller.confirm_latest_rules()
+            if not have_rules_changed:
+                raise
+            caller.require(self.requires(request))
 
     def _defer_to_leader(self, caller: Caller, request: Any) -> None:
         """Redirect a rejected call to the leader, which may have a newer rule that allows it."""

@@ -72,6 +72,10 @@ class _Read:
     early_result: Message | Exception | None = None
 
 
+def _is_denial(result: Message | Exception | None) -> bool:
+    return isinstance(result, RequestError) and result.reason is Reason.NOT_PERMITTED
+
+
 class _MembersChecksum:
     """The checksum of the member list, cached because every message carries it."""
 
@@ -282,7 +286,8 @@ class _Stream:
 
     async def _run_reads(self, reads: Sequence[_Read]) -> None:
         first = reads[0].request
-        # One range read takes about as long as a barrier. A point read is too short to matter.
+        # Only the first read runs during the barrier, which lasts about as long as one range read.
+        # A point read is too short to gain from that.
         serve = self._specs[reads[0].kind].rows
         read_early = partial(self._read_early, reads[0], serve) if serve else None
         try:
@@ -340,7 +345,7 @@ class _Stream:
         try:
             read.early_result = await self._range_result(view, read, serve)
         except Exception as error:
-            read.early_result = error  # An error reveals state too.
+            read.early_result = error  # An error reveals state, so it is held back too.
         read.has_run = True
 
     async def _range_result(
@@ -348,7 +353,8 @@ class _Stream:
     ) -> Message | None:
         """Authorize a range read and return its result, or None if it needs a stream."""
         if read.has_run:
-            self._authorize(read)
+            if not _is_denial(read.early_result):  # A second check would log it twice.
+                self._authorize(read)
             if isinstance(read.early_result, Exception):
                 raise read.early_result
             return read.early_result

@@ -10,6 +10,7 @@ import pytest
 from statehouse_proto.v2 import common_pb2 as common
 from statehouse_proto.v2 import state_pb2
 from statehouse_server.core import limits
+from statehouse_server.core.errors import Reason, RequestError
 from statehouse_server.rpc.auth.authorization import UNRESTRICTED
 from statehouse_server.rpc.backpressure import scheduler
 from statehouse_server.rpc.backpressure.request_budget import RequestBudget
@@ -154,6 +155,30 @@ def test_range_read_runs_during_its_barrier_but_replies_after_it(
                 assert "absent" in reply.error.message
             else:
                 assert reply.list_keys.keys == ["k"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("was_permitted", [True, False], ids=["revoked", "never granted"])
+def test_early_read_without_permission_is_denied_once(tmp_path, monkeypatch, was_permitted):
+    async def scenario():
+        checked, denials = asyncio.Event(), []
+
+        def authorize(_stream, read):
+            is_permitted = was_permitted and not checked.is_set()
+            checked.set()
+            if not is_permitted:
+                denials.append(read.call_id)
+                raise RequestError(Reason.NOT_PERMITTED, "denied")
+
+        monkeypatch.setattr(exchange_module._Stream, "_authorize", authorize)
+        async with open_exchange(tmp_path) as (node, stream):
+            node.consensus.hold = True
+            await stream.send(range_calls()[0])
+            await checked.wait()
+            node.consensus.release()
+            assert reason((await stream.replies(1))[1]) == "REASON_NOT_PERMITTED"
+            assert denials == [1]
 
     run(scenario)
 
