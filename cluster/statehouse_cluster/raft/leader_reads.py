@@ -94,7 +94,8 @@ class LeaderReads:
                 "x_round": index.round,
             }
         asked = {name: uuid for name, uuid in voters.items() if self._send(name, question)}
-        # Even beside a quorum of read links, because one of those voters may be frozen.
+        # A voter without a read link needs an append even if the others make a quorum, because
+        # one of them may be frozen.
         has_unasked_voter = any(name in state.connected for name in voters.keys() - asked)
         if has_unasked_voter or not index.is_quorum(asked.values()):
             with self._lock:

@@ -29,7 +29,7 @@ class ReadIndex:
     def __init__(self, term: int) -> None:
         self.term = term
         self.other_voters: frozenset[str] = frozenset()
-        """Their UUIDs, because names can be reused."""
+        """The other voters by UUID, because names can be reused."""
         self.round = 0
         """The round number on outgoing messages."""
         self._queued: list[Waiter] = []
