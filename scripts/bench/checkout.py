@@ -7,8 +7,8 @@ from typing import Final
 
 from scripts.bench.run import ROOT
 
-RELEASE: Final = "0.6.0"
-RELEASE_COMMIT: Final = "c2d207a8"
+RELEASE: Final = "0.7.0"
+RELEASE_COMMIT: Final = "a656d80e"
 
 
 def environment(checkout: Path = ROOT) -> dict[str, str]:
