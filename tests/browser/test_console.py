@@ -14,6 +14,8 @@ from tests.helpers.console import running_console
 from tests.helpers.conversations import load_recording
 from tests.helpers.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = "tests.browser.browsing"
 HOSTILE = "</pre><script>alert(1)</script><img src=x onerror=alert(2)>"
 

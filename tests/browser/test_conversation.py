@@ -14,6 +14,8 @@ from tests.browser.layout import check_layout
 from tests.helpers.console import running_console
 from tests.helpers.conversations import load_recording
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = "tests.browser.browsing"
 EXAMPLE = Path(__file__).parents[2] / "examples" / "langgraph_refunds"
 WRONG_ANSWER = "I have refunded $800"

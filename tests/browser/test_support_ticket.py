@@ -12,6 +12,8 @@ from statehouse import Statehouse, conversations
 from tests.browser.layout import check_layout
 from tests.helpers.console import running_console
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = "tests.browser.browsing"
 FRAMEWORK_TESTS = Path(__file__).parents[1] / "frameworks"
 THREAD_COUNT = 200

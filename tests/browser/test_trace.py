@@ -283,6 +283,7 @@ def sentences_of(text):
     return re.split(r"(?<=[.!?]) |\n", text)
 
 
+@pytest.mark.slow
 def test_a_decision_is_undone_by_keyboard_and_works_without_javascript(open_console, truth):
     page = open_console(wrong_answer(truth))
     type_and_trace(page)
@@ -331,6 +332,7 @@ def test_a_yes_shows_the_sentences_to_mark(open_console, truth):
     expect(page.locator(".last-decision")).to_contain_text(f"Confirmed {text}")
 
 
+@pytest.mark.slow
 def test_pages_fit_the_window_and_have_enough_contrast(open_console, truth):
     page = open_console("/")
     paths = {

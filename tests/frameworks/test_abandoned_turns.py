@@ -186,6 +186,7 @@ def test_a_customer_was_told_an_abandoned_answer(statehouse, tmp_path, channel, 
         assert trace.totals["answers"] == len(told) == 2
 
 
+@pytest.mark.slow
 def test_every_interface_marks_an_abandoned_answer(url, statehouse, capsys):
     graph = numbering_bot(StatehouseSaver(statehouse))
     first = ask(graph, "hello")

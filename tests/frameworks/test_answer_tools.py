@@ -124,6 +124,7 @@ def test_a_hand_written_handler(statehouse):
     assert (trace.totals["answers"], trace.totals["drafts"]) == (2, 1)
 
 
+@pytest.mark.slow
 def test_an_application_that_was_imported_from_postgresql(statehouse, official, postgres_database):
     outbox = []
     serve_everyone(assistant.build(outbox, **official))
@@ -239,6 +240,7 @@ def thread_of(client, name):
 
 @pytest.mark.parametrize("is_imported", [False, True])
 @pytest.mark.parametrize("mode", ["batched", "per_call"])
+@pytest.mark.slow
 def test_the_middleware(statehouse, request, mode, is_imported):
     decisions = {
         "approved": [{"type": "approve"}],
@@ -411,6 +413,7 @@ def test_savers_add_their_tools_once_and_the_command_replaces_them(statehouse):
             StatehouseSaver(statehouse, answer_tools=names)
 
 
+@pytest.mark.slow
 def test_the_http_api_uses_the_setting_of_a_restored_backup(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()

@@ -316,6 +316,7 @@ def test_the_inbox(application):
         assert textwrap.indent(stop["code"], "    ") in application.cli("threads", "--inbox")
 
 
+@pytest.mark.slow
 def test_the_code_of_the_inbox_finishes_the_run(application, request):
     if application.waiting:
         application = request.getfixturevalue("own_application")

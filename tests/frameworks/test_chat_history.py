@@ -242,6 +242,7 @@ def test_what_nodes_write_for_the_model_is_left_out(statehouse):
     assert history_of(statehouse, "t") == "card-4242 polite"
 
 
+@pytest.mark.slow
 def test_a_chat_that_is_one_endless_run_comes_on_request(statehouse):
     class State(MessagesState):
         question: str
@@ -350,6 +351,7 @@ def test_a_pruned_thread_says_where_it_was_cut(statehouse, channel, erases):
     assert kept == texts[-len(kept) :]
 
 
+@pytest.mark.slow
 def test_retention_leaves_the_state_and_a_gap(tmp_path):
     with ShiftedNode(tmp_path) as node:
         node.start()
@@ -405,6 +407,7 @@ def bytes_read(client, thread, before=None):
 
 
 @pytest.mark.parametrize("kind", [*CHANNELS, "imported", "subgraph"])
+@pytest.mark.slow
 def test_a_page_of_a_long_thread_reads_as_much_as_one_of_a_short_thread(
     statehouse, tmp_path, monkeypatch, kind
 ):

@@ -78,6 +78,7 @@ def test_the_history_is_the_chat_window(statehouse, name, durability):
     check_history(statehouse, thread, PATTERNS[name](StatehouseSaver(statehouse), thread))
 
 
+@pytest.mark.slow
 def test_the_history_of_an_imported_thread_is_the_chat_window(statehouse, tmp_path):
     database = str(tmp_path / "old.db")
     with SqliteSaver.from_conn_string(database) as saver:
@@ -160,6 +161,7 @@ def test_a_reviewers_feedback_through_update_state_is_no_question(statehouse, du
 
 @pytest.mark.parametrize("durability", ["sync", "exit"])
 @pytest.mark.parametrize("verdict", ["approve", "refuse", "replace"])
+@pytest.mark.slow
 def test_a_revised_draft_appears_only_if_its_run_returns_it(statehouse, durability, verdict):
     def review(state):
         return None if interrupt("ok?") == "approve" else {"messages": [AIMessage("No.")]}

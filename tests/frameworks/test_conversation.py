@@ -34,6 +34,7 @@ def stored(graph, thread):
 
 @pytest.mark.parametrize("durability", ["async", "exit"])
 @pytest.mark.parametrize("channel", CHANNELS)
+@pytest.mark.slow
 def test_messages_equal_the_state_after_every_kind_of_change(statehouse, channel, durability):
     graph, thread = data.chat_graph(StatehouseSaver(statehouse), channel), config("t")
     history = []

@@ -174,6 +174,7 @@ def old_data(tmp_path_factory):
 OLD_SERDE = EncryptedSerializer(data.ReversingCipher())
 
 
+@pytest.mark.slow
 def test_threads_of_0_4_0_are_converted(old_data, target, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", "langgraph")
     serde = "tests.frameworks.test_exporting:OLD_SERDE"
@@ -216,6 +217,7 @@ def test_the_database_that_was_imported_is_brought_up_to_date(saver, target):
         assert theirs.invoke({"messages": ["Again"]}, config("continued"))["__interrupt__"]
 
 
+@pytest.mark.slow
 def test_other_threads_in_the_database_are_replaced_only_on_request(statehouse, saver, target):
     with target.saver() as official:
         theirs, ours = data.chat_graph(official), data.chat_graph(saver)
@@ -252,6 +254,7 @@ def test_other_threads_in_the_database_are_replaced_only_on_request(statehouse, 
 
 
 @pytest.mark.parametrize("namespace", [("memories", "ada"), ("ada",)], ids="/".join)
+@pytest.mark.slow
 def test_a_forgotten_customer_is_deleted_from_the_database(statehouse, url, target, namespace):
     with target.saver() as official, target.store() as store:
         for user, memories in (("ada", namespace), ("ben", ("memories", "ben"))):
@@ -653,6 +656,7 @@ def in_javascript(*arguments):
     return json.loads(subprocess.check_output(command, cwd=package, timeout=100))
 
 
+@pytest.mark.slow
 def test_langgraph_js_continues_in_its_postgres_saver(statehouse, url, postgres_database, tmp_path):
     """Also compares the results of store filters with those of its PostgresStore."""
     with running_gateway(url) as gateway:

@@ -571,6 +571,7 @@ def test_a_terminal_asks_about_what_the_check_found_and_about_each_gap(ctl, clie
     assert acceptances_in(client) == ["request (accepted without examination: no-user=1)"]
 
 
+@pytest.mark.slow
 def test_memories_whose_thread_was_erased_are_counted(ctl, client):
     for thread, user in (("expired", "u1"), ("t", "u1"), ("other" * 100, "u2")):
         talk(client, thread, {"user_id": user})

@@ -486,6 +486,7 @@ def test_a_store_or_saver_that_may_not_read_the_other_writes_and_warns(tmp_path,
 
 @pytest.mark.usefixtures("commands")
 @pytest.mark.parametrize("has_gap", [False, True])
+@pytest.mark.slow
 def test_the_documented_tool_deletes_its_own_users_data(client, url, monkeypatch, has_gap):
     monkeypatch.setenv("STATEHOUSE_URL", url)
     monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)

@@ -143,6 +143,7 @@ def test_a_saver_in_another_cluster_gets_no_receipts_and_no_links(client, gatewa
     assert write.metadata.extra == {"thread_id": "t", "node": "node", "step": "1"}
 
 
+@pytest.mark.slow
 def test_a_forged_receipt_records_nothing_that_its_user_may_not_read(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster, cluster.client() as admin:
         grants = [Grant.on(f"default/{name}", "read", "write") for name in ("t", AGENT)]

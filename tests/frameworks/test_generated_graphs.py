@@ -195,6 +195,7 @@ def check_history(client, graph, thread):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_every_checkpoint_decodes_to_its_state(statehouse, seed):
     generator, thread = Generator(seed), config("t")
     graph = generator.builder().compile(checkpointer=StatehouseSaver(statehouse))

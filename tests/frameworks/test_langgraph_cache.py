@@ -331,6 +331,7 @@ class RestorableNode:
 
 
 @pytest.mark.parametrize(("seed", "cache_bytes"), [(0, 10**8), (1, 10**8), (2, 60_000)])
+@pytest.mark.slow
 def test_cached_and_uncached_savers_store_and_return_the_same(seed, cache_bytes, tmp_path, clock):
     async def scenario():
         async with AsyncExitStack() as stack:
@@ -455,6 +456,7 @@ class DeltaApplication:
 
 
 @pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.slow
 def test_the_history_of_delta_channels_does_not_depend_on_the_cache(seed, tmp_path, clock):
     async def scenario():
         async with (
@@ -636,6 +638,7 @@ def test_a_revoked_permission_applies_to_a_cached_thread(secure_cluster):
                 saver.get_tuple(THREAD)
 
 
+@pytest.mark.slow
 def test_a_run_that_outlives_a_recovery_reuses_no_chunk_of_the_old_cluster(tmp_path):
     def graph_of(saver, meanwhile):
         def answer(_):

@@ -149,6 +149,7 @@ def test_names_that_only_just_fit_can_have_large_values(url, namespace, saver, n
         assert not client.list_keys("t")
 
 
+@pytest.mark.slow
 def test_crash_between_parts_leaves_only_the_previous_checkpoint(url, namespace):
     result = subprocess.run([sys.executable, "-P", __file__, url, namespace], check=False)
     assert result.returncode == -signal.SIGKILL

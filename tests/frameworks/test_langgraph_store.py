@@ -293,6 +293,7 @@ def test_a_deleted_thread_leaves_the_memory_of_a_user_with_the_same_name(url):
         assert client.list_agents() == ["store/ada"]
 
 
+@pytest.mark.slow
 def test_many_items_and_large_ones_take_several_commits(url):
     with StatehouseStore(url, namespace="many", ttl={"refresh_on_read": True}) as store:
         store.batch([PutOp((f"user {number}",), "k", {}, ttl=60) for number in range(1100)])

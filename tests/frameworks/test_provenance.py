@@ -404,6 +404,7 @@ def test_a_limited_user_sees_only_the_names_of_the_step_that_wrote_an_item(tmp_p
             assert not any(name in output for name in ("store/policy", ":limit", "'eve'"))
 
 
+@pytest.mark.slow
 def test_a_restored_backup_keeps_the_provenance(tmp_path):
     directory, backup = tmp_path / "data", str(tmp_path / "backup")
     with (

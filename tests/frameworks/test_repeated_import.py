@@ -197,6 +197,7 @@ def act(bot, user, choices):
 
 
 @on_postgres
+@pytest.mark.slow
 def test_a_running_bot_is_imported_repeatedly_into_an_open_directory(source, tmp_path, monkeypatch):
     users, directory = ["ada", "ben", "cy", "dan", "eve"], str(tmp_path / "copy")
     source.meet(*users)
