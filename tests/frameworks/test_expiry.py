@@ -150,6 +150,7 @@ def with_retention(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("protected_by", ["the saver", "the node alone"])
+@pytest.mark.slow
 def test_retention_keeps_the_latest_state_and_its_messages(
     with_retention, monkeypatch, protected_by
 ):

@@ -57,6 +57,7 @@ def test_adks_state_and_memory_of_the_user_are_proposed(url, ctl, client):
 
 
 @pytest.mark.parametrize("condition", ["user_id=u1", "scope=u1"])
+@pytest.mark.slow
 def test_pydantic_ai_conversations_are_erased(url, ctl, client, condition, monkeypatch):
     if condition.startswith("scope"):
         monkeypatch.setenv("STATEHOUSE_USER_METADATA", "scope")

@@ -32,6 +32,7 @@ def directory(tmp_path_factory):
         (with_deltas, lambda text: {"log": [text]}),
     ],
 )
+@pytest.mark.slow
 def test_moved_thread_reads_the_same_and_continues(url, directory, tmp_path, graph, turn):
     namespace, file = tmp_path.name, tmp_path / "thread.json"
     with (

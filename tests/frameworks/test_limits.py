@@ -22,6 +22,7 @@ LARGE_TEXT = "secret " * 200_000
 LONG_NAME = "記/\n" * 400
 
 
+@pytest.mark.slow
 def test_store_item_of_64_mib(statehouse):
     value = {"text": "x" * (64 * MIB - 100)}
     with StatehouseStore(statehouse) as store:

@@ -204,6 +204,7 @@ def test_a_partial_trace_has_the_earliest_and_latest_threads_and_says_so(
     assert "Only the earliest" not in ctl("memory", "repair", "--dry-run")
 
 
+@pytest.mark.slow
 def test_the_console_reads_the_rest_on_request(
     statehouse_server, statehouse, bot, postgres_database
 ):
