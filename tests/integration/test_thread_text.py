@@ -38,7 +38,8 @@ def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
         point = client.head().commit_ts
         say(client, later)
         assert any(page.agents for page in client.find_agents_with_text(later))
-        assert texts_in_files(cluster.directory, {later})
+        # The background extraction may have taken over the saving from the search.
+        eventually(lambda: texts_in_files(cluster.directory, {later}))
         assert Shell(cluster)("backup", backup).returncode == 0
 
     node = LocalCluster(tmp_path / "new", nodes=1).node(1)
@@ -47,4 +48,4 @@ def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
     subprocess.run([sys.executable, *DAEMON[2:4], "restore", backup, *options], check=True)
     with serving(node) as client:
         assert not any(page.agents for page in client.find_agents_with_text(later))
-        assert texts_in_files(node.data, {earlier, later}) == {earlier}
+        assert eventually(lambda: texts_in_files(node.data, {earlier, later})) == {earlier}

@@ -1,10 +1,11 @@
 """Describes the commits that read a version: their users, and what they wrote afterwards."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import AgentCommit
 from statehouse.models.events import Read
@@ -14,6 +15,9 @@ from statehouse.provenance._history.turns import Agent, ThreadTurn
 from statehouse.provenance._history.versions import event_at, read_values, versions_written_by
 from statehouse.provenance.model import MemoryVersion
 from statehouse.provenance.progress import ignore_progress
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 @dataclass(frozen=True, slots=True)

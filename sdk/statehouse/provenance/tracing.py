@@ -29,10 +29,12 @@ The last walk is then described. `sources.py` marks what may have the words for 
 orders the questions. See docs/design/history.md#tracing-a-text for the reasons behind this design.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations._text.sentences import is_label
 from statehouse.conversations._threads.reading import check_positive
@@ -80,6 +82,9 @@ from statehouse.provenance._walk.unread import with_unread_threads
 from statehouse.provenance._walk.walk import Walk
 from statehouse.provenance.model import TextOrigin, Trace
 from statehouse.provenance.progress import StageProgress, ignore_progress
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 @for_both_clients

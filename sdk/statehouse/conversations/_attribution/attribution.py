@@ -9,14 +9,15 @@ conversations. This module translates, in three parts:
 3. Answers. `turns.py` finds the turn of a step that read the value, and that turn's answers.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from statehouse import AsyncStatehouse
 from statehouse._search.text import text_of
 from statehouse.conversations._attribution.turns import (
     RecordedTurn,
@@ -48,6 +49,9 @@ from statehouse.models.events import Read, ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
 from statehouse.models.history import KeyVersion
 from statehouse.models.impact import Impact
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 ScanProgress = Callable[[int, int], object]
 """Receives the number of commits that were scanned, and the total."""

@@ -4,14 +4,15 @@ Which memory an answer relied on is not recorded, and with a real model no order
 callers show every memory, and call the order a guess.
 """
 
+from __future__ import annotations
+
 import json
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from statehouse import AsyncStatehouse
 from statehouse._text_matching import WORD, words_in
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.tagging import Labels
@@ -38,6 +39,9 @@ from statehouse.errors import (
 )
 from statehouse.models import ABSENT
 from statehouse.models.events import TRUNCATED, Metadata, Read
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 ORDER_NOTICE: Final = (
     "The order is a guess: by the words shared with the answer but not the question, then by"
@@ -91,7 +95,7 @@ class _Span(NamedTuple):
     start: int
     end: int
 
-    def contains(self, other: "_Span") -> bool:
+    def contains(self, other: _Span) -> bool:
         return self.start <= other.start and other.end <= self.end
 
 

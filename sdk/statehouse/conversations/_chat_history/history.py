@@ -12,13 +12,14 @@ A cursor names no commit, and each page is read from the current state. A cursor
 browser, and a commit could lead to a deleted thread of another user that had the same id.
 """
 
+from __future__ import annotations
+
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._chat_history.entries import EntryRules, HistoryEntry, entries_of
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -35,6 +36,9 @@ from statehouse.conversations.model import (
     Step,
 )
 from statehouse.errors import InvalidRequestError, NotFoundError, PermissionDeniedError
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _BATCH_STEPS_MIN: Final = 16
 _BATCH_STEPS_MAX: Final = 256
@@ -185,7 +189,7 @@ class _Cursor:
         return urlsafe_b64encode(text.encode()).decode()
 
     @classmethod
-    def decode(cls, text: str) -> "_Cursor":
+    def decode(cls, text: str) -> _Cursor:
         try:
             fields = json.loads(urlsafe_b64decode(text))
         except (TypeError, ValueError, RecursionError):

@@ -1,15 +1,19 @@
 """The reads that decoders make. Data that is gone yields a placeholder instead of an error."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations.model import Placeholder
 from statehouse.errors import InvalidRequestError, TooLargeError, TrimmedError
 from statehouse.models.events import ErasureChange, RemovalChange, ReplayEvent
 from statehouse.models.history import KeyVersion
 from statehouse.models.state import Get, Scan, StateResult
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _QUERIES_MAX: Final = 1000
 """The most queries that one request may have."""

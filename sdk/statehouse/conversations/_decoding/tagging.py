@@ -31,7 +31,6 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, get_args
 
-from statehouse import AsyncStatehouse
 from statehouse._values.names import RESERVED, fit_name
 from statehouse.config import DEFAULT_USER_METADATA, user_metadata
 from statehouse.conversations.credentials import REDACTED, is_credential
@@ -40,7 +39,7 @@ from statehouse.errors import InvalidRequestError
 from statehouse.limits import ATTRIBUTE_NAME_BYTES_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX
 
 if TYPE_CHECKING:
-    from statehouse import AsyncTransaction, StateResult, Transaction
+    from statehouse import AsyncStatehouse, AsyncTransaction, StateResult, Transaction
     from statehouse.models import FoundAgent
 
 ThreadStatus = Literal["waiting", "failed"]

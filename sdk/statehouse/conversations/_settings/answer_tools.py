@@ -5,13 +5,17 @@ for the whole namespace, not a part of each thread. So they also apply to thread
 or imported earlier, a turn writes nothing for them, and a backup includes them.
 """
 
-from collections.abc import Iterable
-from typing import Any, Final
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
+
 from statehouse._values.names import RESERVED
 from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.errors import InvalidRequestError
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 SETTINGS_AGENT: Final = f"{RESERVED}settings"
 """The agent with a namespace's settings. Access to them is access to this agent."""

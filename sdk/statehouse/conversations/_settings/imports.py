@@ -4,12 +4,16 @@ Such a copy can be used at once, but whatever looks through all threads must say
 missing. The importer owns the record: see `ImportRecord`.
 """
 
-from typing import Final
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from typing import TYPE_CHECKING, Final
+
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations.clients import for_both_clients
 from statehouse.errors import TrimmedError
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 IMPORT_KEY: Final = "import"
 UNFINISHED_FIELD: Final = "unfinished"

@@ -10,18 +10,22 @@ random, and digests are only in values of the namespace's settings agent:
 This module is below `provenance` because `forget` uses it too.
 """
 
+from __future__ import annotations
+
 import hashlib
 import re
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.errors import NotFoundError, PermissionDeniedError
 from statehouse.models.state import StateResult
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 WORDS_PREFIX: Final = "traces/words/"
 _PAGE_RECORDS: Final = 1000

@@ -8,18 +8,22 @@ agent counts as an integration's if its keys fit the integration's layout and on
   its keys were copied.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.decoders import Decoder, installed, is_framework_key
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import FRAMEWORK
 from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Message, Placeholder
 from statehouse.errors import NotFoundError, PermissionDeniedError, TrimmedError
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _STEPS_EXAMINED: Final = 8
 """How many of the latest steps are decoded, if an agent lacks the `framework` attribute."""

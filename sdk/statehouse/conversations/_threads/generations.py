@@ -4,15 +4,19 @@ An agent's id can be used again after the agent was removed. Each use is a *gene
 `replay` covers only one of them. A deleted thread is thus an earlier generation of its id.
 """
 
+from __future__ import annotations
+
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations.model import THREAD_DELETED
 from statehouse.errors import NotFoundError
 from statehouse.models.events import AttributesChange, RemovalChange, ReplayEvent
 from statehouse.models.state import StateResult
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 async def replay_generations(

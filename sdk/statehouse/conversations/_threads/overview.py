@@ -3,10 +3,11 @@
 Each function reads only one end of the thread, so its cost does not depend on the thread's length.
 """
 
-from dataclasses import dataclass
-from typing import Any, Final
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
 from statehouse.conversations._decoding.decoders import decoder_of
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import UNINDEXED, Labels
@@ -19,6 +20,9 @@ from statehouse.errors import (
     PointOutOfRangeError,
     TrimmedError,
 )
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 UNREADABLE: Final = (NotFoundError, PermissionDeniedError, TrimmedError)
 """The errors that concern only one thread. A list shows that thread without its details."""

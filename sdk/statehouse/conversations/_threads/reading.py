@@ -1,9 +1,10 @@
 """Selects the decoder for an agent, and reads its conversations."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
 from statehouse.conversations._decoding.decoders import installed
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect, is_written_by
@@ -13,6 +14,9 @@ from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.events import ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
 from statehouse.models.state import At
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _PATHS_IN_ERROR_MAX: Final = 5
 

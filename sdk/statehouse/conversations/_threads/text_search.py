@@ -9,13 +9,14 @@ The first stage must never rule out a thread with a value in which the second wo
 Both fold texts with `statehouse._shared.text_folding`.
 """
 
+from __future__ import annotations
+
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, get_args
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
-from statehouse import AsyncStatehouse
 from statehouse._shared.text_folding import fold
 from statehouse._text_matching import as_read, pieces_for_node, term_spans
 from statehouse.conversations._decoding.decoders import decoder_of
@@ -33,6 +34,9 @@ from statehouse.conversations.model import (
 )
 from statehouse.errors import InvalidRequestError
 from statehouse.limits import SEARCH_TEXTS_MAX
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _TERMS_MAX: Final = 32
 _TERM_CHARS_FOR_NODE: Final = 256
@@ -247,7 +251,7 @@ class _Passage(NamedTuple):
     """Whether it, or a part of it, could not be read."""
 
     @classmethod
-    def of_value(cls, identity: str, source: str, value: Any) -> "_Passage":
+    def of_value(cls, identity: str, source: str, value: Any) -> _Passage:
         return cls(identity, source, _text_of_value(value), is_partial=_has_placeholder(value))
 
 

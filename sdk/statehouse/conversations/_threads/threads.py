@@ -14,9 +14,8 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequenc
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from statehouse import AsyncStatehouse
 from statehouse.config import user_metadata
 from statehouse.conversations._decoding.decoders import Decoder, decoder_of
 from statehouse.conversations._decoding.source import Source
@@ -45,6 +44,9 @@ from statehouse.conversations.clients import for_both_clients
 from statehouse.conversations.model import Thread
 from statehouse.errors import InvalidRequestError
 from statehouse.models.attributes import FoundAgent
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _CURSOR_SORT_KEY_LIMIT: Final = 2**62
 """A cursor is untrusted. Its sort key must stay well within the 64 bits of a request's field."""

@@ -4,15 +4,16 @@ Several walks may use it at the same time in one event loop. So an entry is adde
 complete, and the worst that can happen is that two walks read the same thing.
 """
 
+from __future__ import annotations
+
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._settings.answer_tools import read_answer_tools
@@ -34,6 +35,9 @@ from statehouse.provenance._history.versions import (
 )
 from statehouse.provenance.model import MemoryVersion
 from statehouse.provenance.progress import StageProgress, ignore_progress
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 VERSIONS_PER_SCAN: Final = 1024
 """How many more versions the node accepts in one scan for the readers of a version."""

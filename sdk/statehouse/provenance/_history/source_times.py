@@ -1,11 +1,12 @@
 """Finds out when imported data was written in its source. Its commits have the import's time."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._formats.content import as_time
 from statehouse.conversations.model import Placeholder
@@ -14,6 +15,9 @@ from statehouse.models import Get
 from statehouse.models.events import Read
 from statehouse.provenance._history.turns import Agent
 from statehouse.provenance.model import time_order
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _KEYS_OF_A_GRAPH: Final = (layout.CHANNELS, layout.CHECKPOINTS, layout.TRANSCRIPTS, layout.WRITES)
 """In these keys, the next segment names the outer graph or a subgraph."""

@@ -1,9 +1,11 @@
 """Reads threads on demand, and finds the turn that made a commit or wrote a version."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import written_by
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.reading import read
@@ -32,6 +34,9 @@ from statehouse.provenance._history.versions import (
     versions_written_by,
 )
 from statehouse.provenance.progress import StageProgress
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 @dataclass(frozen=True, slots=True)

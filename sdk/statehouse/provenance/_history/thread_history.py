@@ -1,9 +1,10 @@
 """Reads everything that ever happened in a thread: on all branches, and before it was deleted."""
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
 from statehouse.conversations._decoding.decoders import decoder_of, fits_any_layout
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels
@@ -15,6 +16,9 @@ from statehouse.conversations.users import users_of
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.models.events import ErasureChange, ReplayEvent
 from statehouse.provenance._history.turns import Agent, ThreadHistory, ThreadTurn, split_into_turns
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 class ThreadIdentity(NamedTuple):

@@ -13,10 +13,12 @@ For example, if the field is empty, 7, 7, empty and 9 in five turns, the first t
 customer 7's, the fourth is unknown, and the fifth is customer 9's.
 """
 
+from __future__ import annotations
+
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import USER_FIELD, attribute_value
 from statehouse.errors import NotFoundError, TrimmedError
@@ -25,6 +27,9 @@ from statehouse.integrations.langgraph._decoder.users import StateUser, read_sta
 from statehouse.integrations.langgraph._format.user_field import UserField
 from statehouse.provenance._history.thread_history import identify_thread
 from statehouse.provenance._history.turns import ThreadHistory, ThreadTurn
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 @dataclass(slots=True)

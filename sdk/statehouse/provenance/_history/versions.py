@@ -1,10 +1,11 @@
 """Reads commits, and the versions of memories that they read or wrote."""
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._decoding.decoders import fits_any_layout
 from statehouse.conversations._decoding.source import Source
@@ -14,6 +15,9 @@ from statehouse.integrations.langgraph._format import store_layout as layout
 from statehouse.limits import SEARCH_TEXTS_MAX
 from statehouse.models.events import Read, ReplayEvent
 from statehouse.provenance.model import MemoryVersion
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 THREAD_FIELDS: Final = ("thread_id", CALLING_THREAD)
 """In a store write's `extra` metadata: its thread, and the one that called that as a subagent."""

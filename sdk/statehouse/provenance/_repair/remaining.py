@@ -1,11 +1,12 @@
 """Checks where a text still is. It searches the stored values, whatever a trace or repair found."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from statehouse import AsyncStatehouse
 from statehouse._text_matching import is_only_punctuation
 from statehouse.conversations._decoding.decoders import decoder_of, is_framework_key
 from statehouse.conversations._decoding.source import Source
@@ -33,6 +34,9 @@ from statehouse.provenance._verdicts.matching import (
 )
 from statehouse.provenance.model import Gap, MemoryVersion, Sentence, Trace
 from statehouse.provenance.progress import StageProgress, ignore_progress
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,10 +12,9 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal, NamedTuple, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, get_args
 from uuid import uuid4
 
-from statehouse import AsyncStatehouse
 from statehouse import _memories as memories
 from statehouse._values import codec
 from statehouse.conversations._attribution.attribution import CORRECTION, Key
@@ -38,6 +37,9 @@ from statehouse.provenance._verdicts.matching import Matcher, Verdicts, holds_la
 from statehouse.provenance._verdicts.store import write_verdicts
 from statehouse.provenance.model import AffectedThread, Copy, MemoryVersion, Sentence, Trace
 from statehouse.provenance.progress import StageProgress
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 Action = Literal["replace", "drop", "restore", "delete", "skip"]
 Group = Literal["copy", "guessed", "uncertain", "unlinked", "origin"]

@@ -9,18 +9,22 @@ people can decide at once. Records apply in the order of their commits. They hol
      "commits": {SENTENCE: the namespace and commit_ts of each text in which it was confirmed}}
 """
 
+from __future__ import annotations
+
 from contextlib import suppress
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
-from statehouse import AsyncStatehouse
 from statehouse.conversations._settings import traced_words
 from statehouse.conversations._settings.answer_tools import SETTINGS_AGENT
 from statehouse.conversations.clients import for_both_clients, raising_abort_cause
 from statehouse.integrations._base.batching import batches
 from statehouse.models.state import StateResult
 from statehouse.provenance._verdicts.matching import Splitter, Verdicts
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _Commits = list[tuple[str, Annotated[int, msgspec.Meta(gt=0)]]]
 

@@ -1,9 +1,10 @@
 """Finds the answer or the memory at which a trace starts."""
 
-from dataclasses import dataclass
-from typing import Any
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
 from statehouse.conversations._attribution.attribution import Key
 from statehouse.conversations._threads.reading import check_positive
 from statehouse.errors import InvalidRequestError, NotFoundError
@@ -12,6 +13,9 @@ from statehouse.models.events import Read
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.turns import Agent, ThreadTurn, TurnMessage
 from statehouse.provenance._verdicts.matching import JudgedSentence, Matcher
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,11 +4,12 @@ A trace keeps every thread that it has read, so that a verdict needs no second r
 of threads that takes gigabytes. Here, each is dropped once its answers with the text are known.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from statehouse import AsyncStatehouse
 from statehouse.provenance._history.cache import HistoryCache
 from statehouse.provenance._history.gaps import Gaps
 from statehouse.provenance._history.turns import Agent
@@ -20,6 +21,9 @@ from statehouse.provenance._walk.trace_cache import TraceCache
 from statehouse.provenance._walk.word_search import WordSearch
 from statehouse.provenance.model import Trace, time_order
 from statehouse.provenance.progress import StageProgress
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 _THREADS_AT_ONCE: Final = 10
 

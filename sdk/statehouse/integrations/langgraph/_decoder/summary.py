@@ -1,9 +1,10 @@
 """Reads what `find_threads` needs to know about a thread beyond its attributes."""
 
-from collections.abc import Sequence
-from typing import Any
+from __future__ import annotations
 
-from statehouse import AsyncStatehouse
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
 from statehouse._values.names import is_shortened
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import Labels, ThreadStatus
@@ -19,6 +20,9 @@ from statehouse.integrations.langgraph._format.layout import (
     stop_of,
 )
 from statehouse.models.state import Get, Scan
+
+if TYPE_CHECKING:
+    from statehouse import AsyncStatehouse
 
 
 async def thread_id(source: Source) -> str:
