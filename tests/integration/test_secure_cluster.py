@@ -95,6 +95,7 @@ class BackgroundWriters:
         )
 
 
+@pytest.mark.slow
 def test_certificates_and_ca_are_rotated_while_clients_write(machines):
     machines.run_section(GUIDE_SECTION, slice(1, 2))
     with BackgroundWriters(machines) as writers, client(machines, "admin") as admin:

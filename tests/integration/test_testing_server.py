@@ -91,6 +91,7 @@ def test_startup_failure_includes_the_servers_output(monkeypatch):
         Server().start()
 
 
+@pytest.mark.slow
 def test_each_test_has_a_fresh_namespace_also_under_xdist(tmp_path):
     (tmp_path / "test_agent.py").write_text(USER_TEST_MODULE)
     # Load the plugin by module name, so that the test does not depend on its entry point.

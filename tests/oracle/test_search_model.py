@@ -2,11 +2,14 @@
 
 import shutil
 
+import pytest
+
 from statehouse import Statehouse
 from tests.helpers.shifted_node import ShiftedNode
 from tests.oracle import search_model
 
 
+@pytest.mark.slow
 def test_cached_search_equals_a_new_index(tmp_path):
     counts = search_model.run(seed=1, steps=120, steps_per_day=80, directory=tmp_path)
 

@@ -45,6 +45,7 @@ def test_scenario_passes_without_mutant(mutant):
 
 
 @pytest.mark.parametrize("mutant", SEED_BY_MUTANT)
+@pytest.mark.slow
 def test_seed_catches_mutant(mutant):
     run = simulate("--mutant", mutant, "--seeds", "20")
     assert run.returncode == 1, run.stdout + run.stderr

@@ -50,6 +50,7 @@ def traces(run):
     return [line for line in run.stdout.splitlines() if "trace" in line]
 
 
+@pytest.mark.slow
 def test_regression_seeds_pass():
     for number, *workloads in sorted({(seed.number, *seed.workloads) for seed in known_seeds()}):
         run = simulate("--seeds", 1, "--start", number, "--workloads", *workloads)
