@@ -51,6 +51,7 @@ from statehouse import (
 from statehouse import _memories as memories
 from tests.frameworks.forget_support import CONFIRMED, EMAIL, JSON, history_of, names
 from tests.helpers.console import Browser, fields_in, get, link_in, running_console, submit, text_of
+from tests.helpers.markers import random_letters
 from tests.helpers.secure_cluster import SecureCluster
 from tests.helpers.served_node import serving
 
@@ -130,7 +131,7 @@ def acceptances_in(client):
 
 
 def test_no_file_has_the_customers_text_afterwards(tmp_path, capsys):
-    secret, other = token_hex(24).upper(), token_hex(24)
+    secret, other = random_letters(48).upper(), token_hex(24)
 
     def files_with(text):
         found = []

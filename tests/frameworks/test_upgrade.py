@@ -26,6 +26,7 @@ from statehouse import StaleOwnerError, Statehouse, StatehouseError, ThreadDelet
 from tests.frameworks import upgrade_bot
 from tests.helpers import members
 from tests.helpers.embedded import is_open
+from tests.helpers.markers import random_letters
 from tests.helpers.serving import serving
 from tests.helpers.waiting import eventually
 from tests.oracle.combined_checks import texts_in_files
@@ -292,7 +293,7 @@ def restored(directory, *arguments):
 
 def test_extracted_text_is_erased_in_a_mixed_cluster_and_after_a_rollback(old, mixed, tmp_path):
     client, local = mixed.client, mixed.local
-    secrets = {name: os.urandom(16).hex().upper() for name in ("ada", "ben", "cleo", "dan")}
+    secrets = {name: random_letters().upper() for name in ("ada", "ben", "cleo", "dan")}
     folded = {secret.lower() for secret in secrets.values()}
 
     def erase(name):

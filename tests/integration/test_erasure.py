@@ -16,6 +16,7 @@ from statehouse.testing import LocalCluster, Server
 from statehouse import ConflictError, InvalidRequestError, NotFoundError
 from tests.helpers import markdown
 from tests.helpers.machines import section
+from tests.helpers.markers import random_letters
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
 from tests.oracle.combined_checks import texts_in_files
@@ -144,7 +145,7 @@ def test_erased_value_is_removed_from_every_disk_including_an_offline_node(tmp_p
 
 
 def test_the_extracted_text_of_an_erased_thread_leaves_every_node(tmp_path):
-    secret, kept = os.urandom(16).hex().upper(), os.urandom(16).hex().upper()
+    secret, kept = random_letters().upper(), random_letters().upper()
 
     def nodes_with_folded(text):
         return {node.name for node in cluster.nodes if texts_in_files(node.data, {text.lower()})}

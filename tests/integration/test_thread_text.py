@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from secrets import token_hex
 
 from statehouse.integrations.chat import Chat
 from statehouse.testing import LocalCluster
@@ -10,6 +9,7 @@ from statehouse.testing.processes import DAEMON
 
 from statehouse import Statehouse
 from tests.helpers.embedded import is_open
+from tests.helpers.markers import random_letters
 from tests.helpers.serving import serving
 from tests.helpers.shell import Shell
 from tests.helpers.waiting import eventually
@@ -21,7 +21,7 @@ def say(client, text):
 
 
 def test_short_commands_extract_and_erase_the_text_of_a_directory(tmp_path):
-    secret = token_hex(16)
+    secret = random_letters()
     with Statehouse(str(tmp_path), timeout=60) as client:
         say(client, secret)
     eventually(lambda: not is_open(tmp_path))
@@ -32,7 +32,7 @@ def test_short_commands_extract_and_erase_the_text_of_a_directory(tmp_path):
 
 
 def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
-    earlier, later, backup = token_hex(16), token_hex(16), str(tmp_path / "backup")
+    earlier, later, backup = random_letters(), random_letters(), str(tmp_path / "backup")
     with LocalCluster(tmp_path / "old", nodes=1) as cluster, cluster.client() as client:
         say(client, earlier)
         point = client.head().commit_ts

@@ -141,8 +141,9 @@ def test_the_options_of_an_input_are_no_questions(app, client):
 
 
 def test_the_first_page_has_the_first_and_the_latest_answer(app, client):
-    for name in ("zoe", "ben", "cy", "dee", "ada", "ben"):
+    for name in ("zoe", "ben", "cy", "dee", "ada"):
         app.turn(name, say=WRONG)
+    app.turn("ben", say=f"Hello again. {WRONG}")
     result = trace(client, WORDS, thread="cy", search_limit=2)
     (source,) = result.likely_sources
     assert (source.first_answer.user, source.latest_answer.user) == ("user-zoe", "user-ben")
@@ -150,6 +151,13 @@ def test_the_first_page_has_the_first_and_the_latest_answer(app, client):
 
     store_verdicts(client, decide(client, trace(client, WORDS, thread="cy"), WRONG, True))
     assert trace(client, WORDS, thread="cy", search_limit=2).unread_threads == 2
+
+
+def test_a_full_trace_has_the_latest_answer_even_if_it_repeats_a_whole_message(app, client):
+    for name in ("ben", "ada", "ben"):
+        app.turn(name, say=WRONG)
+    (source,) = trace(client, WORDS, thread="ada").likely_sources
+    assert source.latest_answer.user == "user-ben"
 
 
 def test_all_customers_are_listed_without_keeping_their_threads(client):

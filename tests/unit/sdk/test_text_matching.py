@@ -11,6 +11,7 @@ import re
 import sys
 import unicodedata
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -98,9 +99,12 @@ def check_thread(client, agent_id, monkeypatch, captions=""):
     with monkeypatch.context() as patch:
         # Hundreds of queries share one read.
         patch.setattr(
-            "statehouse.conversations._threads.text_search.read", lambda *_, **__: conversation
+            "statehouse.conversations._threads.text_search.read",
+            AsyncMock(return_value=conversation),
         )
-        patch.setattr("statehouse.conversations._threads.text_search.list_paths", lambda *_: [""])
+        patch.setattr(
+            "statehouse.conversations._threads.text_search.list_paths", AsyncMock(return_value=[""])
+        )
         for text in set(queries_from(conversation)):
             try:
                 query = TextQuery(text)

@@ -83,8 +83,9 @@ class WordSearch:
         for sentence in cache.matcher.stating(values):
             is_reworded = sentence.by == "person" and not sentence.span.occurrences
             if is_reworded and len(sentence.text) >= QUOTATION_CHARS_MIN:
-                wordings.add(searched_part(sentence.text))
-        return sorted(text for text in wordings if not is_only_punctuation(text))
+                # Without its full stop, it is also found inside a longer sentence.
+                wordings.add(searched_part(sentence.text).rstrip(".!"))
+        return sorted(text for text in wordings if text and not is_only_punctuation(text))
 
     @property
     def unread(self) -> list[Agent]:
@@ -118,7 +119,7 @@ class WordSearch:
         included, so that the trace lists their verdicts. So is an answer's sentence that contains a
         confirmed one, as "Sorry Ben, you will wait three months" does.
         """
-        wordings = [Wording(text.rstrip(".!")) for text in self._confirmed_wordings()]
+        wordings = [Wording(text) for text in self._confirmed_wordings()]
         excerpts = []
         for _, turn in self._unreached_turns():
             for item in turn.messages:

@@ -1,7 +1,6 @@
 """Extracted text leaves the disk with its values, and no damage to it harms a search."""
 
 import shutil
-from secrets import token_hex
 
 import pytest
 from statehouse_server.core.attributes import AgentQuery
@@ -9,11 +8,12 @@ from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Erasure, Fork, Rule
 from statehouse_server.storage.thread_text import following
 
+from tests.helpers.markers import random_letters
 from tests.oracle.combined_checks import texts_in_files
 from tests.oracle.writing import write
 from tests.unit.storage.thread_text.threads import agent_ids, tagged
 
-SECRET = token_hex(16).upper()
+SECRET = random_letters().upper()
 
 
 def has_folded_secret(threads):
