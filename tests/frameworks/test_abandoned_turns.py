@@ -9,6 +9,7 @@ import pytest
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import interrupt
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
@@ -158,7 +159,8 @@ def test_a_customer_was_told_an_abandoned_answer(statehouse, tmp_path, channel, 
     with closing(sqlite3.connect(tmp_path / "old.db", check_same_thread=False)) as database:
         saver = SqliteSaver(database) if storage == "sql" else StatehouseSaver(statehouse)
         builder = StateGraph(state_of(channel)).add_node(reply).add_edge(START, "reply")
-        graph = builder.compile(checkpointer=saver, store=StatehouseStore(statehouse))
+        store = InMemoryStore() if storage == "sql" else StatehouseStore(statehouse)
+        graph = builder.compile(checkpointer=saver, store=store)
         graph.store.put(("rules",), "returns", {"text": "You have 365 days."})
         starts = {user: run(user, "hi") for user in ("edits", "regenerates", "late")}
         run("edits", "returns")

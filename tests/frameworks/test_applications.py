@@ -192,9 +192,10 @@ def test_a_trace_finds_the_message_that_brought_a_text_in(application):
             entries = [(row.kind, row.place.agent_id, row.user) for row in trace.timeline]
             assert ("message", thread.agent_id, thread.user or "") in entries
             continue
-        # Another thread is an origin too if its customer has sent the same text.
+        # Another thread whose customer sent the same text is an origin too, unknown until a yes.
         senders = {
-            ("message", other.agent_id)
+            (kind, other.agent_id)
+            for kind in ("message", "unknown")
             for other in application.threads
             if any(item.role == "user" and text in item.text for item in other.messages)
         }
@@ -202,7 +203,6 @@ def test_a_trace_finds_the_message_that_brought_a_text_in(application):
         others = {(other.kind, other.thread) for other in trace.origins if other is not origin}
         # The yes also confirms a copy that plain code saved, such as an OpenAI run state.
         assert others <= {("unknown", ""), *senders}
-        assert trace.origins[0].kind == "message"
         assert (origin.kind, origin.users) == ("message", (thread.user,) if thread.user else ())
         assert {gap.reason for gap in trace.gaps} <= {"unrecorded"}
 
