@@ -74,7 +74,7 @@ def test_an_interrupted_watch_is_closed_and_the_program_can_exit(cluster, agent_
 
 
 TIME_LIMIT = """
-import gc, signal, sys
+import gc, signal, sys, warnings
 from statehouse import Statehouse
 
 def on_alarm(number, frame):
@@ -83,6 +83,8 @@ def on_alarm(number, frame):
     raise TimeoutError("the task took too long")
 
 gc.disable()  # Python drops an exception that a handler raises inside a finalizer.
+# Python may run the handler after creating a call's coroutine, before any code can close that.
+warnings.filterwarnings("ignore", "coroutine .* was never awaited")
 signal.signal(signal.SIGALRM, on_alarm)
 with Statehouse(sys.argv[1], timeout=60) as client:
     for attempt in range(10):
