@@ -799,6 +799,7 @@ class InterruptionError(Exception):
     pass
 
 
+@pytest.mark.slow
 def test_a_repeated_request_finishes_after_an_interruption_at_any_commit(client, monkeypatch):
     commit = erasure._commit
     for allowed in itertools.count():

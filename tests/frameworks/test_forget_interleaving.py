@@ -217,6 +217,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(FIRST, LAST + 1))
+@pytest.mark.slow
 def test_erased_markers_stay_erased_and_the_others_stay_intact(tmp_path, seed):
     rng = random.Random(seed)
     with (

@@ -114,6 +114,7 @@ def test_arbitrarily_edited_lists_round_trip(saver):
     assert values_at(saver, THREAD) == values
 
 
+@pytest.mark.slow
 def test_a_checkpoint_may_have_64_mebibytes(saver):
     checkpoint_writer = CheckpointWriter(saver)
     values = {"video": os.urandom(60 * MIB), "sound": os.urandom(4 * MIB - 1000)}

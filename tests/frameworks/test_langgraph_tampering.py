@@ -277,12 +277,14 @@ def results_of(adapter):
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.slow
 def test_our_saver_rejects_every_tampered_thread(report_conformance):
     results, accepted = results_of(Thread())
     report_conformance("langgraph", SUITE, **results)
     assert results == {"passed": ATTACK_COUNT, "failed": 0}, accepted
 
 
+@pytest.mark.slow
 def test_official_saver_for_comparison(report_conformance):
     package = "langgraph-checkpoint-sqlite"
     results, _ = results_of(LangGraphSqliteAdapter())

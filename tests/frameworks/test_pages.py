@@ -51,6 +51,7 @@ def test_the_example_does_what_its_page_shows(tmp_path):
 
 
 @pytest.mark.usefixtures("commands")
+@pytest.mark.slow
 def test_the_learning_example_does_what_its_page_shows(tmp_path):
     source = ROOT / "examples" / "langgraph_learning"
     directory = shutil.copytree(source, tmp_path / "example", ignore=lambda *_: ["learning-data"])

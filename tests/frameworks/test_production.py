@@ -136,6 +136,7 @@ def serve_customers(bot):
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("commands")
+@pytest.mark.slow
 def test_checklist(new_pgvector_database, tmp_path, monkeypatch):
     old_database, new_database = new_pgvector_database(), new_pgvector_database()
     with on_postgres(old_database) as bot:

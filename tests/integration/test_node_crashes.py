@@ -37,6 +37,7 @@ def replicas_agree(cluster: LocalCluster) -> bool:
 @pytest.mark.timeout(420)
 @pytest.mark.seeded
 @pytest.mark.parametrize("seed", seeds_of("test_random_kills_lose_and_duplicate_nothing"))
+@pytest.mark.slow
 def test_random_kills_lose_and_duplicate_nothing(fresh_cluster: StartCluster, seed: int) -> None:
     cluster = fresh_cluster(nodes=3)
     rng = random.Random(seed)

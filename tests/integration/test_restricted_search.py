@@ -10,6 +10,7 @@ import subprocess
 import sys
 from urllib.parse import urlencode
 
+import pytest
 from langgraph.graph import START, MessagesState, StateGraph
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.models import Grant
@@ -136,6 +137,7 @@ def through_the_cli(url, credentials):
     return seen
 
 
+@pytest.mark.slow
 def test_a_restricted_user_cannot_tell_two_worlds_apart(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         grants = Grant.on("default/ada-*", "read"), Grant.on("default/store/faq", "read")

@@ -83,6 +83,7 @@ def test_slow_leaders_transfer_leadership():
     assert any(map(transfers_with_slow_disks, range(6_000_000, 6_000_020)))
 
 
+@pytest.mark.slow
 def test_seed_is_deterministic_across_processes():
     seeds = ("--seeds", 3, "--start", 7, "--seconds", 5, "--verbose")
     first = simulate(*seeds)
