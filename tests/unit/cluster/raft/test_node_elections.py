@@ -1,5 +1,6 @@
 """How quickly a new leader is elected, and that slow disks do not cause elections."""
 
+from contextlib import closing
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -61,6 +62,17 @@ def test_a_split_vote_does_not_cost_another_election_timeout(cluster):
     assert not cluster.is_leader("A")
     assert not cluster.is_leader("B")
     assert leader_after_s(cluster) < TIMING.election_min_s / 2
+
+
+def test_a_crashed_leader_is_replaced_before_the_election_timeout():
+    with closing(RaftCluster("ABC")) as cluster:
+        cluster.campaign("C")
+        cluster.settle("ABC")
+        cluster.isolate("C")
+        for name in "AB":
+            cluster.nodes[name]._random = Random(name)
+            cluster.nodes[name].peer_closed("C")
+        assert leader_after_s(cluster) < TIMING.election_min_s / 2
 
 
 def test_candidate_backs_off_up_to_the_election_timeout(cluster):
