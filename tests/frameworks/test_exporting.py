@@ -667,7 +667,7 @@ def test_langgraph_js_continues_in_its_postgres_saver(statehouse, url, postgres_
     target = Target(postgres_database, False)
     code, output = target.export()
     assert output.startswith("1 threads exported"), output
-    assert (code, "call setup() of your PostgresStore" in output) == (1, True)
+    assert (code, "call setup() of your PostgresStore" in output) == (1, True), output
     in_javascript("setup", postgres_database)
     code, output = target.export()
     assert (code, "3 store items exported" in output) == (0, True), output

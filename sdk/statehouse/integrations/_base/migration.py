@@ -128,6 +128,11 @@ class Migration:
         self.results.append(counts)
         self._show(noun, counts)
 
+    @property
+    def has_skipped(self) -> bool:
+        """Whether anything was not copied, be it a whole table or a single item."""
+        return bool(self.skipped) or any(counts.skipped for counts in self.results)
+
     def warn_of_personal_ids(
         self, noun: str, ids: Iterable[str], known: Iterable[str] = ()
     ) -> None:

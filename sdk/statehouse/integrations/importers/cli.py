@@ -165,7 +165,7 @@ def _reported_errors(verb: str) -> Iterator[None]:
 def _exit(migration: Migration) -> NoReturn:
     for line in migration.skipped:
         _note(line)
-    sys.exit(1 if migration.skipped or any(counts.skipped for counts in migration.results) else 0)
+    sys.exit(1 if migration.has_skipped else 0)
 
 
 def _postgres_errors() -> tuple[type[Exception], ...]:

@@ -71,7 +71,7 @@ async def export(
             "threads or items were written or erased during the export, so the copy is not up to"
             f" date. Next, {_NEXT_STEP}"
         )
-    elif migration.results and not replace:
+    elif migration.results and not migration.has_skipped and not replace:
         migration.note(f"If Statehouse is still in use, {_NEXT_STEP}")
 
 
