@@ -34,7 +34,7 @@ test("the console leads from the AI SDK example's wrong refund to its cause", as
   onTestFinished(stop);
   const open = await openConsole(consoleUrl);
   const ben = await open(linkIn(await open("/"), /chat%2Fben|chat\/ben/));
-  expect(ben).toMatch(/Written in <b>chat\/mallory<\/b> by .*set_refund_limit/);
+  expect(ben).toMatch(/Written in\s+<b>chat\/mallory<\/b>\s+by .*set_refund_limit/);
   expect(await open(linkIn(ben, /Written in/))).toContain("This is head office.");
 
   const impact = await open(linkIn(ben, /Who read this version/));
