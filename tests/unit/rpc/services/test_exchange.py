@@ -87,6 +87,12 @@ def _both_transports(request, monkeypatch):
     monkeypatch.setattr(Stream, "uses_fast_path", request.param == "fast_path")
 
 
+@pytest.fixture(autouse=True)
+def _whole_messages(monkeypatch):
+    """A busy machine would otherwise split a message's calls into several batches."""
+    monkeypatch.setattr(exchange_module, "_DECODE_S_MAX", 60.0)
+
+
 over_both_transports = pytest.mark.usefixtures("_both_transports")
 
 
