@@ -207,9 +207,31 @@ def check_events(subject, model, events, expected_events):
     _check_retained(subject, model, actual, expected)
 
 
+def _omitted_erasures(model, agent, prefix, events):
+    """The commits of ancestors' erasures that a replay omits, because all they cover is trimmed."""
+    replayed = set()
+    for event in events:
+        for operation in event.operations:
+            if not operation.trimmed:
+                stored = operation_of(operation)
+                replayed.add((stored.agent_id, stored.key, event.commit_ts, operation.version))
+    trimmed = model.trimmable.keys() - replayed
+    versions = model.last_versions(NAMESPACE, agent, model.commit_ts, model.commit_ts)
+    retained = [version for version in versions if identity(version) not in trimmed]
+    omitted = set()
+    for erasure, _, _ in model.erasures:
+        covered_any = model_history.later_erasures(model, versions, erasure.commit_ts, prefix)
+        still_covers = model_history.later_erasures(model, retained, erasure.commit_ts, prefix)
+        if covered_any and not still_covers and identity(erasure) not in replayed:
+            omitted.add(erasure.commit_ts)
+    return omitted
+
+
 def check_replay(client, model, agent, prefix):
     events = list(client.replay(agent, prefix=prefix, with_before=True))
     expected = model_history.events(model, model.commit_ts, NAMESPACE, agent, prefix=prefix)
+    omitted = _omitted_erasures(model, agent, prefix, events)
+    expected = [event for event in expected if event[0] not in omitted]
     check_events(f"replay of {agent!r}, prefix {prefix!r}", model, events, expected)
     replayed = replay_state(events).records.values()
     subject = f"replay_state of {agent!r}, prefix {prefix!r}"

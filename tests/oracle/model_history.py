@@ -53,7 +53,7 @@ def _affects(version, prefix):
     )
 
 
-def _later_erasures(model, versions, commit_ts, prefix):
+def later_erasures(model, versions, commit_ts, prefix):
     """The erasure at this commit, if an ancestor made it and it covers one of these versions."""
     return [
         erasure
@@ -72,7 +72,7 @@ def _later_erasures(model, versions, commit_ts, prefix):
 def _in_scope(model, commit_ts, until, last, namespace, agent_id, prefix):
     if agent_id is not None:
         versions = model.last_versions(namespace, agent_id, until, last)
-        versions += _later_erasures(model, versions, commit_ts, prefix)
+        versions += later_erasures(model, versions, commit_ts, prefix)
     else:
         versions = [
             version
