@@ -189,14 +189,20 @@ def check_history(client, model, agent, key, *, verified):
     _check_retained(f"history of {key!r} in {agent!r}", model, actual, expected)
 
 
-def check_events(subject, model, events, expected_events):
-    actual = {}
+def _replayed_contents(events):
+    """The content of each operation that is not trimmed, by its identity."""
+    contents = {}
     for event in events:
         for operation in event.operations:
             if not operation.trimmed:
                 stored = operation_of(operation)
                 content = ERASED if operation.erased else value_of(stored)
-                actual[stored.agent_id, stored.key, event.commit_ts, operation.version] = content
+                contents[stored.agent_id, stored.key, event.commit_ts, operation.version] = content
+    return contents
+
+
+def check_events(subject, model, events, expected_events):
+    actual = _replayed_contents(events)
     expected = {
         (*name[1:], commit_ts, version): (
             ERASED if value == ERASED.encode() else json.loads(value or "null")
@@ -209,12 +215,7 @@ def check_events(subject, model, events, expected_events):
 
 def _omitted_erasures(model, agent, prefix, events):
     """The commits of ancestors' erasures that a replay omits, because all they cover is trimmed."""
-    replayed = set()
-    for event in events:
-        for operation in event.operations:
-            if not operation.trimmed:
-                stored = operation_of(operation)
-                replayed.add((stored.agent_id, stored.key, event.commit_ts, operation.version))
+    replayed = _replayed_contents(events).keys()
     trimmed = model.trimmable.keys() - replayed
     versions = model.last_versions(NAMESPACE, agent, model.commit_ts, model.commit_ts)
     retained = [version for version in versions if identity(version) not in trimmed]
