@@ -78,7 +78,7 @@ def test_only_the_type_of_another_serializer_is_unknown(statehouse, prefix, serd
 
 @pytest.mark.parametrize("kind", ["own", "msgpack"])
 def test_a_type_counts_in_a_channel_or_the_metadata_alone(kind):
-    descriptor = chunks.split(kind, b"value", None)[0].descriptor()
+    descriptor = chunks.split(kind, b"value", None)[0].descriptor().to_json()
     for record in ({"values": {"log": descriptor}}, {"metadata": {"serialized": [kind, ""]}}):
         assert finish(has_unknown_type(node.CHECKPOINTS, as_stored(record))) == (kind == "own")
 

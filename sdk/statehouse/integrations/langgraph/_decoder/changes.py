@@ -276,7 +276,7 @@ class MessageChannel:
         """Decode chunks that begin between two items, as far as they are readable."""
         readable = list(takewhile(lambda chunk: not isinstance(chunk, Placeholder), chunks))
         placeholder = chunks[len(readable)] if len(readable) < len(chunks) else None
-        messages, kind = [], checkpoint.descriptors[self.name][0]
+        messages, kind = [], checkpoint.descriptors[self.name].kind
         try:
             for item in split_items(b"".join(chunk.value for chunk in readable)):
                 if item not in self._decoded_messages:

@@ -22,7 +22,7 @@ from statehouse.conversations._formats.content import (
 )
 from statehouse.conversations.model import Placeholder
 from statehouse.integrations.langgraph._decoder.serialization import loads, opaque, written_items
-from statehouse.integrations.langgraph._format.chunks import chunk_keys
+from statehouse.integrations.langgraph._format.chunks import NO_VALUE, Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
     BRANCH,
     IMPORTED_NODE,
@@ -75,7 +75,7 @@ _BRANCH_CHANNELS_FORMAT: Final = 3
 class _CheckpointRecord(msgspec.Struct):
     """The fields of a checkpoint's record that decoding relies on."""
 
-    values: dict[str, tuple[str, str, list[tuple[str, int]]]]
+    values: dict[str, Descriptor]
     parent: str | None = None
     v: Any = None
     ts: Any = None
@@ -96,7 +96,7 @@ class Checkpoint:
     commit_ts: int = 0
     created_at: datetime | None = None
     parent_id: str | None = None
-    descriptors: dict[str, Any] = field(default_factory=dict)
+    descriptors: dict[str, Descriptor] = field(default_factory=dict)
     """How each channel's value is stored."""
     versions: dict[str, Any] = field(default_factory=dict)
     versions_seen: dict[str, Any] = field(default_factory=dict)
@@ -138,13 +138,13 @@ class Checkpoint:
 
     def is_array(self, channel: str) -> bool:
         """Return whether a channel's value is stored as a list, whose items can be read singly."""
-        kind, header, _ = self.descriptors.get(channel, ("", "", ()))
-        return bool(kind in MSGPACK_KINDS and header.startswith(_ARRAY_HEADER_PREFIXES))
+        stored = self.descriptors.get(channel, NO_VALUE)
+        return stored.kind in MSGPACK_KINDS and stored.header.startswith(_ARRAY_HEADER_PREFIXES)
 
     def is_empty_list(self, channel: str) -> bool:
         """Return whether a channel's value is known to be `[]` without reading it."""
         # The header is in hex, and 0x90 is an empty array in msgpack.
-        return bool(self.descriptors.get(channel, ("", ""))[1] == "90")
+        return self.descriptors.get(channel, NO_VALUE).header == "90"
 
     @property
     def may_start_tasks(self) -> bool:
@@ -332,7 +332,7 @@ class GraphReader:
         with_values = [
             (checkpoint, name)
             for checkpoint, name, _ in triggers
-            if name != START and checkpoint.descriptors.get(name, ("",))[0] != "null"
+            if name != START and checkpoint.descriptors.get(name, NO_VALUE).kind != "null"
         ]
         waiting = {
             (checkpoint.id, name)
@@ -397,7 +397,7 @@ class GraphReader:
         return [await self._value(*pair) for pair in references]
 
     def _chunks_of(self, checkpoint: Checkpoint, channel: str) -> list[tuple[str, int]]:
-        if channel not in checkpoint.descriptors or opaque(checkpoint.descriptors[channel][0]):
+        if channel not in checkpoint.descriptors or opaque(checkpoint.descriptors[channel].kind):
             return []
         return [(key, checkpoint.commit_ts) for key in self.chunk_keys(checkpoint, channel)]
 
@@ -405,13 +405,13 @@ class GraphReader:
         if channel not in checkpoint.descriptors:
             whole = checkpoint.whole
             return whole if isinstance(whole, Placeholder) else as_dict(whole).get(channel)
-        kind, header, _ = checkpoint.descriptors[channel]
-        parts = [bytes.fromhex(header)]
+        descriptor = checkpoint.descriptors[channel]
+        parts = [bytes.fromhex(descriptor.header)]
         for chunk in await self.chunks(self._chunks_of(checkpoint, channel)):
             if isinstance(chunk, Placeholder):
                 return chunk
             parts.append(chunk.value)
-        return loads(kind, b"".join(parts))
+        return loads(descriptor.kind, b"".join(parts))
 
     # -- Tasks
 
@@ -577,9 +577,9 @@ def checkpoint_of(checkpoint_id: str, row: StateResult | Placeholder) -> Checkpo
 
 def _check_descriptors(record: _CheckpointRecord) -> None:
     counts: list[int] = []
-    for _, header, groups in record.values.values():
-        bytes.fromhex(header)
-        counts += [count for _, count in groups]
+    for descriptor in record.values.values():
+        bytes.fromhex(descriptor.header)
+        counts += [count for _, count in descriptor.runs]
     if min(counts, default=0) < 0 or sum(counts) > _CHUNKS_MAX:
         raise ValueError("invalid number of chunks")
 

@@ -35,6 +35,7 @@ from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphRe
 from statehouse.integrations.langgraph._decoder.resume_code import code_of_fork
 from statehouse.integrations.langgraph._decoder.serialization import error_text, message_of
 from statehouse.integrations.langgraph._decoder.state import message_channel, read_state
+from statehouse.integrations.langgraph._format.chunks import NO_VALUE
 from statehouse.integrations.langgraph._format.layout import (
     BRANCH,
     ERROR,
@@ -539,7 +540,7 @@ class StepBuilder:
         the checkpoint, so a fork inherits them. LangGraph reuses those results unless the call
         passes the checkpoint's id.
         """
-        _, sends_header, _ = checkpoint.descriptors.get(SENDS, ("", "", ()))
+        sends_header = checkpoint.descriptors.get(SENDS, NO_VALUE).header
         has_sends = sends_header and not checkpoint.is_empty_list(SENDS)
         has_work = self._path or checkpoint.next_nodes or has_sends
         passes_checkpoint_id = reruns and has_work and not self._path

@@ -4,6 +4,7 @@ Appending to a list appends to its serialized form. The earlier chunks stay the 
 length header changes, and it is stored separately.
 """
 
+from collections.abc import Mapping
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
@@ -42,6 +43,34 @@ _HEADER_SIZES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | 
 """The header size of msgpack's arrays, maps, strings and binaries, by first byte."""
 
 
+class Descriptor(NamedTuple):
+    """What a checkpoint's record says about the value of one channel. It is stored as an array."""
+
+    kind: str
+    """The serializer's name for the value's format, such as "msgpack"."""
+    header: str
+    """In hex: the bytes before the first chunk, or the whole value if it has no chunks."""
+    runs: list[tuple[str, int]]
+    """The key suffix and the length of each run of consecutive chunks."""
+
+    @classmethod
+    def of(cls, record: Mapping[str, Any], channel: str) -> "Descriptor":
+        """Return the descriptor of a channel that a checkpoint's record has a value of."""
+        return cls(*record["values"][channel])
+
+    def to_json(self) -> list[Any]:
+        """Return the form that is stored in the record."""
+        return [self.kind, self.header, [list(run) for run in self.runs]]
+
+
+NO_VALUE: Final = Descriptor("", "", [])
+"""Stands in for the descriptor of a channel that has no value. It is never stored."""
+
+LOST_VALUE: Final = Descriptor("lost", "", [("-lost", 1)])
+"""For a value that was erased or trimmed. It refers to a chunk that never exists, so that reading
+the value raises LostValueError."""
+
+
 class Chunk(NamedTuple):
     """A non-empty chunk of a value."""
 
@@ -74,11 +103,10 @@ class Layout(NamedTuple):
         chunks = [Chunk(size_bytes, digest) for size_bytes, digest, _ in self.chunks]
         return Layout(self.kind, self.header, tuple(chunks))
 
-    def descriptor(self) -> list[Any]:
-        """Return the JSON form that is stored in the checkpoint's record."""
-        # Each run of chunks has a key suffix, which marks those of a lost channel.
-        runs = [["", len(self.chunks)]] if self.chunks else []
-        return [self.kind, self.header.hex(), runs]
+    def descriptor(self) -> Descriptor:
+        """Return what the checkpoint's record says about the value."""
+        runs = [("", len(self.chunks))] if self.chunks else []
+        return Descriptor(self.kind, self.header.hex(), runs)
 
 
 def split(kind: str, data: bytes, before: Layout | None) -> tuple[Layout, list[bytes]]:
@@ -116,15 +144,15 @@ def _merge_count(kind: str, chunks: list[Chunk]) -> int:
     return short if short == SHORT_CHUNKS_MAX else 0
 
 
-def chunk_count(descriptor: list[Any]) -> int:
+def chunk_count(descriptor: Descriptor) -> int:
     """Return the number of a value's chunks, given its descriptor."""
-    return sum(count for _, count in descriptor[2])
+    return sum(count for _, count in descriptor.runs)
 
 
-def chunk_keys(channel: str, descriptor: list[Any], start: int = 0) -> list[str]:
+def chunk_keys(channel: str, descriptor: Descriptor, start: int = 0) -> list[str]:
     """Return the keys of a value's chunks from an index on, given its descriptor."""
     keys, first = list[str](), 0
-    for suffix, count in descriptor[2]:
+    for suffix, count in descriptor.runs:
         keys += [
             _chunk_key(channel, index, suffix) for index in range(max(first, start), first + count)
         ]
@@ -152,21 +180,21 @@ def _shortened_channel(channel: str) -> str:
 
 
 def join(
-    descriptor: list[Any], parts: list[bytes], before: Layout | None = None
+    descriptor: Descriptor, parts: list[bytes], before: Layout | None = None
 ) -> tuple[Layout, bytes]:
     """Reverse `split`: return a value's layout and bytes, given its chunks.
 
     Chunks whose bytes are in `before` are not hashed again.
     """
     digests = {} if before is None else {chunk.data: chunk.digest for chunk in before.chunks}
-    kind, header = descriptor[0], bytes.fromhex(descriptor[1])
+    kind, header = descriptor.kind, bytes.fromhex(descriptor.header)
     chunks = [Chunk(len(part), digests.get(part) or _digest(part), part) for part in parts]
     return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])
 
 
-def serialized(descriptor: list[Any], parts: list[bytes]) -> Serialized:
+def serialized(descriptor: Descriptor, parts: list[bytes]) -> Serialized:
     """Like `join`, but return only the value."""
-    return Serialized(descriptor[0], b"".join([bytes.fromhex(descriptor[1]), *parts]))
+    return Serialized(descriptor.kind, b"".join([bytes.fromhex(descriptor.header), *parts]))
 
 
 def _digest(data: bytes | memoryview) -> bytes:

@@ -14,7 +14,7 @@ from langgraph.checkpoint.base import get_checkpoint_id
 
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse.errors import LostValueError, PointOutOfRangeError, TrimmedError
-from statehouse.integrations.langgraph._format.chunks import chunk_keys
+from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import (
     WHOLE_CHECKPOINT,
     GraphKeys,
@@ -194,7 +194,7 @@ async def _seeds(
         if WHOLE_CHECKPOINT in record.value["values"]:
             continue
         at = walk.restored_at.get(name, record.commit_ts)
-        keys = chunk_keys(graph.channel(name), record.value["values"][name])
+        keys = chunk_keys(graph.channel(name), Descriptor.of(record.value, name))
         gets = [Get(graph.thread, key, at=at) for key in keys]
         rows = [ahead.seed_chunks[get] for get in gets if get in ahead.seed_chunks]
         if len(rows) < len(gets):

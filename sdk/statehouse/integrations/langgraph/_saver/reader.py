@@ -17,7 +17,9 @@ from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.batching import batches
 from statehouse.integrations.langgraph._format.chunks import (
     CHUNK_BYTES_MAX,
+    Descriptor,
     Layout,
+    chunk_count,
     chunk_keys,
     join,
     serialized,
@@ -95,13 +97,14 @@ def serialized_channel(graph: GraphKeys, record: Any, rows: Iterable[Any], name:
 
 def _chunks_of(
     graph: GraphKeys, record: Any, rows: Iterable[Any], names: Any
-) -> Iterator[tuple[str, list[Any], list[bytes]]]:
+) -> Iterator[tuple[str, Descriptor, list[bytes]]]:
     """Yield each channel's name, descriptor and chunks."""
     check_layout_field(record.key, record.value)
     parts = {row.key: row.value for row in rows if row.exists}
-    for name, descriptor in record.value["values"].items():
+    for name in record.value["values"]:
         if names is not None and name not in names:
             continue
+        descriptor = Descriptor.of(record.value, name)
         keys = chunk_keys(graph.channel(name), descriptor)
         if any(key not in parts for key in keys):
             raise lost_value_error(graph, record, f"channel {name}")
@@ -131,7 +134,7 @@ async def channel_rows(
     # With the point in each query, the leader serves the read. A follower that served one at every
     # turn would keep the whole cluster from replicating in batches. A scan would also fail on the
     # trimmed chunks of other checkpoints.
-    keys, rows = chunk_keys(graph.channel(name), record.value["values"][name]), list[Any]()
+    keys, rows = chunk_keys(graph.channel(name), Descriptor.of(record.value, name)), list[Any]()
     try:
         for batch in batches(keys, len):
             gets = [Get(graph.thread, key, at=at) for key in batch]
@@ -199,9 +202,8 @@ def _decode(
 
 def _size_upper_bound(match: Match) -> int:
     """Return an upper bound on the size of a checkpoint's values."""
-    counts = (
-        count for descriptor in match[1].value["values"].values() for _, count in descriptor[2]
-    )
+    _, record = match
+    counts = [chunk_count(Descriptor.of(record.value, name)) for name in record.value["values"]]
     return (1 + sum(counts)) * CHUNK_BYTES_MAX
 
 

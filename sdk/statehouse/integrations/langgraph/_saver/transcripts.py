@@ -10,7 +10,7 @@ from typing import Any
 
 from statehouse import AsyncStatehouse, Get, Scan, StateResult
 from statehouse.errors import LostValueError
-from statehouse.integrations.langgraph._format.chunks import chunk_keys
+from statehouse.integrations.langgraph._format.chunks import Descriptor, chunk_keys
 from statehouse.integrations.langgraph._format.layout import GraphKeys, Packed, unpack_records
 from statehouse.integrations.langgraph._runtime.compat import (
     TranscriptConflictError,
@@ -222,9 +222,10 @@ async def _refs(
     """Load the transcript pointers in a checkpoint's channels."""
     if not record.exists:
         return {}
-    descriptor = record.value["values"]
-    stored = [name for name in names if name in descriptor]
-    keys = [key for name in stored for key in chunk_keys(graph.channel(name), descriptor[name])]
+    stored = [name for name in names if name in record.value["values"]]
+    keys = []
+    for name in stored:
+        keys += chunk_keys(graph.channel(name), Descriptor.of(record.value, name))
     # Served by the leader, as in `load_channel`.
     rows = await client.read(*(Get(graph.thread, key, at=record.commit_ts) for key in keys))
     channels = read_channels(codec, graph, record, rows, stored)

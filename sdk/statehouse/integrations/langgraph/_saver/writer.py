@@ -9,7 +9,7 @@ from statehouse._bridge import location_of, write_encoded
 from statehouse._values.codec import Encoded, encode
 from statehouse.integrations._base.batching import to_bytes
 from statehouse.integrations._base.fence import Fences
-from statehouse.integrations.langgraph._format.chunks import Layout, split
+from statehouse.integrations.langgraph._format.chunks import LOST_VALUE, Layout, split
 from statehouse.integrations.langgraph._format.layout import (
     LARGE_METADATA,
     OWNERSHIP,
@@ -114,9 +114,8 @@ class Checkpoint:
         """Build the checkpoint's record: everything except the channel values."""
         omitted = ("channel_values", RESTORED_SEEDS)
         record = {name: part for name, part in self.content.items() if name not in omitted}
-        values = {name: layout.descriptor() for name, (_, layout) in channels.items()}
-        # Lost channels reference a nonexistent chunk, so reading them still raises LostValueError.
-        values |= {name: ["lost", "", [["-lost", 1]]] for name in self.lost}
+        values = {name: layout.descriptor().to_json() for name, (_, layout) in channels.items()}
+        values |= {name: LOST_VALUE.to_json() for name in self.lost}
         fields = {"parent": self.parent_id, "metadata": codec.plain(self.metadata)}
         return record | {"values": values} | fields
 
