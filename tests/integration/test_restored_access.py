@@ -59,6 +59,28 @@ def test_a_new_admin_token_works_and_no_earlier_one_does(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("follows_advice", [False, True])
+def test_restore_names_the_token_that_first_admin_activates_again(tmp_path, follows_advice):
+    with SecureCluster(tmp_path, nodes=1) as cluster:
+        with cluster.client() as admin:
+            point = admin.put("faq", "refunds", "30 days")
+            assert run(["cert", "admin"]) == 0
+            shutil.copy("certs/admin.toml", "certs/later.toml")
+            eventually(lambda: refund_period(cluster.nodes[0], "later"))
+            _, later = admin.auth.describe().users[0].tokens
+        options = ["--url", cluster.nodes[0].client_address, "--credentials", "certs/admin.toml"]
+        assert run([*options, "backup", "later.backup"]) == 0
+    if follows_advice:
+        assert run(["cert", "admin"]) == 0
+
+    with cluster.restored("later.backup", "--at", str(point)) as node:
+        named = re.findall(r"(\S+) of user admin becomes valid AGAIN", cluster.restore_warnings)
+        assert named == [later.token_id]
+        assert eventually(lambda: refund_period(node, "admin")) == "30 days"
+        assert refund_period(node, "later") == (None if follows_advice else "30 days")
+
+
+@pytest.mark.slow
 def test_a_certificate_for_the_recovery_admin_works(tmp_path):
     with SecureCluster(tmp_path, nodes=1, clients="both") as cluster:
         with cluster.client() as admin:

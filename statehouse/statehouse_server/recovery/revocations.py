@@ -53,6 +53,12 @@ def repeat_revocations(
             "Later changes of access are UNDONE. Repeat your own before other clients can connect:"
         )
         warn("\n  ".join([heading, *differences]))
+    for token in _undone_bootstrap_tokens(restored, undone):
+        warn(
+            f"The token {token.token_id} of user admin becomes valid AGAIN if a node's file "
+            "first-admin still names it. If you do not want that, run `statehousectl cert admin`, "
+            "and copy the new first-admin to every node before you start it."
+        )
     if recovery_admin:
         warn(
             f"Your admin credentials may be rejected now, so the admin {recovery_admin} was added. "
@@ -121,6 +127,19 @@ def _spent_bootstrap_tokens(restored: Records, undone: Sequence[AccessRecord]) -
             spent += [token for token in previous if token not in (*change.tokens, *original)]
             previous = change.tokens
     return spent
+
+
+def _undone_bootstrap_tokens(restored: Records, undone: Sequence[AccessRecord]) -> list[Token]:
+    """Return the unrevoked tokens that a file `first-admin` added after the restored commit.
+
+    They are not marked as used, because such a token is usually the operator's only one.
+    """
+    original = latest = _tokens_of(restored.get(access.USERS + ADMIN))
+    for change in undone:
+        if isinstance(change, User) and change.name == ADMIN:
+            latest = change.tokens
+    added = [token for token in latest if token not in original]
+    return [token for token in added if token == access.bootstrap_token(token.digest)]
 
 
 def _mark_as_used(store: StateStore, tokens: Sequence[Token]) -> None:

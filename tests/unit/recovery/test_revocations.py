@@ -1,7 +1,7 @@
 """A point-in-time restore keeps revocations, and names the other changes that it undoes."""
 
 import pytest
-from statehouse_server.core.access import Grant, Revocation, Role, Token, User
+from statehouse_server.core.access import Grant, Revocation, Role, Token, User, bootstrap_token
 from statehouse_server.node.disk import NodeFiles
 from statehouse_server.recovery.restore import restore
 
@@ -112,3 +112,16 @@ def test_a_point_before_access_control_says_that_it_is_off(restore_between):
     records, report = restore_between([], [ROOT, User("analyst", ("reader",))])
     assert not records
     assert "any client certificate may read, write and erase" in report
+
+
+def test_only_an_unrevoked_later_token_of_first_admin_is_said_to_return(restore_between):
+    earlier, revoked, later = (bootstrap_token(digit * 64) for digit in "abc")
+    _, report = restore_between(
+        [User("admin", ("admin",), (earlier,))],
+        [
+            User("admin", ("admin",), (earlier, revoked)),
+            User("admin", ("admin",), (earlier, later, FIRST)),
+        ],
+    )
+    assert report.count("becomes valid AGAIN") == 1
+    assert "admin-cccccccc of user admin becomes valid AGAIN" in report
