@@ -10,6 +10,7 @@ from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
+from click.testing import CliRunner
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
@@ -18,6 +19,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, Send, interrupt
 from statehouse.cli.main import run as statehousectl
 from statehouse.integrations._base.database import open_writable
+from statehouse.integrations.importers import cli
 from statehouse.integrations.langgraph import StatehouseSaver, StatehouseStore
 from statehouse.integrations.langgraph._format.layout import CHANNELS, TRANSCRIPTS, GraphKeys
 from statehouse.integrations.langgraph._transfer.exporter import procedure, savers
@@ -477,6 +479,24 @@ def test_a_copy_that_reads_back_differently_is_rolled_back(saver, target, monkey
     code, output = target.export()
     assert (code, "LangGraph's saver reads its checkpoint" in output) == (1, True)
     assert target.rows("SELECT * FROM checkpoints") == []
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_an_export_that_skipped_a_thread_does_not_advise_a_stop(
+    saver, tmp_path, monkeypatch, is_in_use
+):
+    shop(saver).invoke({"messages": ["Refund?"]}, config("t"))
+
+    def lose_the_writes(*_):
+        if is_in_use:
+            data.chat(saver, "other", 1)
+
+    monkeypatch.setattr(savers.TargetSaver, "_write_pending", lose_the_writes)
+    result = CliRunner().invoke(cli.export, [str(tmp_path / "new.db")], catch_exceptions=False)
+    code, output = result.exit_code, result.output
+    assert (code, "thread t: not copied" in output) == (1, True), output
+    assert ("during the export" in output) == is_in_use
+    assert "stop the application" not in output
 
 
 def test_an_export_resumes_and_notices_a_running_application(saver, target, monkeypatch):

@@ -25,6 +25,10 @@ _NEXT_STEP: Final = (
     "stop the application, and run this command again with --replace. That copies only what has"
     " changed, and deletes what was cleared or forgotten since"
 )
+_STEP_AFTER_SKIPPING: Final = (
+    "deal with the other problems that are listed, and run this command again with --replace."
+    " The application can keep running meanwhile"
+)
 
 
 async def export(
@@ -67,9 +71,10 @@ async def export(
             " left there, even if they belong to a customer whom you erased"
         )
     if await _was_written_after(client, started_at):
+        next_step = _STEP_AFTER_SKIPPING if migration.has_skipped else _NEXT_STEP
         migration.skipped.append(
             "threads or items were written or erased during the export, so the copy is not up to"
-            f" date. Next, {_NEXT_STEP}"
+            f" date. Next, {next_step}"
         )
     elif migration.results and not migration.has_skipped and not replace:
         migration.note(f"If Statehouse is still in use, {_NEXT_STEP}")
