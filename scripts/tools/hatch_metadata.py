@@ -3,6 +3,8 @@
 A plain requirement would make pip look up `statehouse-client` on a package index, where this
 project does not own the name. Set STATEHOUSE_RELEASE=1 to build files for other machines: they
 require the client by version, and must be installed in one command with the client's wheel.
+
+The hook also offers the dependency group `dev` as an extra, for `pip install -e ".[dev]"`.
 """
 
 import os
@@ -25,4 +27,17 @@ class ClientDependency(MetadataHookInterface):
             f"{client['name']}[certs,console,serve]{source}",
             *self.config["dependencies"],
         ]
-        metadata["optional-dependencies"] = client["optional-dependencies"]
+        server = tomllib.loads(Path(self.root, "pyproject.toml").read_text("utf-8"))
+        dev = _requirements(server["dependency-groups"], "dev")
+        metadata["optional-dependencies"] = client["optional-dependencies"] | {"dev": dev}
+
+
+def _requirements(groups: dict[str, list[Any]], name: str) -> list[str]:
+    """Return the requirements of a dependency group (PEP 735), and of those that it includes."""
+    requirements = []
+    for entry in groups[name]:
+        if isinstance(entry, str):
+            requirements.append(entry)
+        else:
+            requirements += _requirements(groups, entry["include-group"])
+    return requirements
