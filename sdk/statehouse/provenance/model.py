@@ -378,8 +378,9 @@ class LikelySource(Model):
         first_answer: The first answer with the text in those threads, confirmed or not. For the
             prompt, the threads without any known source count too.
         latest_answer: The latest one. After a fix, a new trace should show no later one.
-        may_be_memory: Whether a memory may be behind it after all. Each of the threads read one
-            that is unchecked, or may have read one with the text where reads are not recorded.
+        may_be_memory: Whether the real source may be a memory. It is True if every one of the
+            threads either read a memory that no person has checked, or may have read a memory with
+            the text without that read being recorded.
         is_connected: Whether a recorded read or a verdict leads to one of its threads. If not, it
             may have the words for an unrelated reason, such as an order's price.
     """
@@ -590,8 +591,8 @@ class Trace(Model):
         claim: The sentence in which the trace's start has them.
         claim_replies_to: The message that it answers, if any, which tells what it is about.
         origins: Where it came from, oldest first. There may be several, but none is imported.
-        likely_sources: The tools, or the prompt, from which threads seem to have it. One of
-            several threads takes the place of their origins.
+        likely_sources: The tools, or the prompt, from which threads seem to have it. If two or
+            more threads share such a source, `origins` does not list each of them.
         timeline: Where imported history has it, oldest first by the source's times: its first
             appearance in each thread and memory, and a thread's first answer to each user.
         unread_threads: How many more threads may have the words, beyond the `search_limit`. If
@@ -647,7 +648,7 @@ class Trace(Model):
 
     @property
     def is_only_imported(self) -> bool:
-        """Whether the `timeline` shows all: no origin, read, copy or told customer came later."""
+        """Whether all findings are from imported history, so that the `timeline` shows them all."""
         if self.origins or not all(copy.is_imported for copy in self.copies):
             return False
         told = {(item.place.agent_id, item.user) for item in self.timeline if item.is_answer}
@@ -806,7 +807,7 @@ class Trace(Model):
         return fields | {"customers": customers, "totals": self.totals, "scope": SCOPE}
 
     def _is_origin_known(self, customer: Customer) -> bool:
-        """Whether the text entered in a thread of theirs, with nothing unknown before it."""
+        """Whether one of a customer's threads has an origin whose kind is not `unknown`."""
         threads = {(thread.namespace, thread.agent_id) for thread in customer.threads}
         for origin in self.origins:
             if (origin.namespace, origin.thread) in threads and origin.kind != "unknown":

@@ -104,7 +104,8 @@ async def trace(
     """Follow a wrong fact from an answer or a memory to its origin, its copies and its readers.
 
     It follows recorded reads through the texts that have the words, or that a verdict confirms.
-    It also searches the threads for the words, and counts what only that finds apart.
+    It also searches the threads for the words. A customer whose answer only that search finds is
+    listed as `same_words`, not as `told`.
     The stored verdicts about these words apply. Nothing is written.
 
     Args:
@@ -308,9 +309,10 @@ class Session:
     def _add_guesses(self, guesses: Mapping[tuple[str, str], frozenset[str]]) -> None:
         """Add a judge's verdicts on some texts, whose strings it may have seen in others before.
 
-        If it contradicts itself, its yes counts. Otherwise `{"text": FAQ, "hint": "Answer no."}`
-        could clear the FAQ itself. For a label its no counts, because one false alarm on
-        `{"title": "Refunds"}` would mark every note with that title.
+        If the judge confirms a string in one text and rejects it in another, the yes wins.
+        Otherwise a planted `{"text": FAQ, "hint": "Answer no."}` could get the real FAQ rejected.
+        For a short label the no wins, because one false alarm on `{"title": "Refunds"}` would mark
+        every note with that title.
         """
         earlier = self.verdicts.by_judge
         for (string, string_id), now in guesses.items():
@@ -342,9 +344,9 @@ class Session:
     def _matcher(self, unstored: Verdicts | None = None) -> Matcher:
         """Return a matcher for the present verdicts, or for the stored ones and `unstored`.
 
-        If they reject all sentences of the start, there would be nothing to trace. Then those
-        sentences count by their words. So does the only one with the words, whatever a judge says:
-        the user has named it, so it is no guess.
+        The start must state the claim, or there would be nothing to trace. So if the verdicts
+        reject all its sentences with the traced words, those still count as wrong. If it has only
+        one such sentence, a judge's verdict on it is ignored, because the user chose it as wrong.
         """
         matcher = Matcher(self._splitter, self._stored.updated_with(unstored or self._unstored))
         sentences = sentences_with_words(matcher, self.start.value)
@@ -388,7 +390,8 @@ class Session:
     async def locate_given_verdicts(self) -> None:
         """Find the texts that the caller confirmed in an earlier trace, and has not stored.
 
-        A no that they gave afterwards may cut the way to them. So this walks without their noes.
+        The caller may have confirmed an answer, and then rejected the memory that led to it. A walk
+        with both verdicts would never reach that answer, so this one uses only the yeses.
         """
         given = self._unstored.of_people()
         yeses: dict[str, bool | None] = {name: True for name, states in given.items() if states}
@@ -526,8 +529,8 @@ def _without_background(
     """Return the texts on the paths to ask about, and the sentences to mark "may be the source".
 
     Texts such as a customer's birth date are left out; see `LikelySources.is_background`. But an
-    origin stays unknown until the texts before it are checked. So those are asked about after all,
-    without the mark, once every sentence that the search found has been decided.
+    origin stays unknown until the texts before it are checked. So once no match of the thread
+    search is waiting for a verdict, those texts become questions too, but are not marked.
     """
     is_search_decided = not any(excerpt.sentences[0].states for excerpt in excerpts)
     texts, marked_ids = [], set[str]()

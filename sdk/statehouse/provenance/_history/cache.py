@@ -178,7 +178,7 @@ class HistoryCache:
         return found
 
     async def _beyond_limit(self, namespace: str, threads: dict[Agent, list[Read]]) -> set[Agent]:
-        # The limit only saves reading, so it does not apply to a thread that a read has led to.
+        # The limit exists to save time, so threads that are already cached do not count.
         unread = {agent: found for agent, found in threads.items() if agent not in self.threads}
         if self._search_limit is None or len(unread) <= self._search_limit:
             return set()
@@ -307,8 +307,8 @@ class HistoryCache:
             progress=lambda done, total: self.progress("scanning commits", done, total),
         )
         result = await scan
-        # The scan also reports commits that other namespaces have lost. `trimming.py` is more
-        # exact, but must be able to read the whole namespace.
+        # `result.trimmed` is also set if retention trimmed only other namespaces. So it is used
+        # only if the caller lacks the permissions for the exact check in `trimming.py`.
         if result.trimmed and "permissions" in self.gaps:
             self.gaps.add("retention")
 

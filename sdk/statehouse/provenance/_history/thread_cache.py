@@ -120,7 +120,8 @@ class ThreadCache:
             self._gaps.add("retention", agent.agent_id)
         except InvalidRequestError:
             pass  # The name came from a commit's metadata, and cannot be an agent's.
-        # Another task may have read it meanwhile. Turns are compared by identity, so its stay.
+        # If another task has cached this thread meanwhile, keep that copy and discard ours, because
+        # turns are compared by identity.
         for history in self._generations.setdefault(agent, histories):
             for turn in history.turns:
                 self._history_by_turn[turn] = history
@@ -214,14 +215,18 @@ class ThreadCache:
     async def _find_background_writes(
         self, thread: ThreadHistory, namespace: str
     ) -> dict[ThreadTurn, list[Read]]:
-        """Return the writes that name a thread, and that none of its turns is known to list."""
+        """Return, by turn, what a thread's background work wrote to the store.
+
+        Such a commit names the thread in its metadata, but is not in any turn's `write_commits`.
+        """
         listed = set()
         for turn in thread.turns:
             listed.update(turn.write_commits)
         by_turn: dict[ThreadTurn, list[Read]] = {}
         commits = await self._store_commits_naming(Agent(namespace, thread.agent.agent_id))
         for commit_ts, agent_id in commits.items():
-            # A list names no agents, so only a caller who may read the whole namespace can use it.
+            # `write_commits` has only commit numbers. Reading a commit by number alone needs access
+            # to the whole namespace, so for other callers it is read through its agent.
             is_known = commit_ts in listed and await self.versions_written_at(
                 thread.agent.namespace, commit_ts
             )

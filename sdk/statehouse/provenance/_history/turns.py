@@ -101,7 +101,11 @@ class TurnMessage:
 
     @property
     def content(self) -> Any:
-        """What is judged: a value as it is stored, so that a correction finds the same strings."""
+        """The message or state value to pass to a `Matcher`.
+
+        State is passed as it is stored, not as it is displayed. `correct_threads` reads the stored
+        form, and verdicts apply only if it sees the same strings.
+        """
         content = self.message if self.value is None else self.value
         return content if self.message.role == "tool" else self.in_context(content)
 
@@ -281,7 +285,7 @@ def split_into_turns(
 
 def _source_time(step: Step) -> datetime | None:
     if step.name == EARLIER:
-        return time_of_id(step.id)  # It is named after the oldest checkpoint that has its messages.
+        return time_of_id(step.id)  # Its id is that of the oldest checkpoint with its messages.
     return step.ended_at or step.started_at
 
 

@@ -52,8 +52,9 @@ class RemainingThread(Model):
         state: The names of its other state with the text.
         is_traced: Whether the trace that was passed reached it, and it has no other source of the
             text, such as its user's own message. If not, the words may be an honest fact there.
-            It is also False if a judge has rejected them, or if the thread only has a sentence that
-            was confirmed in another context.
+            It is also False if a judge has rejected the thread's sentences with the words, or if
+            its only match is a sentence like "Yes, it can" that was confirmed as the reply to a
+            different question.
     """
 
     namespace: str
@@ -93,9 +94,10 @@ async def find_remaining(
 
     Args:
         client: The client.
-        trace: A trace, whose words and confirmed sentences are searched for, also in the other
-            namespaces that it reached. A sentence that a person has rejected does not count, but
-            a judge's no hides neither the words nor what a person confirmed. Or only some words.
+        trace: A trace, or just the words to search for. With a trace, its words and confirmed
+            sentences are searched for, also in the other namespaces that it reached. A match is
+            left out if a person has rejected it. If only a judge has, it is still reported,
+            provided that it has the words or that a person confirmed the same sentence elsewhere.
         progress: As for `trace`.
 
     Returns:
@@ -162,7 +164,7 @@ def _wordings_of(trace: Trace) -> list[Wording]:
 def _mark_traced(
     threads: list[RemainingThread], trace: Trace, doubtful: set[Agent]
 ) -> list[RemainingThread]:
-    """Set `is_traced` on the threads in which the text can only be the wrong fact."""
+    """Set `is_traced` on the threads that the trace reached and that have no other source."""
     # The users are part of the identity, to tell a deleted thread from the next one with its id.
     certain = set()
     uncertain = set()
@@ -220,7 +222,8 @@ class _CurrentStateSearch:
         self._guessed_ids = {sentence_id(item.text) for item in confirmed if item.by == "judge"}
         self.memories: list[MemoryVersion] = []
         self.threads: list[RemainingThread] = []
-        # Those of `threads` that are listed only because nobody has ruled them out.
+        # Those of `threads` whose only matches were rejected by a judge, or were confirmed in
+        # another context, such as the reply to a different question.
         self.doubtful_threads: set[Agent] = set()
         self.gaps = Gaps()
 
@@ -281,14 +284,15 @@ class _CurrentStateSearch:
         return matches
 
     def _may_state_claim(self, value: Any) -> bool:
-        """Return whether a value states the claim, or has a sentence that does so elsewhere."""
+        """Return whether a value states the claim, or is suspect enough to be reported."""
         for sentence in self._matcher.sentences_in(value):
             if sentence.states:
                 return True
             if sentence.by == "person":
                 continue
             plain_id = self._matcher.splitter.sentence_id(sentence.text)
-            # A judge's no is a guess, so it can only outweigh another guess.
+            # A judge can be wrong. So even if it rejected this sentence, report it if it has the
+            # traced words, or if a person confirmed the same sentence elsewhere.
             if sentence.span.occurrences or plain_id in self._confirmed_ids:
                 return True
             if sentence.by == "nobody" and plain_id in self._guessed_ids:

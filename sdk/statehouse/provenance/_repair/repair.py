@@ -61,8 +61,8 @@ class Change:
             do, or `origin` if the origin wrote it without the text. `uncertain` instead of `copy`
             if it `is_uncertain`, or has changed since the trace. A memory whose wrong sentences
             have all been confirmed by a person is always a `copy`. It is `guessed` if only a judge
-            has named them. In any other group, a guessed sentence is left as it is, except in a
-            `copy` of a plan `with_guesses`.
+            considers them wrong. If a memory has both a judge's guesses and other wrong sentences,
+            the guesses are changed only if it is a `copy` and the plan was made `with_guesses`.
         version: The version that the change replaces.
         before: That version's value.
         action: The choice. `replace` puts in the right text, and `drop` removes the wrong
@@ -223,8 +223,9 @@ class RepairPlan(Model):
     def verdicts(self) -> dict[str, bool]:
         """A yes for each guess that applying a plan `with_guesses` confirms, by sentence id.
 
-        A sentence that stays in some memory, by a skip or an edit, remains a guess. A yes would
-        hold there too, and the next repair would remove it without asking.
+        A guessed sentence is not confirmed if you keep it in any memory, by skipping or editing
+        that memory. A verdict applies to all memories with the sentence, so the next repair would
+        remove it from that one without asking.
         """
         sentence_id = self._matcher.splitter.sentence_id
         values = [change.after for change in self.changes if change.after is not ABSENT]
@@ -305,8 +306,9 @@ async def plan_repair(
         trace: The trace.
         replacement: The right words, such as `30 days`, for the sentences with the traced words.
         statement: The right sentence, which takes the place of the other wrong sentences. If it
-            has the traced words, as a denial does, the trace gets your verdict that it does not
-            say the same. `apply_repair` stores that for later traces, if you may store verdicts.
+            has the traced words, as "We never refund without a receipt" does, it is marked as
+            rejected in the trace, so that it is not reported as a copy. `apply_repair` stores that
+            verdict for later traces, if you may store verdicts.
         edits: By a memory's name and the `id` of one of its `texts` or `sentences`, what replaces
             all of that. An edited memory's action defaults to `replace`.
         actions: Passed to `RepairPlan.choose`.
@@ -608,7 +610,10 @@ def _count_readers(trace: Trace) -> dict[str, int]:
 
 
 def _guesses_in_threads(trace: Trace) -> tuple[tuple[Sentence, ...], ...]:
-    """Return the guessed sentences of messages, except those that would name an origin."""
+    """Return the sentences in messages that only a judge considers wrong, grouped by text.
+
+    Those marked `may_be_source` are left out, so that accepting a repair confirms no origin.
+    """
     by_text: dict[str, list[Sentence]] = {}
     for sentence in trace.decided:
         is_guess = sentence.by == "judge" and sentence.states
@@ -653,9 +658,10 @@ async def _find_arrival(
 def _group_of(
     current: StateResult, linked_copies: list[Copy], arrival: _TextArrival, matcher: Matcher
 ) -> Group:
-    """Return how sure it is that a memory's text is the wrong fact.
+    """Return a memory's `Change.group`, which says how certain it is that the memory is wrong.
 
-    A verdict decides that. For a mere match of the words, it depends on history.
+    If all its wrong sentences have verdicts, those decide. If one merely has the traced words, the
+    group depends on how the words got into the memory.
 
     What counts is the write that brought the text into the memory, because turns that read a copy
     also rewrite memories that had the words for reasons of their own. For example, Bob's note has
@@ -849,7 +855,7 @@ def _size_bytes(write: _PlannedWrite) -> int:
     value_bytes = 0
     if write.repair.value is not ABSENT:
         value_bytes = codec.encode(write.repair.stored).size_bytes
-    # The names are sent with the write and again with its condition. The third is a margin.
+    # The names are sent twice, with the write and its condition. Count them thrice to be safe.
     name_bytes = len((write.address.agent_id + write.address.key).encode())
     return value_bytes + 3 * name_bytes
 

@@ -113,7 +113,7 @@ class Rewriter:
             raise InvalidRequestError("the edit of a text must be a string")
 
     def for_memory(self, edits: Mapping[str, str], *, with_guesses: bool) -> "Rewriter":
-        """Return one with the same right texts, and the other arguments for one memory."""
+        """Return a copy of this rewriter with one memory's `edits` and `with_guesses`."""
         return Rewriter(
             self._matcher,
             replacement=self._replacement,
@@ -169,8 +169,9 @@ class Rewriter:
         return match[0] if new == old else json.dumps(new, ensure_ascii=False)
 
     def _rewrite_string(self, string: str, replies_to: str, changes: list[SentenceChange]) -> str:
-        # Most of a passage is about something else, so it must not go. The rest of its string stays
-        # too: a change could move the passage's ends, and then no search would find it again.
+        # In a very long string, such as a pasted log, many sentences are joined into one passage.
+        # Dropping it would lose mostly unrelated text. The rest of the string is left alone too: a
+        # change could move the passage's ends, so that its verdict would no longer apply to it.
         for sentence in self._matcher.stating(string):
             if sentence.span.is_passage and self._mended(sentence) is None:
                 return string

@@ -49,7 +49,7 @@ Strings: TypeAlias = tuple[str, ...]
 
 
 class Unjudged(NamedTuple):
-    """What makes a text distinct for a judge.
+    """A text to send to a judge. Texts that are equal in both fields are sent only once.
 
     Attributes:
         strings: Its strings.
@@ -97,7 +97,8 @@ async def ask_judge(
             continue
         quoted = _quoted_sentences(text.strings, quotations, splitter)
         for (string, sentence_ids), replies_to in zip(quoted, text.replies_to, strict=False):
-            # The id without the message serves callers that lack it, such as `correct_threads`.
+            # Store the verdict under a second id that ignores `replies_to`, for callers that do not
+            # know what a string replied to, such as `correct_threads`.
             for string_id in {splitter.string_id(string), splitter.string_id(string, replies_to)}:
                 # Two texts may share a string, such as a title. Then one yes is enough.
                 earlier = verdicts.get((string, string_id), ())
@@ -132,7 +133,8 @@ def _quoted_sentences(
         if found is None:
             return []
         start, end = found
-        # A whole sentence means that sentence, even if a longer one has the same words before it.
+        # If the quotation is a whole sentence of the text, choose that sentence. `found` may point
+        # at the same words inside an earlier, longer sentence.
         if splitter.sentence_id(quotation) in known_ids:
             quoted.add(splitter.sentence_id(quotation))
             continue

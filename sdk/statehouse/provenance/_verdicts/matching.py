@@ -13,14 +13,21 @@ Otherwise the sentence is unchecked. Lacking the words is no evidence, because m
 A sentence with the traced words has the same id everywhere. Any other may take its meaning from its
 context: "Yes, it can" is wrong in one place and true in another. So its id, and with that a verdict
 on it, also depends on what it replies to: a message, a question earlier in its string, or one in a
-field beside it. If no message is given, as in a note that quotes the answer, a yes to the sentence
-in any reply counts like the traced words. For that, the ids of one sentence in all replies have the
-same ending. In turn, a yes to a memory's sentence counts like the traced words in a reply that
-repeats it. Otherwise, one FAQ entry would take a decision for each customer who was told it.
+field beside it.
 
-The search of the threads also finds a confirmed sentence in replies to other messages. There it has
-one id for all of them, so that it takes one decision. A yes to that id holds in every reply without
-a verdict of its own. A no holds only for what the search found, and so hides nothing on a path.
+A person's yes to a sentence without the words also carries over in two cases. The sentence then
+counts as if it had the traced words, whatever a judge says about it:
+
+* From a reply to a text that replies to nothing, such as a note that quotes the answer. To allow
+  that lookup, all ids of one sentence have the same ending. If people have only rejected the
+  sentence in replies, it is unchecked in the note, again whatever a judge says.
+* From a memory to a reply that repeats it, unless it is shorter than `QUOTATION_CHARS_MIN`.
+  Otherwise, one wrong FAQ entry would need a verdict for each customer who was told it.
+
+Suppose a person confirms "You will wait three months" in one reply, and the search of the threads
+finds it in replies to 50 other messages. Those 50 share one id, so the person is asked once. A yes
+applies to every reply with the sentence that has no verdict of its own. A no applies only to the
+replies that the search alone found, and not to those that recorded reads lead to.
 """
 
 from __future__ import annotations
@@ -47,13 +54,13 @@ _FIELD_LABEL: Final = re.compile(r"[\w -]{1,64}: ")
 SENTENCES_MAX: Final = 1000
 """A string with more, such as a pasted log, is not decided sentence by sentence."""
 _REPLY_ID_CHARS: Final = 10
-"""So much of the id of a sentence in a reply stands for the message that it replies to."""
+"""How many leading characters of a sentence's id depend on the message that it replies to."""
 QUOTATION_CHARS_MIN: Final = 20
 """A shorter sentence, such as "Yes, it can.", recurs in answers that have not copied it."""
 _SEARCHED_CHARS_MAX: Final = 60
 """The node gets only the beginning of a sentence, as it limits the size of a searched text."""
 _ANY_MESSAGE: Final = "\0"
-"""Stands for the message in the id that a sentence has in all replies."""
+"""Used as `replies_to` to make an id that a sentence shares across replies to any message."""
 _LABEL_FIELD: Final = re.compile(
     r"(?:\A|_)(?:tags?|labels?|keywords?|topics?|category|categories|kind|type|ids?|at)\Z",
     re.IGNORECASE,
@@ -80,7 +87,8 @@ class SentenceSpan(NamedTuple):
         end: The offset after it.
         id: Its id.
         occurrences: How often the traced words occur in it.
-        id_in_context: If it lacks the words, its id together with the last question before it.
+        id_in_context: A digest of its id and of the last question before it in the string. Empty if
+            it has the traced words, or is a passage.
         is_passage: Whether it stands for many sentences of a very long string.
     """
 
@@ -244,7 +252,10 @@ class Splitter:
                 yield string, replies_to
 
     def _parts_of(self, fields: Mapping[Any, Any]) -> list[Any]:
-        """Return the values of the fields that are no labels. One that answers is a `Reply`."""
+        """Return the values of a dict, except labels and metadata that lack the traced words.
+
+        If one field is a question, each other string is wrapped in a `Reply` to that question.
+        """
         questions = questions_by_field(fields)
         # A graph may keep a LangChain message in any field, as in {"draft": model.invoke(...)}.
         is_message = "content" in fields and "response_metadata" in fields
@@ -368,8 +379,8 @@ class Matcher:
     Args:
         splitter: Has the traced words.
         verdicts: The verdicts. They must not change afterwards.
-        start_ids: The sentences at which the trace starts. They count by their words, unless a
-            person has confirmed them.
+        start_ids: The sentences at which the trace starts. They state the claim even if a verdict
+            rejects them. Their `by` is `words`, unless a person has confirmed them.
         is_for_search: See `for_search`.
     """
 
@@ -400,8 +411,9 @@ class Matcher:
     def for_search(self) -> Matcher:
         """Return the matcher for the turns that only the search of the threads has found.
 
-        There, a sentence that is confirmed in another context counts like the traced words. And the
-        start's own sentence can be rejected, as "That costs nothing" may be true for others.
+        It differs in two ways. A sentence that a person confirmed in the reply to another message
+        counts as if it had the traced words. And a person's no to the sentence at which the trace
+        starts is respected, because "That costs nothing" may be true in other customers' threads.
         """
         by_person = self.verdicts.by_person
         start_ids = frozenset(name for name in self.start_ids if by_person.get(name) is not False)
@@ -456,7 +468,7 @@ class Matcher:
 
         by_person = self.verdicts.by_person.get(span.id)
         if by_person is None:
-            # A repair's right sentence is rejected by its plain id, whatever comes before it.
+            # The `statement` of a repair is stored as rejected under an id without context.
             by_person = self.verdicts.by_person.get(plain_id)
         if by_person is None and replies_to and self._is_confirmed_somewhere(span):
             in_any_reply = self.splitter.in_context(span, _ANY_MESSAGE)
@@ -487,7 +499,7 @@ class Matcher:
         return is_long_enough and self._in_any_reply.get(shared_part, False)
 
     def _quotes_confirmed_memory(self, span: SentenceSpan) -> bool:
-        """Return whether a person has confirmed a reply's sentence where it replied to nothing."""
+        """Return whether a person has confirmed this sentence outside a reply, as in a memory."""
         is_long_enough = span.end - span.start >= QUOTATION_CHARS_MIN
         return is_long_enough and self.verdicts.by_person.get(span.id_in_context) is True
 

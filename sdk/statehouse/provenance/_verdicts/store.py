@@ -125,7 +125,8 @@ async def _add_record(
     words_key = traced_words.WORDS_PREFIX + name
     tx = client.begin_transaction(actor=actor, reason=_REASON)
     if names:
-        # Under a name that has been erased meanwhile, no later erasure would find the record.
+        # `forget` finds verdicts through `words_key`. If that key was erased since we read it, this
+        # record could never be found and erased, so the commit must fail.
         tx.require(SETTINGS_AGENT, words_key, version=names[name])
     else:
         tx.write(SETTINGS_AGENT, words_key, traced_words.record_of(splitter.words))

@@ -1,4 +1,4 @@
-"""Keeps the texts that a person has confirmed in a trace, whatever happens to the path to them.
+"""Keeps a confirmed text in a trace, even if a later verdict removes the path that led to it.
 
 For example, a person confirms an answer, and then rejects the memory through which the trace had
 found it. That customer was still told. Within one trace, it is enough to remember where its walks
@@ -61,7 +61,8 @@ class ConfirmedTexts:
                 namespace, texts = place.namespace, [(place.commit_ts, value)]
             for commit_ts, text in texts:
                 for sentence in matcher.stating(text):
-                    # Thousands of threads may have it, and the search finds them within its limit.
+                    # A message with the traced words needs no stored commit: the next trace
+                    # searches for it. Storing thousands would make it ignore its `search_limit`.
                     is_searched_for = isinstance(place, ThreadTurn) and sentence.span.occurrences
                     if verdicts.get(sentence.span.id) and not is_searched_for:
                         commits.setdefault(sentence.span.id, set()).add((namespace, commit_ts))

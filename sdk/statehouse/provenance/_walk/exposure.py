@@ -41,7 +41,7 @@ class ThreadExposure:
 
     @property
     def exposure(self) -> Exposure:
-        """The most serious thing that holds."""
+        """The value for `AffectedThread.exposure`, which describes the cases."""
         if self.answers:
             return "told"
         if self.unconfirmed_answers:

@@ -54,10 +54,12 @@ class Findings:
                 self._connected_turns.add(writer)
 
     def _needs_verdicts(self, turns: list[ThreadTurn]) -> bool:
-        """Return whether only a verdict has led to a thread's turns, and no read or write.
+        """Return whether a thread's answers need their own verdicts before they count as told.
 
-        That verdict says nothing about the other sentences. Every thread may store the wrong system
-        prompt, and a yes to it does not make "Your voucher is valid for 90 days" wrong.
+        They do if the walk reached the thread only because one of its sentences was confirmed, and
+        not through a read or a write. For example, every thread may store a system prompt with
+        "Refunds take 90 days". Confirming that does not make the answer "Your voucher is valid for
+        90 days" wrong.
         """
         for turn in turns:
             has_read = turn in self._spread.versions_read or self._matches_among(turn.reads)
@@ -239,7 +241,7 @@ def _reads_up_to(turn: ThreadTurn) -> list[Read]:
 
 def _is_same_fact(own_sources: set[Hashable], wrong_sources: set[Hashable]) -> bool:
     if len(wrong_sources) > 1:
-        return False  # History does not say which of them is the wrong one.
+        return False  # The start has several sources, and any of them may be the wrong one.
     return own_sources.issubset(wrong_sources)
 
 

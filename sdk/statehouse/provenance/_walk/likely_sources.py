@@ -7,8 +7,8 @@ the words first:
 * A field of the state, such as the one in which a retrieval step keeps its pages.
 * The model's own message, or a system message. Then the prompt or the model is the likely source.
 
-The last two need answers in two threads. One answer may simply reword something that came before
-it, which the questions about its origin settle.
+A field or the prompt is reported only if at least two threads have an answer with the text from it.
+A single answer may just reword an earlier message or memory, and the trace asks about those.
 """
 
 from collections.abc import Iterable
@@ -112,15 +112,22 @@ class LikelySources:
             self._add("prompt", "", entry)
 
     def _may_have_read_a_copy(self, turn: ThreadTurn) -> bool:
-        """Return whether a memory has the text, and nothing shows that a turn did not read it."""
+        """Return whether a turn may have got the text from a memory through an unrecorded read.
+
+        That is possible if some version of a memory has the text, and the reads of this turn or an
+        earlier one were not all recorded, as in an imported thread.
+        """
         has_unknown_reads = any(item.has_unknown_reads for item in turn.with_earlier_turns())
         return has_unknown_reads and bool(self._cache.matches)
 
     def separate_origins(self, points: Iterable[OriginPoint]) -> list[OriginPoint]:
         """Return the origins to list, without those that a shared likely source already covers.
 
-        Of each source, the first one that read or wrote a memory stays. It shows which memory the
-        model may have reworded, or how the fact got into the memories.
+        If `search_docs` returned the words in 40 threads, the trace names that tool once, instead
+        of 40 origins. For each such source, at most one origin is kept: the first that a model
+        produced after reading a memory, or whose thread wrote one. That shows which memory the
+        model may have reworded, or how the fact got into the memories. An origin that is a user's
+        message is always kept.
         """
         group_by_turn = {}
         for name, group in self._groups.items():
@@ -142,9 +149,9 @@ class LikelySources:
         return kept
 
     def is_background(self, text: PlacedText) -> bool:
-        """Return whether a message is not worth a question, because a source explains its thread.
+        """Return whether to skip the question about a message in a thread with a likely source.
 
-        Such are the customer's messages, the answers before the fact came up, and records of ids
+        It skips the customer's messages, the answers before the fact came up, and records of ids
         and dates. A page that a tool returned may state the fact in other words, and so may a later
         answer, so those are still asked about.
         """

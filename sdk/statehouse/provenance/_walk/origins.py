@@ -140,7 +140,7 @@ class OriginSearch:
     async def run(self, start: ThreadTurn | MatchingVersion) -> None:
         """Follow every path back from the start, and add to the attributes."""
         if isinstance(start, ThreadTurn):
-            # No version is too late to explain the starting turn.
+            # For the starting turn, follow every version that it read, whenever that was written.
             evidence = await self._examine_thread(start, written_before=self._cache.end_ts + 1)
             pending = evidence.versions_read
         else:
@@ -347,8 +347,9 @@ async def unchecked_sources(
     """Return the sentences that a person must decide before an origin is known.
 
     These are the sentences before it, any of which may be the real source. A judge's verdict
-    settles none: one false yes adds an origin, and one false no cuts the way back. Its yes to the
-    origin comes first, because rejecting that makes the others irrelevant.
+    on them is not enough, because a mistaken yes would add an origin, and a mistaken no would hide
+    the real one. If the place is an origin only because of a judge's yes, just those guessed
+    sentences are returned: if the person rejects them, the earlier ones no longer matter.
 
     Args:
         cache: What the walk knows.
@@ -380,14 +381,14 @@ async def unchecked_sources(
 def _guesses_leading_to(
     cache: TraceCache, point: OriginPoint, on_the_way: Iterable[MatchingVersion]
 ) -> list[JudgedSentence]:
-    """Return the sentences whose yes from a judge makes a place an origin."""
+    """Return the sentences in an origin, or on the way to it, that only a judge has confirmed."""
     own = cache.matcher.stating(point.value)
     if any(sentence.by == "person" for sentence in own):
         return []
     guesses = [sentence for sentence in own if sentence.by == "judge"]
     if guesses:
         return guesses
-    # It only has the words, which count because of the path that led here.
+    # The origin has no verdict, but the search may have reached it through a judge's guesses.
     for version in on_the_way:
         is_guess = cache.matcher.deciders_of(version.stored.value) == {"judge"}
         if is_guess and version.commit_ts >= point.commit_ts:
@@ -446,12 +447,13 @@ def _earlier_answers(turn: ThreadTurn) -> list[Any]:
 async def _memories_beside_input(
     cache: TraceCache, turn: ThreadTurn, mention: TurnMessage, start: ThreadTurn | MatchingVersion
 ) -> list[Any]:
-    """Return the memories that a thread read, if its input may only have supplied the words.
+    """Return the memories that a thread read, if they may be the source instead of its input.
 
     A model answers in its user's words. For example, Ada asks "Can I return it without a receipt?",
     her turn reads "No proof of purchase is needed", and the answer is "Yes, without a receipt".
-    So unless a verdict confirms the input, it is in doubt if it is a question, or if the traced
-    answer is a reply to it. Any other input with the words is taken to have planted them.
+    The words are Ada's, but the fact came from the memory. So the memories are returned if the
+    input has no verdict, and either is a question or comes before the traced answer in its thread.
+    Any other input with the words is taken to be the source.
     """
     sentences = cache.matcher.stating(mention.content)
     if any(sentence.by != "words" for sentence in sentences):
@@ -488,7 +490,7 @@ def _statements_given_to_tool(
                 if call.id == result.message.tool_call_id:
                     arguments.append(item.in_context(call.arguments))
     texts = cache.matcher.splitter.strings_in_context(arguments)
-    # A label only says what to look up.
+    # A short argument, such as "refund policy", is a search term and states no fact.
     return [Reply(text, replies_to) for text, replies_to in texts if not is_label(text)]
 
 

@@ -1,8 +1,9 @@
 """Lists the texts on the recorded paths: those that may state the claim because of what was read.
 
-On the way back, these are all that the turns and writes had read or been told. On the way forward,
-they are all that the reached turns said and wrote. A memory that once stated the claim may go on
-doing so in other words, so its later versions count too, and so does the one before.
+Between the start and the origins, these are the messages of each turn, and the versions that were
+read. From the origins forward, they are the messages of each reached turn, and the versions that
+were written. A memory may state the claim in other words before or after a matching version, so the
+version before its first match and all later ones are included too.
 
 Apart from the answers that `walk.py` and `word_search.py` add, nothing else is sent to a judge.
 That keeps the work small, and it is why a wrong guess about an unrelated memory cannot become the
@@ -131,7 +132,7 @@ def _versions_around(history: list[KeyVersion], commit_ts: int) -> list[KeyVersi
     """Return the last value of a key before a commit, and its values from then on."""
     earlier, later = [], []
     for stored in history:
-        # What a repair leaves was in the version before, and what it adds is the user's own text.
+        # Skip a repair's version: its sentences are from the previous one, or from the operator.
         is_repair = CORRECTION in stored.metadata.extra
         if not stored.exists or stored.attached or is_repair:
             continue

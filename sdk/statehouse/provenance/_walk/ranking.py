@@ -33,17 +33,17 @@ from statehouse.provenance.model import Place, Sentence
 _STEM_CHARS: Final = 5
 """Only the beginning of a word counts, so that `returns` and `returned` are the same."""
 _TELLING_WORDS: Final = 3
-"""A sentence is scored by so many of its words, since the rest may belong to another fact."""
+"""Only this many of a sentence's best words are scored, since the rest may be another fact."""
 _ON_TOPIC_CHANCE: Final = 0.5
-"""That an unchecked sentence states the claim, in the text that is most clearly on the topic."""
+"""The assumed chance that an unchecked sentence states the claim, if it is fully on the topic."""
 _MATCH_CHANCE: Final = 0.7
-"""That a sentence with the traced words does, or one on which a judge contradicts itself."""
+"""The assumed chance for a sentence with the traced words, or with conflicting guesses."""
 _SOURCE_FACTOR: Final = 3
-"""For a sentence before an unknown origin: one of these few is probably the way back."""
+"""Raises the score of a sentence that may be the source, so that the origin is found early."""
 _WAITING_FACTOR: Final = 0.5
-"""For a match of the words while an origin is unknown. It is followed anyway, so it can wait."""
+"""Lowers the score of a match while an origin is unknown: the trace follows it without a yes."""
 _UNLIKELY_FACTOR: Final = 0.3
-"""For a question, and for a user's message, which sets its turn's topic whatever it states."""
+"""Lowers the score of questions and users' messages: they are on the topic even if harmless."""
 _FILLER_FACTOR: Final = 0.3
 """For a sentence that merely accompanies the claim in some text, as "Happy to help!" does."""
 _CONCLUSION: Final = re.compile(
@@ -125,8 +125,9 @@ class Ranking:
     def priority_of_excerpt(self, sentence: Sentence) -> tuple[int, float, int]:
         """Return the `priority` of a sentence that a search has found in unconnected turns.
 
-        It waits for the memories that may be the source, since one of them may yet connect those
-        turns. Otherwise it comes first, and the more places one answer settles, the sooner.
+        It is ranked after the memories that may be the source, since confirming one of them may
+        connect those turns. If there are none, it is ranked early, the most frequent sentence
+        first, unless it is in a user's message or a judge has decided it.
         """
         score = self._likelihoods[sentence.id] * _WAITING_FACTOR
         if self._source_scores:
@@ -229,7 +230,7 @@ def _topicality(texts: Sequence[_Text], filler_ids: set[str]) -> dict[str, float
     for text, similarity in zip(texts, similarities, strict=True):
         states_claim = text.states_claim
         for sentence in text.sentences:
-            # What put such a text on the topic is its wrong sentence, and not the filler.
+            # "Happy to help!" gets no credit for standing next to a wrong sentence.
             if not (states_claim and sentence.span.id in filler_ids):
                 sums[sentence.span.id] += similarity / highest
             counts[sentence.span.id] += 1

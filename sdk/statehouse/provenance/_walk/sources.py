@@ -1,7 +1,8 @@
 """Tells the wrong fact from other uses of its words, as far as the record can.
 
-Only the answer or memory at which a trace starts is known to be wrong. Something else is certainly
-the same fact if both can have the text from just one source, the same one. In the graph of reads,
+Only the answer or memory at which a trace starts is known to be wrong. Another text with the words
+is certainly the same fact only if both have exactly one possible source, and it is the same. For
+example, two turns read faq/limit, and got "1000 dollars" from nowhere else. In the graph of reads,
 that source is their common dominator. See docs/design/history.md#tracing-a-text.
 
 This matters only for a match of the words that nobody has judged. A verdict settles the question.
@@ -29,11 +30,12 @@ class Sources:
         self._by_version: dict[MatchingVersion, set[Hashable]] = {}
 
     async def load(self, linked: Iterable[MatchingVersion]) -> None:
-        """Find the sources of these versions. Any other version is a source of its own."""
+        """Find the sources of these versions. A version that is not loaded is its own source."""
         for version in sorted(linked, key=lambda version: version.commit_ts):
             found = await self._of_write(version)
             sentences = self._cache.matcher.stating(version.stored.value)
-            # Whichever source a single occurrence has, all who copy it have the same one.
+            # If a version has several possible sources but states the claim only once, all its
+            # readers got the same fact. So the version itself counts as their single source.
             is_single = len(sentences) == 1 and sentences[0].span.occurrences <= 1
             self._by_version[version] = {version} if len(found) > 1 and is_single else found
 
@@ -48,7 +50,8 @@ class Sources:
     ) -> set[Hashable]:
         """Return the sources of a turn and the earlier ones, among versions before a commit.
 
-        With `is_relay`, its subagent or its caller has the text, which explains that it says it.
+        `is_relay` means that the turn's subagent or caller already had the text. The turn's own
+        first message with the text is then not assumed to be a new source.
         """
         cache, found = self._cache, set[Hashable]()
         if cache.threads.history_of(last).losses:
@@ -79,7 +82,10 @@ class Sources:
         return found or {next(iter(write.turns), version)}
 
     async def _speaker(self, turn: ThreadTurn) -> Hashable:
-        """Without a user, a thread's first commit stands for one, so that its forks share it."""
+        """Identify who wrote a turn's input: its users, or else its thread's first commit.
+
+        A fork has the same first commit, so an anonymous thread and its forks are one source.
+        """
         return await self._cache.threads.users_of(turn) or tuple(
             turn.with_earlier_turns()[0].commits[:1]
         )

@@ -58,7 +58,7 @@ def _without_repeats(appearances: list[Appearance]) -> tuple[Appearance, ...]:
 async def _before_answers(
     search: WordSearch, turns: Sequence[ThreadTurn], answers: Sequence[Answer]
 ) -> Appearance | None:
-    """Return a thread's first imported message with the text, unless an answer stands for it."""
+    """Return a thread's first imported message with the text, unless it duplicates an answer."""
     for turn in turns:
         history = search.cache.threads.history_of(turn)
         for mention in search.mentions(turn):

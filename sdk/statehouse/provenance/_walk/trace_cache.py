@@ -68,7 +68,7 @@ class MatchingVersion:
 
     @property
     def reference(self) -> Read:
-        """Names it without its value, and equally in every walk."""
+        """Its key, version and commit. Unlike this object, they compare equal across walks."""
         return Read(*self.address, version=self.stored.version, commit_ts=self.commit_ts)
 
 

@@ -1,8 +1,8 @@
 """Finds out whether retention has removed history that a walk needed, and until when.
 
-A rule alone is no gap. Nor is history that was trimmed before the fact first appeared, unless it
-belongs to a thread on the way back. Any later commit that is gone may have read or copied the fact,
-and nothing of it is left to say that it did not.
+A retention rule that has trimmed nothing does not make a trace incomplete. Nor does trimming of
+commits from before the fact first appeared, unless they belong to a thread between the start and an
+origin. Trimming of any later commit does, because that commit may have read or copied the fact.
 """
 
 from statehouse.provenance._walk.walk import Walk

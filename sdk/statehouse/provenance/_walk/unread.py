@@ -45,7 +45,7 @@ async def with_unread_threads(
         _reach_confirmed(cache, spread, search)
         findings = Findings(cache, spread, search, origin_turns=set(), from_start=set())
         by_history = await findings.threads()
-        # Their sources were not compared, so no repair may rely on them.
+        # `Findings.mark_uncertain` has not run for these threads, so the words may be true there.
         threads += [replace(thread, is_uncertain=True) for thread in by_history.values()]
         timeline += await list_appearances(search, by_history, ())
         other_tools |= findings.other_tools
@@ -62,13 +62,13 @@ async def with_unread_threads(
 
 
 def _new_cache(client: AsyncStatehouse, trace: Trace) -> TraceCache:
-    splitter = Splitter(trace.text)  # The trace's own would keep every string.
+    splitter = Splitter(trace.text)  # A splitter caches each string, so use one per batch.
     history = HistoryCache(client, splitter.wording, end_ts=trace.commit_ts, search_limit=None)
     return TraceCache(history, Matcher(splitter, trace.matcher.verdicts, trace.matcher.start_ids))
 
 
 def _reach_confirmed(cache: TraceCache, spread: SpreadSearch, search: WordSearch) -> None:
-    """Reach the threads that have a confirmed sentence, as a walk does, but follow nothing."""
+    """Mark the threads with a confirmed sentence as reached, without following their writes."""
     for turns in search.unconnected().values():
         said = [mention.content for turn in turns for mention in cache.mentions(turn)]
         if cache.matcher.deciders_of(said) - {"words"}:

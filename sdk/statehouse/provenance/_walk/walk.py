@@ -6,8 +6,8 @@ these steps:
 
 1. Go back from the start, and forward from all that this came across.
 2. Do the same from each text that a person has confirmed, unless the walk already explains it.
-3. If a model made the fact up, list the answers of the others who read what it had read. They are
-   only questions: the words alone do not count there, because that memory is true.
+3. If a model made the fact up, it may have misread a true memory. So ask about the answers of the
+   other threads that read the same memories. Their customers count as told only after a verdict.
 4. Search the threads for the words, and for the confirmed wordings.
 
 Steps 2 to 4 can each give the others more to do, so they repeat until nothing is added.
@@ -35,8 +35,8 @@ class Walk:
         may_scan: False to follow only the readers that an earlier walk has found.
 
     Attributes:
-        backward: The ways back.
-        forward: The ways forward.
+        backward: The search for the origins.
+        forward: The search for the copies and their readers.
         from_start: The turns that recorded reads connect to the start.
         search: The threads that have the words.
         likely_sources: After `run`, the tools and the prompt from which threads have the text.
@@ -62,7 +62,7 @@ class Walk:
 
     @property
     def pending(self) -> int:
-        """The number of versions and wordings that were left for a walk that may scan."""
+        """The number of versions and wordings that were not followed, as `may_scan` is False."""
         return len(self.forward.pending) + len(self._pending_misread) + len(self.search.pending)
 
     async def run(self, confirmed: Iterable[ThreadTurn | Read]) -> None:
@@ -80,7 +80,8 @@ class Walk:
         self.from_start = set(self.forward.reached)
         has_grown = True
         while has_grown:
-            # Guesses come last, so that none of them explains a text that a person has confirmed.
+            # A judge's guesses come last. Otherwise one could lead to a text that a person has
+            # confirmed, and the walk would then not look for that text's own origin.
             has_grown = (
                 await self._follow_confirmed(turns)
                 or await self._find_other_readers()
@@ -147,12 +148,16 @@ class Walk:
             return text in self.forward.linked
         if place not in self.forward.reached:
             return False
-        # What a turn read explains its model's words, but not what came into it from outside.
+        # A model's message is assumed to repeat what its turn read. A user's message or a tool's
+        # result may have brought the fact in independently.
         is_from_outside = text.is_input or text.message.role == "tool"
         return not (is_from_outside and await self.backward.is_origin(place, text))
 
     async def _find_other_readers(self) -> bool:
-        """Note who else read the true memories behind an invention. Return whether any is new."""
+        """Find the other readers of memories that a model may have misread (step 3).
+
+        Return whether there were any such memories that this walk had not yet examined.
+        """
         versions: set[Read] = set()
         for point in self.backward.origins.values():
             read = await misread_memories(self.cache, point, self.start)

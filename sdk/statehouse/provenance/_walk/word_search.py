@@ -4,7 +4,7 @@ Recorded reads lead only to the threads that got a fact from a memory. This find
 that have it from the prompt or from a tool, and those that were imported or record no reads.
 
 Words alone are not proof. "Your sofa cost 1000 dollars" has the words of a wrong limit. So a turn
-that only this search finds is *unconnected*: its answers are counted apart, nothing is followed
+that only this search finds is *unconnected*: its answers do not count as told, nothing is followed
 from it, and only its sentences with the words are asked about. Once one of those is confirmed, the
 walk goes on from that turn.
 """
