@@ -54,7 +54,8 @@ class Cluster(Group):
 
         Args:
             peer_address: The peer `host:port` of a node that is waiting to join. If it is still
-                starting, the leader waits for up to 15 s.
+                starting, or DNS is out of date, the leader waits for up to two minutes. It gives up
+                after 15 s on an IP address at which nothing listens.
 
         Yields:
             Progress reports, until the node is a voter.

@@ -205,6 +205,7 @@ def test_add_reports_each_phase_on_stderr(add):
     result = add(STEPS)
     assert result.lines == ["n4 is now a voting member"]
     assert result.err.splitlines() == [
+        "waiting up to 2 minutes for peer:4 to respond and to find this cluster",
         "the leader is creating a snapshot",
         "sending the snapshot: 50 of 200 bytes (25 %)",
         "catching up: 7 log entries behind",
