@@ -478,8 +478,16 @@ def test_the_api_and_the_console_do_not_accept_each_others_token(gateway):
     assert gateway.request(f"/agents?token={gateway.token}").status == 401
 
 
+def test_a_call_with_a_token_may_name_any_host(gateway):
+    assert gateway.request("agents/list", {}, host="one-node:8600").status == 200
+
+
 def test_other_hosts_and_origins_get_nothing(gateway):
-    assert gateway.error("agents/list", {}, host="evil.example")[0] == 421
+    anonymous = gateway._replace(token="")
+    assert anonymous.error("agents/list", {}, host="evil.example")[0] == 401
+    assert anonymous.error("watch", host="evil.example")[0] == 401
+    for path in ("/v1/openapi.json", "/v1/unknown", "/agents"):
+        assert gateway.request(path, host="evil.example").status == 421
     response = gateway.request("agents/list", {}, origin="https://evil.example")
     assert not any(name.startswith("access-control") for name in response.headers)
 
