@@ -12,6 +12,10 @@ spec:
       enableServiceLinks: false
       # It has nothing to finish: the next pod exports everything again.
       terminationGracePeriodSeconds: 1
+      # Leave a lost host after 30 seconds, instead of the default five minutes.
+      tolerations:
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
