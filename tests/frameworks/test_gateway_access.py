@@ -202,6 +202,17 @@ def test_concurrent_mcp_requests_each_act_as_their_own_user(https, admin, tokens
         assert list(pool.map(sees_secret, ["reader", "stranger"] * 12)) == [True, False] * 12
 
 
+def test_mcp_accepts_another_host_unless_a_browser_calls(tmp_path):
+    ping = {"jsonrpc": "2.0", "id": 1, "method": "ping"}
+    headers = {"content_type": "application/json", "accept": "application/json, text/event-stream"}
+    headers["host"] = "one-node:8600"
+    with running_gateway(tmp_path / "data", "--mcp") as gateway:
+        path = "/mcp?agent=notes"
+        assert gateway.request(path, ping, **headers).status == 200
+        assert gateway.request(path, ping, **headers, origin="http://one-node:8600").status == 421
+        assert gateway._replace(token="").request(path, ping, **headers).status == 401
+
+
 def test_health_follows_the_cluster_and_the_starters_certificate_is_never_used(tmp_path):
     with SecureCluster(tmp_path, nodes=1) as cluster:
         (node,), file = cluster.nodes, tmp_path / "certs/admin.toml"
