@@ -103,7 +103,7 @@ def test_a_link_resolves_to_later_commits_of_the_same_generation(client):
     client.put("thread", "step/1/a", "later generation")
     explanation = client.explain("policy", "limit")
     assert [commit.commit_ts for commit in explanation.causes_of(explanation.root)] == [cause]
-    assert '"cause"' in explanation.tree()[1]
+    assert '"cause"' in explanation.tree()[3]
 
 
 def test_impact_finds_every_kind_of_read(client):
@@ -147,7 +147,7 @@ def test_impact_survives_erasure(client):
         tx.put("scanner", "count", len(tx.scan_prefix("policy", "")))
     client.erase("policy", key="limit")
     assert readers(client, 1) == ["observer", "scanner"]
-    assert "erased" in client.explain("observer", "decision").tree()[1]
+    assert "erased" in client.explain("observer", "decision").tree()[2]
 
 
 def test_impact_is_paginated(client):

@@ -2374,6 +2374,7 @@ class AsyncStatehouse:
         prefix: str = "",
         after: int | None = None,
         progress: Literal[False] = False,
+        with_before: bool = False,
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[ReplayEvent]: ...
 
@@ -2385,6 +2386,7 @@ class AsyncStatehouse:
         prefix: str = "",
         after: int | None = None,
         progress: bool,
+        with_before: bool = False,
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[ReplayEvent | Progress]: ...
 
@@ -2395,6 +2397,7 @@ class AsyncStatehouse:
         prefix: str = "",
         after: int | None = None,
         progress: bool = False,
+        with_before: bool = False,
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[ReplayEvent] | AsyncIterator[ReplayEvent | Progress]:
         """Iterate over events as they are committed, indefinitely.
@@ -2410,7 +2413,8 @@ class AsyncStatehouse:
             progress: Also yield `Progress` items between events, with the commit_ts up to which
                 everything has been delivered. While the cluster is committing, they arrive several
                 times a second, which increases the load on the node.
-            **options: `stale`; see `ReadOptions`.
+            with_before: Include the previous record of each key.
+            **options: `stale` and `preview_bytes`; see `ReadOptions`.
 
         Yields:
             Each event, and `Progress` items if requested.
@@ -2430,13 +2434,22 @@ class AsyncStatehouse:
             ```
         """
         self._scope.check_unpinned()
-        stale = self._scope.read_fields(["consistency"], options)["stale"]
-        request = requests.watch(self.namespace, agent_id, prefix, after, stale=stale)
+        fields = self._scope.read_fields(["consistency", "preview_bytes"], options)
+        request = requests.watch(
+            self.namespace, agent_id, prefix, after, with_before=with_before, **fields
+        )
         request.progress_notify = progress
         return self._session.iterate(replay.events, request, progress, after is None)
 
     async def subscribe(
-        self, name: str, agent_id: str = "", *, prefix: str = "", start: int | None = None
+        self,
+        name: str,
+        agent_id: str = "",
+        *,
+        prefix: str = "",
+        start: int | None = None,
+        with_before: bool = False,
+        preview_bytes: int | None = None,
     ) -> AsyncSubscription:
         """Open a durable subscription, which resumes after the last acknowledged event.
 
@@ -2447,6 +2460,8 @@ class AsyncStatehouse:
             agent_id: The agent; "" means the whole namespace.
             prefix: Only operations on keys with this prefix.
             start: A new cursor starts after this commit_ts; 0 means the beginning. Defaults to now.
+            with_before: Include the previous record of each key.
+            preview_bytes: See `ReadOptions`.
 
         Returns:
             The subscription.
@@ -2466,6 +2481,7 @@ class AsyncStatehouse:
             ```
         """
         stream = AsyncSubscription(self._session, self._scope, name, agent_id, prefix)
+        stream._set_options(with_before, preview_bytes)
         return await self._session.run(stream._start, start)
 
     # -- Leases -----------------------------------------------------------------------------------

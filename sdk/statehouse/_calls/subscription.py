@@ -61,6 +61,13 @@ class SubscriptionReader:
         self.closed = False
         self._idle_move_due_s = time.monotonic() + FIRST_IDLE_MOVE_S
         self._last_event_s = -math.inf
+        self._watch_options: dict[str, Any] = {}
+
+    def _set_options(self, with_before: bool, preview_bytes: int | None) -> None:
+        """Check and keep the options of the watch, before the cursor is created."""
+        if preview_bytes is not None:
+            requests.checked_number(preview_bytes, "preview_bytes")
+        self._watch_options = {"with_before": with_before, "preview_bytes": preview_bytes}
 
     def _position_for(self, event: ReplayEvent | int) -> int | None:
         """Return the position that acknowledges an event, or None if it is already acknowledged."""
@@ -188,7 +195,12 @@ class SubscriptionReader:
     def _follow(self, session: Session) -> AsyncGenerator[Iterable[Any], None]:
         self._check_open()
         request = requests.watch(
-            self.namespace, self.agent_id, self.prefix, self.position, stale=False
+            self.namespace,
+            self.agent_id,
+            self.prefix,
+            self.position,
+            stale=False,
+            **self._watch_options,
         )
         return replay.events(session, request, progress=True)
 

@@ -4,6 +4,8 @@ Every read passes through here, so the layers above never see a manifest.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -40,6 +42,23 @@ class _Scope(NamedTuple):
     commit_ts: int = 0
 
 
+_skips_previews: Final = ContextVar("skips_previews", default=False)
+
+
+@contextmanager
+def without_large_previews() -> Iterator[None]:
+    """Leave the previews of large values empty in the replays and histories of this context.
+
+    Such a preview costs a request for a whole part, because only that can be checked against its
+    digest. That is too much for one line in a list of changes.
+    """
+    token = _skips_previews.set(True)
+    try:
+        yield
+    finally:
+        _skips_previews.reset(token)
+
+
 def has_manifests(response: Any) -> bool:
     """Return False if a response has no large value. Far cheaper than visiting its values."""
     if type(response) is state.GetResponse:
@@ -71,7 +90,10 @@ async def load(get_part: GetPart, request: Any, response: Message) -> None:
     if isinstance(request, bytes):
         request = state.GetRequest.FromString(request)
     names = getattr(request, "namespace", ""), getattr(request, "agent_id", "")
+    is_history = isinstance(request, state.ReplayRequest | history.VersionsRequest)
     for holder, scope in _holders(response, request, _Scope((names,) if names[1] else ())):
+        if is_history and _skips_previews.get() and holder.value.large.HasField("preview_bytes"):
+            holder.value.large.preview_bytes = 0
         version = state.GetPartRequest(
             key=holder.key,
             commit_ts=scope.commit_ts,

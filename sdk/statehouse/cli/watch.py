@@ -44,11 +44,14 @@ def watch(
     To print past events and exit, use `replay` or `tail`.
     """
     maximum = min(limit, sys.maxsize) or None
+    options = settings.event_options(verbose)
     if not name:
-        events = settings.client.watch(agent, prefix=prefix, after=after)
+        events = settings.client.watch(agent, prefix=prefix, after=after, **options)
         output.stream(settings.entries(islice(events, maximum), verbose))
         return
-    with settings.client.subscribe(name, agent, prefix=prefix, start=after) as subscription:
+    with settings.client.subscribe(
+        name, agent, prefix=prefix, start=after, **options
+    ) as subscription:
         if after not in (None, subscription.position):
             output.note(
                 f"resuming cursor {name} after commit_ts {subscription.position}; "

@@ -15,6 +15,7 @@ from statehouse._text_matching import is_json_document
 from statehouse.conversations import Placeholder
 from statehouse.models import ABSENT, FieldChange, Metadata, Preview
 from statehouse.models.diff import first_changes
+from statehouse.models.events import Operation, format_operation_value
 
 LINE_WIDTH: Final = 160
 TEXT_LENGTH_MAX: Final = 20_000
@@ -64,6 +65,8 @@ def line(value: Any, width: int = LINE_WIDTH) -> Markup:
     if isinstance(value, Preview):
         if isinstance(value.start, bytes):
             return Markup("<em>{} of bytes</em>").format(size_text(value.size_bytes))
+        if not value.start:
+            return Markup("<em>{} of JSON</em>").format(size_text(value.size_bytes))
         return escape(value.start[:width]) + "…"
     parts: list[Markup] = []
     remaining = width
@@ -162,6 +165,22 @@ def notable_size(value: Any) -> str:
 def fields(before: Any, after: Any, count: int = 12) -> tuple[tuple[FieldChange, ...], int]:
     """Return the first `count` changed fields, and the number of remaining ones."""
     return first_changes(before, after, count)
+
+
+def is_cut(value: Any) -> bool:
+    """Return whether only the start of a value was read."""
+    return isinstance(value, Preview)
+
+
+def operation_text(operation: Operation) -> str:
+    """Return an operation's key and what `replay` says of its value, if that was read."""
+    if operation.system_change is not None:
+        return str(operation.system_change)
+    if operation.deleted:
+        return f"{operation.key} deleted"
+    if is_cut(operation.value) and not operation.value.start:
+        return operation.key
+    return f"{operation.key} {format_operation_value(operation)}"
 
 
 def trace_link(template: str, metadata: Metadata, agent_id: str) -> str:

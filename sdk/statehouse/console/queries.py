@@ -20,6 +20,7 @@ from statehouse import (
     conversations,
 )
 from statehouse._bridge import run_in_worker
+from statehouse._session.downloads import without_large_previews
 from statehouse.console import timeline
 from statehouse.console.timeline import Timeline
 from statehouse.conversations import AgentCommit, Conversation, DecodedCommit
@@ -31,16 +32,22 @@ from statehouse.models import (
     Impact,
     Label,
     Lineage,
+    Preview,
     Read,
     RecentAgent,
     RecentAgents,
     RecentRuns,
 )
+from statehouse.models.diff import COMPARED_BYTES_MAX
+from statehouse.models.events import value_before
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 
 PREVIEW_BYTES: Final = 4096
+CHANGES_BYTES_MAX: Final = 1024 * 1024
+"""How much a list of events may download to show what they changed."""
+CHANGES_OPERATIONS_MAX: Final = 1000
 LOG_CONTEXT_EVENTS: Final = 60
 """The log shows this many events before the selected commit, and as many after it."""
 READS_SHOWN: Final = 16
@@ -91,13 +98,7 @@ class Input:
     @property
     def before(self) -> Any:
         """The key's value before the version that was read."""
-        return before(self.operation) if self.operation else ABSENT
-
-
-def before(operation: Operation) -> Any:
-    """Return the key's value before the operation, or ABSENT."""
-    previous = operation.before
-    return previous.value if previous is not None and previous.exists else ABSENT
+        return value_before(self.operation) if self.operation else ABSENT
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,11 +136,28 @@ class NamespaceView:
         options = {"preview_bytes": PREVIEW_BYTES, "end_ts": self.head} | options
         return [event async for event in self.client.replay(agent_id, **options)]
 
+    async def changes(self, agent_id: str, **options: Any) -> list[ReplayEvent]:
+        """Like `events`, but with the old and new values that `replay` compares, if they are few.
+
+        The first read gives the sizes, so that a page does not download a bulk load.
+        """
+        options["with_before"] = True
+        events = await self.events(agent_id, **options)
+        operations = [operation for event in events for operation in event.operations]
+        values = [value for item in operations for value in (value_before(item), item.value)]
+        sizes = [value.size_bytes for value in values if isinstance(value, Preview)]
+        total_bytes = sum(min(size, COMPARED_BYTES_MAX) for size in sizes)
+        is_too_much = total_bytes > CHANGES_BYTES_MAX or len(operations) > CHANGES_OPERATIONS_MAX
+        if is_too_much or all(size > COMPARED_BYTES_MAX for size in sizes):
+            return events
+        with without_large_previews():
+            return await self.events(agent_id, **options | {"preview_bytes": COMPARED_BYTES_MAX})
+
     async def log(self, agent_id: str, at: int) -> list[ReplayEvent]:
-        """Return the events around a commit, newest first, without values."""
+        """Return the events around a commit, newest first."""
         earlier_events, later_events = await asyncio.gather(
-            self.events(agent_id, last=LOG_CONTEXT_EVENTS, end_ts=at, preview_bytes=0),
-            self.events(agent_id, start_ts=at + 1, limit=LOG_CONTEXT_EVENTS, preview_bytes=0),
+            self.changes(agent_id, last=LOG_CONTEXT_EVENTS, end_ts=at, preview_bytes=0),
+            self.changes(agent_id, start_ts=at + 1, limit=LOG_CONTEXT_EVENTS, preview_bytes=0),
         )
         return (earlier_events + later_events)[::-1]
 
@@ -152,7 +170,7 @@ class NamespaceView:
             activity_until_at,
             total_activity,
         ) = await asyncio.gather(
-            self.events(agent_id, end_ts=at, last=1, with_reads=True, with_before=True),
+            self.changes(agent_id, end_ts=at, last=1, with_reads=True),
             # Fetch the previous event without values: only its commit_ts is needed.
             self.events(agent_id, end_ts=at, last=2, preview_bytes=0),
             self.events(agent_id, start_ts=at + 1, limit=1, preview_bytes=0),

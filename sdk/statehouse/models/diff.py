@@ -1,15 +1,23 @@
 """Differences between two values or two states."""
 
+import heapq
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from itertools import islice, starmap
+from os.path import commonprefix
 from typing import Any, Final, Literal
 
-from statehouse._values.codec import step_text
-from statehouse._values.formatting import Printable, format_value_summary, one_line
+from statehouse._values.codec import Preview, step_text
+from statehouse._values.formatting import (
+    SUMMARY_WIDTH_MAX,
+    Printable,
+    compact_json,
+    format_value_summary,
+    one_line,
+)
 from statehouse.models.state import Model, StateResult, value_to_dict
 
 
@@ -54,9 +62,7 @@ class FieldChange:
 
     def __str__(self) -> str:
         """``~ plan.steps[2]: 1 -> 2``, ``+ name: "x"`` or ``- name: "x"``."""
-        sides = [side for side in (self.before, self.after) if side is not ABSENT]
-        path = one_line(self.path) or "(value)"
-        return f"{_SIGNS[self.kind]} {path}: {' -> '.join(map(format_value_summary, sides))}"
+        return _change_text(self, SUMMARY_WIDTH_MAX)
 
     def to_dict(self) -> dict[str, Any]:
         """Return `path` and `kind`, and `before` and `after` if they exist."""
@@ -94,6 +100,105 @@ def first_changes(before: Any, after: Any, count: int) -> tuple[tuple[FieldChang
     return changes, sum(1 for _ in differences)
 
 
+COMPARED_BYTES_MAX: Final = 64 * 1024
+"""The `preview_bytes` of a reader that lists changes. Longer values are not compared."""
+
+_CHANGES_PER_LINE_MAX: Final = 12
+_FIELDS_NAMED_MAX: Final = 4
+_SIDE_WIDTH_MIN: Final = 24
+"""A value that is cut shorter than this says too little to be worth its room."""
+_CONTEXT_CHARS: Final = 8
+
+
+def format_write(before: Any, after: Any) -> str:
+    """Describe a write in one line: the new value if it fits, and otherwise what changed.
+
+    Args:
+        before: The previous value, or `ABSENT` if there was none or it can no longer be read.
+        after: The new value.
+
+    Returns:
+        Text such as `{"limit":100}` or `status: "paid" -> "shipped", + carrier: "DHL"`.
+    """
+    if shows_changes(before, after):
+        return _changes_line(before, after)
+    summary = format_value_summary(after)
+    if before is not ABSENT and isinstance(after, Preview) and isinstance(after.start, str):
+        return f"{summary} (not compared)"
+    return summary
+
+
+def shows_changes(before: Any, after: Any) -> bool:
+    """Return whether `format_write` gives the changes instead of the new value."""
+    if type(before) is not type(after):
+        return False
+    if isinstance(after, str):
+        return before != after and format_value_summary(before) == format_value_summary(after)
+    return isinstance(after, dict | list) and len(compact_json(after)) > SUMMARY_WIDTH_MAX
+
+
+def _changes_line(before: Any, after: Any) -> str:
+    """List the changes that fit one line, and name the fields that have the others.
+
+    Outer and short changes get their room first. Otherwise a rewritten note, or a list whose items
+    all moved by one, would push `status: "paid" -> "shipped"` off the line.
+    """
+    differences = list(_differences(before, after))
+    if not differences:
+        # A credential may have changed, which is redacted on both sides.
+        return "(no visible change)"
+    candidates = heapq.nsmallest(
+        _CHANGES_PER_LINE_MAX, range(len(differences)), key=lambda at: _rank(*differences[at])
+    )
+    shown: dict[int, str] = {}
+    room = SUMMARY_WIDTH_MAX
+    for position in candidates:
+        text = _fitted_text(_field_change(*differences[position]), room)
+        if len(text) <= room or not shown:
+            shown[position] = text
+            room -= len(text) + len(", ")
+    parts = [shown[position] for position in sorted(shown)]
+    others = [steps for at, (steps, _, _) in enumerate(differences) if at not in shown]
+    if others:
+        names = [one_line(_path_text(field)) for field in dict.fromkeys(at[:1] for at in others)]
+        if len(names) > _FIELDS_NAMED_MAX:
+            names[_FIELDS_NAMED_MAX:] = ["..."]
+        parts.append(f"and {len(others)} more in {', '.join(names)}")
+    return ", ".join(parts)
+
+
+def _rank(steps: tuple[str | int, ...], old: Any, new: Any) -> tuple[int, int]:
+    return len(steps), len(str(old)) + len(str(new))
+
+
+def _fitted_text(change: FieldChange, room: int) -> str:
+    """Return a change without its `~`, and with its values cut if it is longer than `room`."""
+    text = _change_text(change, SUMMARY_WIDTH_MAX).removeprefix("~ ")
+    if len(text) <= room:
+        return text
+    side_count = 2 if change.kind == "changed" else 1
+    side_width = (room - len(f"{change.path}:  -> ")) // side_count
+    return _change_text(change, max(side_width, _SIDE_WIDTH_MIN)).removeprefix("~ ")
+
+
+def _change_text(change: FieldChange, side_width: int) -> str:
+    sides = from_first_difference(change.before, change.after, side_width)
+    texts = [format_value_summary(side, side_width) for side in sides if side is not ABSENT]
+    return f"{_SIGNS[change.kind]} {one_line(change.path) or '(value)'}: {' -> '.join(texts)}"
+
+
+def from_first_difference(before: Any, after: Any, width: int) -> tuple[Any, Any]:
+    """Drop the common start of two strings, if a cut at `width` would hide where they differ."""
+    if not (isinstance(before, str) and isinstance(after, str)):
+        return before, after
+    common = commonprefix([before, after])  # noqa: RUF071 - these are not paths
+    is_cut = any(format_value_summary(side, width).endswith('..."') for side in (before, after))
+    if not is_cut or len(common) <= _CONTEXT_CHARS or len(compact_json(common)) < width // 2:
+        return before, after
+    start = len(common) - _CONTEXT_CHARS
+    return "..." + before[start:], "..." + after[start:]
+
+
 def _field_change(steps: tuple[str | int, ...], old: Any, new: Any) -> FieldChange:
     return FieldChange(_path_text(steps), _kind(old, new), old, new, steps)
 
@@ -114,12 +219,18 @@ def _differences(before: Any, after: Any) -> Iterator[tuple[tuple[str | int, ...
     pending: list[tuple[tuple[str | int, ...], Any, Any]] = [((), before, after)]
     while pending:
         steps, old, new = pending.pop()
+        pairs: Sequence[tuple[str | int, tuple[Any, Any]]] = ()
         if isinstance(old, dict) and isinstance(new, dict):
-            pending += reversed([((*steps, name), *pair) for name, pair in _fields(old, new)])
+            pairs = _fields(old, new)
         elif isinstance(old, list) and isinstance(new, list):
-            pending += reversed([((*steps, index), *pair) for index, pair in _items(old, new)])
+            pairs = _items(old, new)
         elif not _same_leaf(old, new):
             yield steps, old, new
+        for step, (left, right) in reversed(pairs):
+            # Most fields are unchanged strings and integers, and skipping them here is far cheaper.
+            is_plain = type(left) is type(right) and type(left) in (str, int)
+            if not (is_plain and left == right):
+                pending.append(((*steps, step), left, right))
 
 
 def _fields(old: dict[str, Any], new: dict[str, Any]) -> list[tuple[str, tuple[Any, Any]]]:

@@ -1,19 +1,21 @@
 """Provenance: the commits that led to a key's value, as data and as a printable tree."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+from statehouse._values.codec import Preview
 from statehouse._values.formatting import (
-    VALUE_WIDTH_MAX,
+    SUMMARY_WIDTH_MAX,
     Printable,
     format_ts,
     format_value_summary,
     one_line,
 )
 from statehouse.models.events import Metadata, Operation, Read, ReadRange, format_metadata
-from statehouse.models.state import Model
+from statehouse.models.state import Model, StateResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,7 @@ class Explanation(Printable):
         Args:
             descriptions: Lines to show for a commit instead of its writes, by commit_ts.
         """
-        return list(_lines(self, descriptions or {}))
+        return list(Tree(self, descriptions or {}).lines())
 
     def to_dict(self) -> dict[str, Any]:
         """Return the explanation as a JSON-compatible dict, with the nearest commit first."""
@@ -124,115 +126,188 @@ class Explanation(Printable):
 _WRITES_SHOWN: Final = 4
 
 
-class _Branch(NamedTuple):
-    """A line of the tree that has not been printed yet."""
+class _Edge(NamedTuple):
+    """A branch of the tree: a cause, the reads of what one commit wrote, or only a text."""
 
-    indent: str
-    """The line's own indentation."""
-    child_indent: str
-    label: str
-    commit_ts: int | None
+    label: str = ""
+    commit_ts: int | None = None
     """None for a leaf."""
+    reads: Sequence[Read] = ()
 
 
-def _lines(explanation: Explanation, descriptions: Mapping[int, Sequence[str]]) -> Iterator[str]:
-    """Yield the commit that set the key and, under each commit, its causes and reads."""
-    location = f"{explanation.agent_id}/{explanation.key}"
-    if explanation.root is None:
-        yield f"{location} was not written by commit_ts {explanation.served_at}"
-        return
-    expanded: set[int] = set()
-    # Iterative, because a chain of causes may be longer than the recursion limit.
-    pending = [_Branch("", "", f"{location} was set by ", explanation.root.commit_ts)]
-    while pending:
-        branch = pending.pop()
-        line = branch.indent + branch.label
-        if branch.commit_ts is None:
-            yield line
-            continue
-        commit = explanation.commits.get(branch.commit_ts)
+class Tree:
+    """Prints an explanation: under each commit, its causes and the values that it read.
+
+    An explanation has only the start of a long value. It also lacks a value if the node had already
+    reached its commit through another key. `fetch` supplies those values.
+    """
+
+    def __init__(
+        self,
+        explanation: Explanation,
+        descriptions: Mapping[int, Sequence[str]],
+        fetch: Callable[[Read], StateResult | None] = lambda _: None,
+        *,
+        full: bool = False,
+    ) -> None:
+        self._explanation = explanation
+        self._descriptions = descriptions
+        self._fetch = fetch
+        self._full = full
+        self._location = one_line(f"{explanation.agent_id}/{explanation.key}")
+
+    def heading(self) -> list[str]:
+        """Return the lines of the commit that set the key, without its description."""
+        root = self._explanation.root
+        if root is None:
+            return [f"{self._location} was not written by commit_ts {self._explanation.served_at}"]
+        writes = [] if root.commit_ts in self._descriptions else self._write_lines(root)
+        headline = f"{self._location} was set by {_commit_text(root)}"
+        return [headline, *(f"  {line}" for line in writes)]
+
+    def lines(self) -> Iterator[str]:
+        """Yield the whole tree."""
+        root = self._explanation.root
+        if root is None:
+            yield from self.heading()
+            return
+        expanded: set[int] = set()
+        writes_shown: set[int] = set()
+        # Iterative, because a chain of causes may be longer than the recursion limit.
+        pending = [("", "", _Edge(f"{self._location} was set by", root.commit_ts))]
+        while pending:
+            indent, child_indent, edge = pending.pop()
+            commit = self._explanation.commits.get(edge.commit_ts or 0)
+            first, *details = self._edge_lines(edge, commit, is_repeat=edge.commit_ts in expanded)
+            edges = []
+            if commit is not None and commit.commit_ts not in expanded:
+                expanded.add(commit.commit_ts)
+                details += self._descriptions.get(commit.commit_ts, ())
+                edges = _edges(commit)
+            shows_writes = not edge.reads and edge.commit_ts not in self._descriptions
+            if commit is not None and shows_writes and commit.commit_ts not in writes_shown:
+                writes_shown.add(commit.commit_ts)
+                details += self._write_lines(commit)
+            yield indent + first
+            yield from (child_indent + ("│  " if edges else "   ") + text for text in details)
+            for index, child in enumerate(reversed(edges)):
+                branch, below = ("├─ ", "│  ") if index else ("└─ ", "   ")
+                pending.append((child_indent + branch, child_indent + below, child))
+        if self._explanation.truncated:
+            yield "... and earlier commits: set a higher limit to see them"
+
+    def _edge_lines(
+        self, edge: _Edge, commit: ExplainedCommit | None, *, is_repeat: bool
+    ) -> list[str]:
+        if edge.commit_ts is None:
+            return [edge.label]
         if commit is None:
-            yield line + (f"{branch.commit_ts} (omitted)" if branch.commit_ts else "(absent)")
-        elif commit.commit_ts in expanded:
-            yield f"{line}{commit.commit_ts} (above)"
+            source = f"{edge.commit_ts} (omitted)"
         else:
-            expanded.add(commit.commit_ts)
-            description = descriptions.get(commit.commit_ts)
-            shown_commit = commit if description is None else replace(commit, operations=())
-            yield line + _commit_line(shown_commit, explanation)
-            branches = _branches(commit, branch.child_indent)
-            indent = branch.child_indent + ("│  " if branches else "   ")
-            yield from (indent + text for text in description or ())
-            pending += reversed(branches)
-    if explanation.truncated:
-        yield "... and earlier commits: set a higher limit to see them"
+            source = f"{edge.commit_ts} (above)" if is_repeat else _commit_text(commit)
+        if not edge.reads:
+            return [f"{edge.label} {source}"]
+        is_observed = edge.reads[0].observed
+        if commit is None or (commit.commit_ts in self._descriptions and not is_observed):
+            return [f"read {_names(edge.reads)} of {source}"]
+        first, *others = (self._read_text(read, commit) for read in edge.reads)
+        return [f"read {first}", *(f"and {text}" for text in others), f"set by {source}"]
+
+    def _read_text(self, read: Read, writer: ExplainedCommit) -> str:
+        version = read.namespace, read.key, read.version
+        writes = [op for op in writer.operations if (op.namespace, op.key, op.version) == version]
+        own = next((write for write in writes if write.agent_id == read.agent_id), None)
+        value = self._value_text(read, own)
+        if not value and own is None and len(writes) == 1:
+            # A fork reads what its ancestor wrote. Name the agent, because its lineage is unknown.
+            value = f", in {one_line(writes[0].agent_id)}{self._value_text(read, writes[0])}"
+        return _names([read]) + value
+
+    def _write_lines(self, commit: ExplainedCommit) -> list[str]:
+        # The explained key first, then what led to it.
+        operations = sorted(
+            commit.operations,
+            key=lambda operation: (operation.key != self._explanation.key, operation.value is None),
+        )
+        shown = operations if self._full else operations[:_WRITES_SHOWN]
+        lines = [self._write_text(operation, commit) for operation in shown]
+        if len(operations) > len(shown):
+            lines.append(f"and {len(operations) - len(shown)} more")
+        return lines
+
+    def _write_text(self, write: Operation, commit: ExplainedCommit) -> str:
+        if write.system_change is not None:
+            return one_line(str(write.system_change))
+        version = Read(write.namespace, write.agent_id, write.key, write.version, commit.commit_ts)
+        if write.deleted:
+            return f"deleted {_names([version])}"
+        if not (self._full or self._is_complete(write)):
+            return f"wrote {_names([version])}"  # Not worth a request: it was written in passing.
+        return f"wrote {_names([version])}{self._value_text(version, write)}"
+
+    def _value_text(self, version: Read, write: Operation | None) -> str:
+        """Return what follows a key's name, such as ` = 17`. Empty if the value is unknown."""
+        if write is not None and self._is_complete(write):
+            return self._stored_text(write, is_deleted=write.deleted)
+        if (record := self._fetch(version)) is not None:
+            return self._stored_text(record, is_deleted=not record.exists)
+        if write is None or write.value is None:
+            return ""
+        return self._stored_text(write, is_deleted=False)
+
+    def _is_complete(self, write: Operation) -> bool:
+        """Return whether the explanation has as much of a value as is to be printed."""
+        if write.deleted or write.erased or write.trimmed:
+            return True
+        if write.value is None:
+            # Null looks like an omitted value, but the explained key's is never omitted.
+            explained = self._explanation
+            return (write.agent_id, write.key) == (explained.agent_id, explained.key)
+        is_cut_json = isinstance(write.value, Preview) and isinstance(write.value.start, str)
+        return not (self._full and is_cut_json)
+
+    def _stored_text(self, stored: Operation | StateResult, *, is_deleted: bool) -> str:
+        if stored.erased or stored.trimmed:
+            return " (erased)" if stored.erased else " (trimmed)"
+        if is_deleted:
+            return " (deleted)"
+        width_max = sys.maxsize if self._full else SUMMARY_WIDTH_MAX
+        return f" = {format_value_summary(stored.value, width_max)}"
 
 
-def _branches(commit: ExplainedCommit, child_indent: str) -> list[_Branch]:
-    edges: list[tuple[str, int | None]] = [
-        ("caused by ", cause) for cause in commit.metadata.caused_by
-    ]
-    edges += [(one_line(f"scanned {scan} at {scan.commit_ts}"), None) for scan in commit.ranges]
+def _edges(commit: ExplainedCommit) -> list[_Edge]:
+    edges = [_Edge("caused by", cause) for cause in commit.metadata.caused_by]
+    edges += [_Edge(one_line(f"scanned {scan} at {scan.commit_ts}")) for scan in commit.ranges]
     # List the reads recorded by `observe` first. The other edges lead to all earlier steps of the
     # conversation, whose long subtrees would make these reads hard to find.
     edges += _read_edges([read for read in commit.reads if read.observed])
-    edges += [("caused by ", cause) for cause in commit.linked]
+    edges += [_Edge("caused by", cause) for cause in commit.linked]
     edges += _read_edges([read for read in commit.reads if not read.observed])
-    last_index = len(edges) - 1
-    return [
-        _Branch(
-            child_indent + ("└─ " if index == last_index else "├─ "),
-            child_indent + ("   " if index == last_index else "│  "),
-            label,
-            commit_ts,
-        )
-        for index, (label, commit_ts) in enumerate(edges)
-    ]
+    return edges
 
 
-def _read_edges(reads: Sequence[Read]) -> Iterator[tuple[str, int | None]]:
+def _read_edges(reads: Sequence[Read]) -> Iterator[_Edge]:
     by_commit: dict[int, list[Read]] = {}
     for read in reads:
         is_trimmed = read.version > 0 and not read.commit_ts
         by_commit.setdefault(-1 if is_trimmed else read.commit_ts, []).append(read)
     for commit_ts, group in by_commit.items():
-        read_list = ", ".join(_read_text(read) for read in group)
-        if commit_ts < 0:
-            yield f"read {read_list} (trimmed)", None
+        if commit_ts > 0:
+            yield _Edge(commit_ts=commit_ts, reads=group)
         else:
-            yield f"read {read_list} " + ("of " if commit_ts else ""), commit_ts
+            yield _Edge(f"read {_names(group)} ({'trimmed' if commit_ts else 'absent'})")
 
 
-def _read_text(read: Read) -> str:
-    version = f" v{read.version}" if read.version else ""
-    return one_line(f"{read.agent_id}/{read.key}{version}")
+def _names(reads: Sequence[Read]) -> str:
+    names = []
+    for read in reads:
+        version = f" v{read.version}" if read.version else ""
+        names.append(one_line(f"{read.agent_id}/{read.key}{version}"))
+    return ", ".join(names)
 
 
-def _commit_line(commit: ExplainedCommit, explanation: Explanation) -> str:
+def _commit_text(commit: ExplainedCommit) -> str:
     if commit.trimmed:
         return f"{commit.commit_ts} (trimmed)"
-    parts = [str(commit.commit_ts), format_ts(commit.committed_at)]
-    parts += format_metadata(commit.metadata)
-    # The explained key first, then what led to it.
-    operations = sorted(
-        commit.operations,
-        key=lambda operation: (operation.key != explanation.key, operation.value is None),
-    )
-    parts += [_write_text(operation, explanation) for operation in operations[:_WRITES_SHOWN]]
-    if len(operations) > _WRITES_SHOWN:
-        parts.append(f"and {len(operations) - _WRITES_SHOWN} more")
-    return "  ".join(parts)
-
-
-def _write_text(operation: Operation, explanation: Explanation) -> str:
-    if operation.system_change is not None:
-        return one_line(str(operation.system_change))
-    location = one_line(f"{operation.agent_id}/{operation.key} v{operation.version}")
-    if operation.deleted:
-        return f"{location} deleted"
-    if operation.erased or operation.trimmed:
-        return f"{location} {'erased' if operation.erased else 'trimmed'}"
-    names = explanation.agent_id, explanation.key
-    if operation.value is None and (operation.agent_id, operation.key) != names:
-        return location  # The value may be null or omitted.
-    return f"{location} = {format_value_summary(operation.value, VALUE_WIDTH_MAX)}"
+    attribution = format_metadata(commit.metadata)
+    return "  ".join([str(commit.commit_ts), format_ts(commit.committed_at), *attribution])

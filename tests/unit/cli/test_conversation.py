@@ -8,6 +8,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 from statehouse.integrations.chat import Chat
 from statehouse.integrations.langgraph import StatehouseSaver
+from statehouse.models.events import format_event_changes
 
 from statehouse import conversations
 from tests.helpers.conversations import load_recording
@@ -79,7 +80,8 @@ def test_the_last_lines_do_not_repeat_steps_whose_checkpoints_came_late(ctl, cli
 
 def test_raw_and_json_show_the_stored_events(ctl, client, steps):
     events = list(client.replay(THREAD))
-    raw = "\n".join(map(repr, events)).splitlines()
+    changes = client.replay(THREAD, with_before=True)
+    raw = [line for event in changes for line in format_event_changes(event)]
     assert ctl("replay", THREAD, "--raw").lines == raw
     assert ctl("tail", THREAD, "--raw").lines == raw[-10:]
     as_json = ctl("replay", THREAD, "--json").lines
@@ -182,6 +184,8 @@ def test_an_applications_key_is_not_claimed_for_its_name(ctl, client, agent, key
             tx.write(agent, key, {"limit": number})
     with client.begin_transaction() as tx:
         tx.get_state(agent, key)
+        for number in range(50):  # So many inputs are summarized.
+            tx.list_keys("bot", prefix=f"{number}/")
         tx.write("bot", "decision", "refund")
     assert conversations.list_paths(client, agent) == []
     assert conversations.decode_commits(client, agent, client.replay(agent)) == {}

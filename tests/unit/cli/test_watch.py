@@ -35,7 +35,7 @@ def test_watch_defaults_to_new_events_and_accepts_any_limit(ctl, monkeypatch):
     calls = []
     monkeypatch.setattr(Statehouse, "watch", lambda *_, **options: calls.append(options) or [])
     assert ctl("watch", "a", "--limit", 2**64).code == 0
-    assert calls == [{"prefix": "", "after": None}]
+    assert [(call["prefix"], call["after"]) for call in calls] == [("", None)]
 
 
 def test_subscription_resumes_after_the_last_event_shown(ctl, client, commits):

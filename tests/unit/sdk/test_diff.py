@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from statehouse._wire.decode import diff_of
-from statehouse.models.diff import ABSENT, Diff, KeyChange, json_diff, same
+from statehouse.models.diff import ABSENT, Diff, KeyChange, format_write, json_diff, same
 from statehouse.models.state import StateResult
 from statehouse_proto.v2 import history_pb2 as history
 from statehouse_proto.v2 import state_pb2 as state
@@ -193,3 +193,32 @@ def test_absent_is_a_falsy_singleton():
     assert repr(ABSENT) == "ABSENT"
     assert not ABSENT
     assert copy.deepcopy(ABSENT) is ABSENT
+
+
+LONG = "x" * 200
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ({"a": 1}, {"a": 2}, '{"a":2}'),
+        ({"a": LONG}, {"a": LONG}, "(no visible change)"),
+        ({"a": LONG, "b": 1}, {"a": LONG, "b": True}, "b: 1 -> true"),
+        ({"a": LONG, "b": 1}, {"a": LONG, "c": None}, "- b: 1, + c: null"),
+        ([LONG], [LONG, "next"], '+ [1]: "next"'),
+        ({"a": LONG + "yes"}, {"a": LONG + "no"}, 'a: "...xxxxxxxxyes" -> "...xxxxxxxxno"'),
+        (LONG, LONG + "!", '(value): "...xxxxxxxx" -> "...xxxxxxxx!"'),
+        ([], {"a": LONG}, '{"a":"' + "x" * 111 + "..."),
+    ],
+)
+def test_a_write_is_described_by_its_value_or_its_changes(before, after, expected):
+    assert format_write(before, after) == expected
+
+
+def test_long_and_many_changes_do_not_hide_a_short_one():
+    before = {"note": "a" * 500, "log": list(range(100)), "status": "paid"}
+    after = {"note": "b" * 500, "log": list(range(1, 101)), "status": "shipped"}
+    line = format_write(before, after)
+    assert line.startswith('note: "aaa')
+    assert line.endswith('status: "paid" -> "shipped", and 100 more in log')
+    assert len(line) < 150

@@ -17,13 +17,13 @@ from statehouse.models.explanation import ExplainedCommit, Explanation
 from statehouse.models.state import datetime_of_us
 
 
-def commit(commit_ts, *reads, key="goal", value=1, distance=0, **metadata):
+def commit(commit_ts, *reads, key="goal", value=1, version=3, distance=0, **metadata):
     return ExplainedCommit(
         commit_ts,
         datetime_of_us(1_700_000_000_000_000),
         f"t{commit_ts}",
         Metadata(**metadata),
-        (Operation(key, value, 3, agent_id="a"),),
+        (Operation(key, value, version, namespace="n", agent_id="a"),),
         reads,
         distance,
     )
@@ -50,18 +50,24 @@ EXPLANATION = explanation_of(
         caused_by=(8, 5),
     ),
     commit(8, read("plan", 1, 5), key="plan", run_id="run-1", tool_call_id="call-2"),
-    commit(7, key="plan"),
-    commit(5, key="plan"),
+    commit(7, key="plan", version=2, value="new"),
+    commit(5, key="plan", version=1, value="old"),
 )
 
 
 def test_a_tree_shows_causes_and_reads_and_each_commit_once():
     assert EXPLANATION.tree() == [
-        "a/goal was set by 9  2023-11-14 22:13:20Z  navigator: shortest\\nway  a/goal v3 = 1",
-        "├─ caused by 8  2023-11-14 22:13:20Z  run=run-1  tool=call-2  a/plan v3 = 1",
-        "│  └─ read a/plan v1 of 5  2023-11-14 22:13:20Z  a/plan v3 = 1",
+        "a/goal was set by 9  2023-11-14 22:13:20Z  navigator: shortest\\nway",
+        "│  wrote a/goal v3 = 1",
+        "├─ caused by 8  2023-11-14 22:13:20Z  run=run-1  tool=call-2",
+        "│  │  wrote a/plan v3 = 1",
+        '│  └─ read a/plan v1 = "old"',
+        "│        set by 5  2023-11-14 22:13:20Z",
         "├─ caused by 5 (above)",
-        "├─ read a/plan v2, a/stock v1 of 7  2023-11-14 22:13:20Z  a/plan v3 = 1",
+        '│     wrote a/plan v1 = "old"',
+        '├─ read a/plan v2 = "new"',
+        "│     and a/stock v1",
+        "│     set by 7  2023-11-14 22:13:20Z",
         "└─ read a/gone (absent)",
     ]
 
@@ -69,7 +75,7 @@ def test_a_tree_shows_causes_and_reads_and_each_commit_once():
 def test_only_the_explained_key_is_shown_as_null():
     root = commit(9, value=None, caused_by=(8,))
     omitted = replace(commit(8), operations=(Operation("goal", None, 1, agent_id="other"),))
-    assert [line.rpartition("  ")[2] for line in explanation_of(root, omitted).tree()] == [
+    assert [line.partition("wrote ")[2] for line in explanation_of(root, omitted).tree()[1::2]] == [
         "a/goal v3 = null",
         "other/goal v1",
     ]
@@ -77,7 +83,7 @@ def test_only_the_explained_key_is_shown_as_null():
 
 def test_omitted_commits_are_reported():
     truncated = explanation_of(commit(9, caused_by=(8,)), truncated=True)
-    assert truncated.tree()[1:] == [
+    assert truncated.tree()[2:] == [
         "└─ caused by 8 (omitted)",
         "... and earlier commits: set a higher limit to see them",
     ]
@@ -91,7 +97,7 @@ def test_a_key_never_written_has_nothing_to_explain():
 
 def test_a_long_chain_of_causes_is_shown():
     links = [commit(number, caused_by=(number - 1,)) for number in range(1500, 1, -1)]
-    assert len(explanation_of(*links, commit(1)).tree()) == 1500
+    assert len(explanation_of(*links, commit(1)).tree()) == 2 * 1500
 
 
 def test_large_commit_shows_only_some_keys():
@@ -100,8 +106,11 @@ def test_large_commit_shows_only_some_keys():
     root = ExplainedCommit(
         9, root.committed_at, "t", Metadata(), (*operations, *root.operations), (), 0
     )
-    (line,) = explanation_of(root).tree()
-    assert "a/goal v3 = 1  a/k0 v1  a/k1 v1  a/k2 v1  and 6 more" in line
+    assert [line.strip() for line in explanation_of(root).tree()[1:]] == [
+        "wrote a/goal v3 = 1",
+        *(f"wrote a/k{index} v1" for index in range(3)),
+        "and 6 more",
+    ]
 
 
 def test_causes_and_reads_can_be_walked():

@@ -62,12 +62,12 @@ async def _events(view: NamespaceView, run_id: str) -> list[ReplayEvent]:
     """Return the run's last commits in the agents that the user may read."""
     options: dict[str, Any] = {"run_id": run_id, "last": EVENTS_MAX, "preview_bytes": 0}
     try:
-        return await view.events("", **options)
+        return await view.changes("", **options)
     except PermissionDeniedError:
         agents = {event.agent_id for event in await view.latest()}
         recent = await view.recent_runs(run_id)
         agents.update(*(run.agents for run in recent.runs if run.run_id == run_id))
-    per_agent = await asyncio.gather(*(view.events(agent_id, **options) for agent_id in agents))
+    per_agent = await asyncio.gather(*(view.changes(agent_id, **options) for agent_id in agents))
     return sorted(
         (event for events in per_agent for event in events), key=lambda event: event.commit_ts
     )
