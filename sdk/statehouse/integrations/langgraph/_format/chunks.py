@@ -1,7 +1,8 @@
 """Splits serialized values into chunks, so that only the new part of a growing value is written.
 
 Appending to a list appends to its serialized form. The earlier chunks stay the same; only the
-length header changes, and it is stored separately.
+length header changes, and it is stored separately. The snapshot of a `DeltaChannel` wraps its list
+or dict in a msgpack extension, which has a length too, so both lengths form its header.
 """
 
 from collections.abc import Mapping
@@ -15,7 +16,7 @@ from statehouse.integrations.langgraph._format.layout import (
     SERIALIZED_LIST,
     Serialized,
 )
-from statehouse.limits import NAME_BYTES_MAX
+from statehouse.limits import NAME_BYTES_MAX, UPLOAD_BYTES_MAX
 
 CHUNK_BYTES_MAX: Final = 960_000
 """A chunk of this size is written and read in one message."""
@@ -41,6 +42,18 @@ _HEADER_SIZES: Final = {0xC4: 2, 0xC5: 3, 0xC6: 5, 0xD9: 2, 0xDA: 3, 0xDB: 5} | 
     **dict.fromkeys(range(0x80, 0xC0), 1),
 }
 """The header size of msgpack's arrays, maps, strings and binaries, by first byte."""
+
+_CONTAINER_TYPE_BYTES: Final = frozenset([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
+"""The first bytes of msgpack's arrays and maps."""
+
+_EXTENSION_HEADER_SIZES: Final = {0xC7: 3, 0xC8: 4, 0xC9: 6} | dict.fromkeys(range(0xD4, 0xD9), 2)
+"""The header size of msgpack's extensions, by first byte. The header ends with the type."""
+
+_DELTA_SNAPSHOT_TYPE: Final = 7
+
+_REWRITTEN_SNAPSHOT_BYTES_MAX: Final = UPLOAD_BYTES_MAX // 2
+"""Up to this size, a snapshot is stored anew if its predecessor has its header in a chunk, so that
+every chunk is cut in the usual places. A larger one might not fit in its transaction."""
 
 
 class Descriptor(NamedTuple):
@@ -79,6 +92,11 @@ class Chunk(NamedTuple):
     data: bytes | None = None
     """Its bytes, while they are cached. Comparing them is faster than hashing."""
 
+    @classmethod
+    def of(cls, data: bytes) -> "Chunk":
+        """Return the chunk that has these bytes."""
+        return cls(len(data), _digest(data), data)
+
     def is_at(self, data: bytes, offset: int) -> bool:
         """Return whether `data` contains this chunk at an offset."""
         if self.data is not None:
@@ -93,6 +111,8 @@ class Layout(NamedTuple):
     header: bytes
     """The bytes before the first chunk."""
     chunks: tuple[Chunk, ...]
+    first_without_header: Chunk | None = None
+    """Up to 0.8.0, a snapshot's header was in its first chunk. This is the rest of that chunk."""
 
     def keys(self, channel: str) -> list[str]:
         """Return the keys of its chunks, in order."""
@@ -101,7 +121,7 @@ class Layout(NamedTuple):
     def without_data(self) -> "Layout":
         """Return the same layout without the bytes of its chunks."""
         chunks = [Chunk(size_bytes, digest) for size_bytes, digest, _ in self.chunks]
-        return Layout(self.kind, self.header, tuple(chunks))
+        return self._replace(chunks=tuple(chunks))
 
     def descriptor(self) -> Descriptor:
         """Return what the checkpoint's record says about the value."""
@@ -109,28 +129,51 @@ class Layout(NamedTuple):
         return Descriptor(self.kind, self.header.hex(), runs)
 
 
-def split(kind: str, data: bytes, before: Layout | None) -> tuple[Layout, list[bytes]]:
-    """Split a value. Return its layout, and the bytes of the new chunks, which are the last ones.
+def split(kind: str, data: bytes, before: Layout | None) -> tuple[Layout, dict[int, bytes]]:
+    """Split a value. Return its layout, and the bytes of the chunks to write, by index.
 
     `before` is the channel's current layout.
     """
     if len(data) < 2 or (kind == "msgpack" and data[0] in _NUMBER_TYPE_BYTES):
         # Numbers and empty values are inlined. Other values go in chunks, which can be erased.
-        return Layout(kind, data, ()), []
-    length_bytes = _HEADER_SIZES.get(data[0], 0) if kind in MSGPACK_KINDS else 0
-    offset = length_bytes
+        return Layout(kind, data, ()), {}
+    stored = [] if before is None else list(before.chunks)
+    new_first = None
+    if before and before.first_without_header and len(data) > _REWRITTEN_SNAPSHOT_BYTES_MAX:
+        stored[0] = new_first = before.first_without_header
+
+    offset = header_size = _header_size(kind, data)
     chunks: list[Chunk] = []
-    for chunk in () if before is None else before.chunks:
+    for chunk in stored:
         if not chunk.is_at(data, offset):
             break
         chunks.append(chunk)
         offset += chunk.size_bytes
     if offset < len(data):
         offset -= sum(chunks.pop().size_bytes for _ in range(_merge_count(kind, chunks)))
-    starts = range(offset, len(data), CHUNK_BYTES_MAX)
-    new_chunks = [bytes(data[start : start + CHUNK_BYTES_MAX]) for start in starts]
-    chunks += [Chunk(len(part), _digest(part), part) for part in new_chunks]
-    return Layout(kind, data[:length_bytes], tuple(chunks)), new_chunks
+
+    written = {}
+    if new_first and chunks:
+        written[0] = bytes(data[header_size : header_size + new_first.size_bytes])
+    for start in range(offset, len(data), CHUNK_BYTES_MAX):
+        part = written[len(chunks)] = bytes(data[start : start + CHUNK_BYTES_MAX])
+        chunks.append(Chunk.of(part))
+    return Layout(kind, data[:header_size], tuple(chunks)), written
+
+
+def is_delta_snapshot(kind: str, data: bytes) -> bool:
+    """Return whether a serialized value is the snapshot of a `DeltaChannel`."""
+    size = _EXTENSION_HEADER_SIZES.get(data[0], 0) if kind == "msgpack" and data else 0
+    return 0 < size < len(data) and data[size - 1] == _DELTA_SNAPSHOT_TYPE
+
+
+def _header_size(kind: str, data: bytes) -> int:
+    """Return how many of a value's first bytes change when it grows."""
+    if not is_delta_snapshot(kind, data):
+        return _HEADER_SIZES.get(data[0], 0) if kind in MSGPACK_KINDS else 0
+    # The node's text search reads a snapshot's chunks as items, so a string stays in one piece.
+    start = _EXTENSION_HEADER_SIZES[data[0]]
+    return start + _HEADER_SIZES[data[start]] if data[start] in _CONTAINER_TYPE_BYTES else 0
 
 
 def _merge_count(kind: str, chunks: list[Chunk]) -> int:
@@ -160,6 +203,14 @@ def chunk_keys(channel: str, descriptor: Descriptor, start: int = 0) -> list[str
     return keys
 
 
+def leading_rows(channel: str, rows: Mapping[str, Any]) -> list[Any]:
+    """Return the rows of a channel's chunks, from the first up to one that is missing."""
+    found: list[Any] = []
+    while row := rows.get(_chunk_key(channel, len(found), "")):
+        found.append(row)
+    return found
+
+
 def chunk_prefixes(channel: str) -> set[str]:
     """Return the key prefixes that a channel's chunks can have."""
     return {f"{channel}/", f"{_shortened_channel(channel)}/"}
@@ -186,10 +237,20 @@ def join(
 
     Chunks whose bytes are in `before` are not hashed again.
     """
-    digests = {} if before is None else {chunk.data: chunk.digest for chunk in before.chunks}
     kind, header = descriptor.kind, bytes.fromhex(descriptor.header)
+    layout = layout_of_chunks(parts, before)._replace(kind=kind, header=header)
+    return layout, b"".join([header, *parts])
+
+
+def layout_of_chunks(parts: list[bytes], before: Layout | None = None) -> Layout:
+    """Return a layout without a kind and a header, which is enough for `split` to reuse chunks."""
+    digests = {} if before is None else {chunk.data: chunk.digest for chunk in before.chunks}
     chunks = [Chunk(len(part), digests.get(part) or _digest(part), part) for part in parts]
-    return Layout(kind, header, tuple(chunks)), b"".join([header, *parts])
+    first_without_header = None
+    if len(parts) > 1 and is_delta_snapshot("msgpack", parts[0]):
+        rest = memoryview(parts[0])[_header_size("msgpack", parts[0]) :]
+        first_without_header = Chunk(len(rest), _digest(rest))
+    return Layout("", b"", tuple(chunks), first_without_header)
 
 
 def serialized(descriptor: Descriptor, parts: list[bytes]) -> Serialized:

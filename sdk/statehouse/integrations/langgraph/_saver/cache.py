@@ -11,7 +11,11 @@ from langgraph.checkpoint.base import CheckpointTuple
 from statehouse import AsyncStatehouse, Get, Scan
 from statehouse._bridge import location_of
 from statehouse._values.cache import Cache, Partition
-from statehouse.integrations.langgraph._format.chunks import chunk_prefixes
+from statehouse.integrations.langgraph._format.chunks import (
+    chunk_prefixes,
+    layout_of_chunks,
+    leading_rows,
+)
 from statehouse.integrations.langgraph._format.layout import GraphKeys, delta_channels
 from statehouse.integrations.langgraph._saver import cached_rows, message_lists
 from statehouse.integrations.langgraph._saver.cached_rows import (
@@ -134,7 +138,7 @@ def decode_latest(
     values, channels, messages = {}, {}, {}
     for name, layout, data in join_channels(graph, record, latest.channels, before=layouts):
         value, messages[name] = message_lists.loads(codec, layout.kind, data, known.get(name, {}))
-        values[name], channels[name] = (layout, value), (codec.plaintext_digest(value), layout)
+        values[name], channels[name] = value, (codec.plaintext_digest(value), layout)
     checkpoint = checkpoint_of(codec, graph, record, values, writes)
     referenced = keys_of(graph, channels)
     deltas = set(delta_channels(checkpoint.metadata)).difference(values)
@@ -142,6 +146,9 @@ def decode_latest(
     keys = [row.key for row in latest.channels if not row.key.startswith(prefixes)]
     orphaned = [key for key in keys if key not in referenced]
     rows = cached_rows.by_key([record, *latest.channels])
+    for name in deltas:  # The next snapshot reuses the chunks of the last one.
+        if parts := [row.value for row in leading_rows(graph.channel(name), rows)]:
+            channels[name] = None, layout_of_chunks(parts, layouts.get(name))
     stored = newest.value, newest.version, newest.served_at, channels, tuple(orphaned)
     contents = rows, messages, value_versions(record.value)
     return checkpoint, GraphState(*stored, *contents, latest.cluster_id)

@@ -4,7 +4,8 @@ Retention trims only replaced versions, and a checkpoint normally writes the cur
 its chunks. There are two exceptions:
 
 - A `DeltaChannel` is rebuilt from its *seed*, the snapshot in an ancestor. A branch from an older
-  checkpoint may need a seed that a later snapshot has replaced. Its commit stores the seed again.
+  checkpoint may need a seed that a later snapshot has replaced. Its commit stores the replaced
+  chunks again.
 - A checkpoint becomes the latest when those after it are deleted, or stays it when a concurrent run
   commits an older id. A label then keeps its values.
 """
@@ -17,6 +18,7 @@ from statehouse import AsyncStatehouse, AsyncTransaction, TransactionAbortedErro
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations.langgraph._format.chunks import Layout
 from statehouse.integrations.langgraph._format.layout import GraphKeys
+from statehouse.integrations.langgraph._saver.cached_rows import by_key
 from statehouse.integrations.langgraph._saver.reader import ancestors, channel_rows, join_channels
 
 
@@ -31,12 +33,14 @@ class Seeds:
     """The seeds of a new checkpoint whose parent may not be the latest.
 
     Attributes:
-        restored: The layout of each channel whose seed must be stored again.
-        chunks: The chunks of those seeds, by key.
-        current: The rows of the other seeds. They must not change before the commit.
+        layouts: The layout of each channel's seed.
+        restored: The channels whose seed was replaced, and is read as of this commit from now on.
+        chunks: The chunks that must be stored again, by key.
+        current: The rows of the other chunks. They must not change before the commit.
     """
 
-    restored: dict[str, Layout] = field(default_factory=dict)
+    layouts: dict[str, Layout] = field(default_factory=dict)
+    restored: set[str] = field(default_factory=set)
     chunks: dict[str, bytes] = field(default_factory=dict)
     current: list[Any] = field(default_factory=list)
 
@@ -53,15 +57,25 @@ async def seeds_of(
     walk = await ancestors(client, None, graph, start, channels)
     for name, record in walk.seeds.items():
         at = walk.restored_at.get(name, record.commit_ts)
-        rows = await channel_rows(client, graph, record, name, None)
-        if all(row.exists and row.commit_ts <= at for row in rows):
-            seeds.current += rows
-            continue
+        rows = present = await channel_rows(client, graph, record, name, None)
         with suppress(LostValueError):
-            rows = await channel_rows(client, graph, record, name, at)
-            ((_, seeds.restored[name], _),) = join_channels(graph, record, rows, [name])
-            seeds.chunks |= {row.key: row.value for row in rows}
+            if not all(row.exists and row.commit_ts <= at for row in present):
+                rows = await channel_rows(client, graph, record, name, at, by_key(present))
+            ((_, seeds.layouts[name], _),) = join_channels(graph, record, rows, [name])
+            kept = _count_equal(rows, present)
+            seeds.current += present[:kept]
+            seeds.chunks |= {row.key: row.value for row in rows[kept:]}
+            if rows is not present:
+                seeds.restored.add(name)
     return seeds
+
+
+def _count_equal(rows: list[Any], present: list[Any]) -> int:
+    """Return how many of a seed's first chunks are stored with the same bytes now."""
+    for index, (row, now) in enumerate(zip(rows, present, strict=True)):
+        if not now.exists or now.value != row.value:
+            return index
+    return len(rows)
 
 
 async def label_latest(tx: AsyncTransaction, graph: GraphKeys, record: Any) -> None:

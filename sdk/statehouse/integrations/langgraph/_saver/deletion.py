@@ -201,8 +201,9 @@ async def _delete(
     for newest in await client.scan_prefix(thread, NEWEST):
         ns = newest.key.removeprefix(NEWEST)
         if f"{CHECKPOINTS}{ns}/{newest.value}" in checkpoints:
-            await _label_remaining(client, begin, thread, f"{CHECKPOINTS}{ns}/", checkpoints)
-            await _delete_channels(client, begin, thread, newest, f"{CHANNELS}{ns}/")
+            prefix = f"{CHECKPOINTS}{ns}/"
+            remaining_at = await _label_remaining(client, begin, thread, prefix, checkpoints)
+            await _delete_channels(client, begin, thread, newest, f"{CHANNELS}{ns}/", remaining_at)
     for key in await client.list_keys(thread, prefix=WRITES):
         ns, checkpoint_id = key.removeprefix(WRITES).split("/")[:2]
         if f"{CHECKPOINTS}{ns}/{checkpoint_id}" in checkpoints:
@@ -215,13 +216,18 @@ async def _delete(
 
 async def _label_remaining(
     client: AsyncStatehouse, begin: Begin, thread: str, prefix: str, deleted: set[str]
-) -> None:
-    """Keep retention from trimming the checkpoint that becomes a graph's latest, if one remains."""
+) -> int:
+    """Keep retention from trimming the checkpoint that becomes a graph's latest.
+
+    Returns its commit_ts, or 0 if no checkpoint remains.
+    """
     if remaining := set(await client.list_keys(thread, prefix=prefix)) - deleted:
         record = await client.get_state(thread, max(remaining))
         graph, _ = GraphKeys.of_checkpoint(thread, record.key)
         tx = begin(client, thread, reason="an earlier checkpoint becomes the latest")
         await label_latest(tx, graph, record)
+        return record.commit_ts
+    return 0
 
 
 async def _delete_keys(
@@ -235,13 +241,15 @@ async def _delete_keys(
 
 
 async def _delete_channels(
-    client: AsyncStatehouse, begin: Begin, thread: str, newest: Any, channels: str
+    client: AsyncStatehouse, begin: Begin, thread: str, newest: Any, channels: str, after: int
 ) -> None:
-    """Delete the latest checkpoint's channels, stopping if another writer continues the thread.
+    """Delete the chunks written after a commit, stopping if another writer continues the thread.
 
-    Older checkpoints read their channels from history, and the next writer rewrites all channels.
+    Older checkpoints read their channels from history. The chunks that stay let a thread continue
+    whose values are too large to be stored again.
     """
-    keys = await client.list_keys(thread, prefix=channels)
+    rows = await client.scan_prefix(thread, channels, preview_bytes=0)
+    keys = [row.key for row in rows if row.commit_ts > after]
     since = newest.served_at
     for start in range(0, len(keys) or 1, OPERATIONS_MAX):
         tx = begin(client, thread, reason="the newest checkpoint is deleted")

@@ -8,6 +8,7 @@ thread may run concurrently, and an interrupted call is safe to retry.
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import Any
@@ -15,10 +16,11 @@ from typing import Any
 from statehouse import AsyncStatehouse, AsyncTransaction, InvalidRequestError, NotFoundError
 from statehouse._shared.erasure_export import AFTER_REWRITE
 from statehouse._values.names import name_or_segment
-from statehouse.errors import LostValueError, TrimmedError
+from statehouse.errors import LostValueError, TooLargeError, TrimmedError
 from statehouse.integrations._base.batching import batches, to_bytes
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations._base.deletion import erase_values
+from statehouse.integrations.langgraph._format.chunks import split
 from statehouse.integrations.langgraph._format.layout import (
     CHANNELS,
     CHECKPOINTS,
@@ -27,12 +29,14 @@ from statehouse.integrations.langgraph._format.layout import (
     TRANSCRIPTS,
     WRITES,
     GraphKeys,
+    Serialized,
 )
 from statehouse.integrations.langgraph._saver import transcripts, writer
-from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels
+from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels, read_chunks
 from statehouse.integrations.langgraph._saver.records import Codec, RawCodec
 from statehouse.integrations.langgraph._saver.retagging import retag
 from statehouse.integrations.langgraph._saver.writer import GraphState
+from statehouse.limits import UPLOAD_BYTES_MAX
 from statehouse.models.attributes import ATTRIBUTES_KEY
 
 Begin = Callable[..., AsyncTransaction]
@@ -65,7 +69,7 @@ async def erase_deleted(client: AsyncStatehouse, codec: Codec, begin: Begin, thr
     """Erase every value of the saver that no live checkpoint of the thread needs."""
     start = (await client.get_state(thread, NEWEST)).served_at
     begin = partial(begin, client, thread, reason=AFTER_REWRITE)
-    # A writer that finds the `NEWEST` key deleted rewrites all channels, and reuses no older chunk.
+    # A writer that finds the `NEWEST` key deleted no longer trusts the chunks that it knows.
     for keys in batches((await client.list_keys(thread, prefix=NEWEST)), len):
         tx = begin()
         for key in keys:
@@ -93,14 +97,22 @@ async def _rewrite_rows(
     # Delete the chunks, so that a large checkpoint in flight cannot commit on top of old ones.
     rows += await client.scan_prefix(thread, CHANNELS)
     old = sorted((row for row in rows if row.commit_ts < start), key=lambda row: row.commit_ts)
-    for batch in batches(old, _size_bytes):
+    for batch in batches(old, _size_bytes, operations=2):
         tx = begin()
+        # A run may have continued since, and expect to reuse these chunks in its next checkpoint.
+        for key in sorted({_newest_of(row.key) for row in batch if row.key.startswith(CHANNELS)}):
+            tx.delete(thread, key)
         for row in batch:
             if row.key.startswith(CHANNELS):
                 tx.delete(thread, row.key, if_unchanged_since=row.served_at)
             else:
                 tx.write(thread, row.key, row.value, if_unchanged_since=row.served_at)
         await tx.commit()
+
+
+def _newest_of(chunk_key: str) -> str:
+    """Return `GraphKeys.newest` of the graph that a chunk belongs to."""
+    return NEWEST + chunk_key.removeprefix(CHANNELS).partition("/")[0]
 
 
 def _size_bytes(row: Any) -> int:
@@ -152,9 +164,28 @@ async def _rewrite_checkpoint(
         checkpoint = writer.Checkpoint(content, metadata, parent_id, values, lost, decoded)
         begin_guarded = partial(_begin_unchanged, begin, graph.thread, record)
         write = writer.CheckpointWrite(client, codec, graph, checkpoint, begin_guarded, known)
-        return (await writer.put(write))[1]
+        with suppress(TooLargeError):
+            return (await writer.put(write))[1]
+        await _store_ahead(begin_guarded, graph, values)
+        return (await writer.put(replace(write, state=None)))[1]
 
     return await retry_conflicts(client, attempt)
+
+
+async def _store_ahead(
+    begin: writer.BeginWithResults, graph: GraphKeys, values: dict[str, Serialized]
+) -> None:
+    """Store values that have outgrown one transaction in several, for their checkpoint to reuse."""
+    chunks: list[tuple[str, bytes]] = []
+    for name, value in values.items():
+        layout, parts = split(*value, None)
+        chunks += zip(layout.keys(graph.channel(name)), parts.values(), strict=True)
+    for batch in batches(chunks, lambda chunk: len(chunk[1]), bytes_max=UPLOAD_BYTES_MAX):
+        tx, _ = begin()
+        tx.delete(graph.thread, graph.newest)
+        for key, data in batch:
+            tx.write(graph.thread, key, data)
+        await tx.commit()
 
 
 def _begin_unchanged(
@@ -170,9 +201,8 @@ async def _readable_values(
 ) -> dict[str, Any]:
     """Load a checkpoint's channel values, skipping those that were erased or trimmed."""
     with suppress(LostValueError, TrimmedError):
-        rows = await client.scan_prefix(graph.thread, graph.channels, at=record.commit_ts)
-        channels = read_channels(codec, graph, record, rows)
-        return {name: value for name, (_, value) in channels.items()}
+        (rows,), _ = await read_chunks(client, [(graph, record)])
+        return read_channels(codec, graph, record, rows)
     values = {}
     for name in record.value["values"]:
         with suppress(LostValueError):

@@ -1,6 +1,6 @@
 """Finds checkpoints and loads their channel values."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple, cast
 
@@ -11,10 +11,11 @@ from langgraph.checkpoint.base import (
 )
 
 from statehouse import AsyncStatehouse, Get, Scan
+from statehouse._bridge import read_changed
 from statehouse._values.codec import encode
 from statehouse._values.layouts import check_layout_field
 from statehouse.errors import LostValueError, TrimmedError
-from statehouse.integrations._base.batching import batches
+from statehouse.integrations._base.batching import batches, query_bytes
 from statehouse.integrations.langgraph._format.chunks import (
     CHUNK_BYTES_MAX,
     Descriptor,
@@ -33,11 +34,18 @@ from statehouse.integrations.langgraph._format.layout import (
     GraphKeys,
     Serialized,
     StoredWrite,
+    delta_channels,
     stored_writes,
     unpack_records,
 )
 from statehouse.integrations.langgraph._saver import cached_rows
-from statehouse.integrations.langgraph._saver.cached_rows import NO_ROWS, Row, Rows
+from statehouse.integrations.langgraph._saver.cached_rows import (
+    ALL_VALUES,
+    NO_ROWS,
+    NO_VALUES,
+    Row,
+    Rows,
+)
 from statehouse.integrations.langgraph._saver.records import Codec
 
 Write = tuple[str, str, Any]
@@ -65,16 +73,15 @@ LOAD_BYTES_MAX: Final = 100_000_000
 Match = tuple[GraphKeys, Any]
 """A checkpoint's graph and record."""
 
-Channels = dict[str, tuple[Layout, Any]]
-"""The layout and the value of each channel."""
-
 
 def read_channels(
     codec: Codec, graph: GraphKeys, record: Any, rows: Iterable[Any], names: Any = None
-) -> Channels:
-    """Decode a checkpoint's channels from the rows as of its commit."""
-    joined = join_channels(graph, record, rows, names)
-    return {name: (layout, codec.loads(layout.kind, data)) for name, layout, data in joined}
+) -> dict[str, Any]:
+    """Decode the values of a checkpoint's channels from the rows as of its commit."""
+    return {
+        name: codec.loads(*serialized(descriptor, parts))
+        for name, descriptor, parts in _chunks_of(graph, record, rows, names)
+    }
 
 
 def join_channels(
@@ -144,12 +151,56 @@ async def channel_rows(
     return rows
 
 
+async def read_chunks(
+    client: AsyncStatehouse, matches: Sequence[Match], others: Sequence[Scan] = ()
+) -> tuple[list[list[Any]], list[Any]]:
+    """Return the rows of each checkpoint's values, and the results of other scans.
+
+    It takes one request, unless there are more queries than fit in one.
+
+    Raises:
+        TrimmedError: Retention has removed a value that a graph had at one of the checkpoints.
+    """
+    plans = [_chunk_queries(*match) for match in matches]
+    queries = [*chain.from_iterable(plans), *((scan, ALL_VALUES) for scan in others)]
+    results = []
+    for batch in batches(queries, lambda query: query_bytes(query[0])):
+        results += await read_changed(client, batch)
+    remaining, chunks = iter(results), []
+    for plan in plans:
+        rows = []
+        for _, values_after in plan:
+            found = next(remaining)
+            if values_after == ALL_VALUES:
+                rows += found
+        chunks.append(rows)
+    return chunks, list(remaining)
+
+
+def _chunk_queries(graph: GraphKeys, record: Any) -> list[tuple[Scan, int]]:
+    """Return the scans for a checkpoint's chunks, each with `ALL_VALUES` or `NO_VALUES`."""
+    check_layout_field(record.key, record.value)
+    all_channels = Scan(graph.thread, graph.channels, at=record.commit_ts)
+    metadata = record.value["metadata"]
+    # Serialized metadata may be encrypted, so it is assumed to name delta channels.
+    if "serialized" not in metadata and not delta_channels(metadata):
+        return [(all_channels, ALL_VALUES)]
+    # The graph's keys include the last snapshots, which this checkpoint has no use for. They are
+    # still listed: once they are trimmed it cannot be rebuilt, and must count as trimmed too.
+    queries = [(all_channels, NO_VALUES)]
+    for name in record.value["values"]:
+        if count := chunk_count(Descriptor.of(record.value, name)):
+            scan = Scan(graph.thread, f"{graph.channel(name)}/", limit=count, at=record.commit_ts)
+            queries.append((scan, ALL_VALUES))
+    return queries
+
+
 async def load(
     client: AsyncStatehouse, codec: Codec, graph: GraphKeys, record: Any
 ) -> CheckpointTuple:
     """Load a checkpoint. Raises LostValueError if a value was erased or trimmed."""
     try:
-        channels, writes = await client.read(*_scans(graph, record))
+        (channels,), (writes,) = await _read_with_writes(client, [(graph, record)])
     except TrimmedError as error:
         raise lost_value_error(graph, record, "a value") from error
     return _decode(codec, graph, record, channels, writes)
@@ -165,27 +216,29 @@ async def load_first(
     batch = next(batches(matches, _size_upper_bound, operations=2, bytes_max=LOAD_BYTES_MAX))
     while True:
         try:
-            results = await client.read(*chain.from_iterable(_scans(*item) for item in batch))
+            chunks, writes = await _read_with_writes(client, batch)
             break
         except TrimmedError:
             if len(batch) == 1:
                 # All earlier checkpoints of that graph are trimmed too.
                 return iter(()), [item for item in matches if item[0] != batch[0][0]]
             batch = batch[: len(batch) // 2]
-    return _readable(codec, batch, results), matches[len(batch) :]
+    return _readable(codec, batch, chunks, writes), matches[len(batch) :]
 
 
-def _scans(graph: GraphKeys, record: Any) -> tuple[Scan, Scan]:
-    """Return the scans for a checkpoint's values and for its pending writes."""
-    return (
-        Scan(graph.thread, graph.channels, at=record.commit_ts),
-        Scan(graph.thread, graph.writes(record.value["id"])),
-    )
+async def _read_with_writes(
+    client: AsyncStatehouse, matches: list[Match]
+) -> tuple[list[list[Any]], list[Any]]:
+    """Return the rows of each checkpoint's values, and those of its pending writes."""
+    scans = [Scan(graph.thread, graph.writes(record.value["id"])) for graph, record in matches]
+    return await read_chunks(client, matches, scans)
 
 
-def _readable(codec: Codec, matches: list[Match], results: list[Any]) -> Iterator[CheckpointTuple]:
+def _readable(
+    codec: Codec, matches: list[Match], chunks: list[Any], write_rows: list[Any]
+) -> Iterator[CheckpointTuple]:
     """Decode the checkpoints, skipping those with an erased or trimmed value."""
-    for item, channels, writes in zip(matches, results[::2], results[1::2], strict=True):
+    for item, channels, writes in zip(matches, chunks, write_rows, strict=True):
         try:
             checkpoint = _decode(codec, *item, channels, writes)
         except LostValueError:
@@ -216,7 +269,7 @@ def lost_value_error(graph: GraphKeys, record: Any, description: str) -> LostVal
 
 
 def checkpoint_of(
-    codec: Codec, graph: GraphKeys, record: Any, channels: Channels, writes: list[Write]
+    codec: Codec, graph: GraphKeys, record: Any, channels: Mapping[str, Any], writes: list[Write]
 ) -> CheckpointTuple:
     """Build LangGraph's `CheckpointTuple`."""
     # The application may change what it gets, and the value of a cached row is shared.
@@ -227,7 +280,7 @@ def checkpoint_of(
     content.pop(RESTORED_SEEDS, None)
     graph = graph.named(content.pop("names", None))
     parent_id, metadata = content.pop("parent"), content.pop("metadata")
-    values = {name: value for name, (_, value) in channels.items()}
+    values = dict(channels)
     large_metadata = values.pop(LARGE_METADATA, {})
     return CheckpointTuple(
         graph.config(content["id"]),

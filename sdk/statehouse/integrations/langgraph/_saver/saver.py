@@ -382,7 +382,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
     def _state_at(
         self, client: AsyncStatehouse, graph: GraphKeys, parent_id: str | None
     ) -> GraphState | None:
-        """Return the cached state if it is the parent's. Only then may a child reuse its chunks."""
+        """Return the cached state if it is the parent's. A child then needs to read nothing."""
         state, parent = self._cache.get(graph), (location_of(client).cluster_id, parent_id)
         return state if state and (state.cluster_id, state.checkpoint_id) == parent else None
 
@@ -423,7 +423,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
 
         async def attempt() -> Any:
             try:
-                return await writer.put_writes(begin, graph.thread, packed, inputs, tag)
+                return await writer.put_writes(begin, graph, packed, inputs, tag)
             except ConflictError as error:
                 await with_callers(fence, run).check(client, error)
                 raise
@@ -665,6 +665,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
             LostValueError: A `DeltaChannel` builds on the parent, and that was pruned.
             StaleOwnerError: Another client has claimed the thread.
             ThreadDeletedError: The thread was deleted, erased or expired after it was read.
+            TooLargeError: It has more than 64 MiB of new data.
         """
         return self._clients.run(self._put, config, checkpoint, metadata, new_versions)
 
@@ -693,6 +694,7 @@ class StatehouseSaver(SqlReplacement, BaseCheckpointSaver[str]):
         Raises:
             StaleOwnerError: Another client has claimed the thread.
             ThreadDeletedError: The thread was deleted, erased or expired after it was read.
+            TooLargeError: It has more than 64 MiB of new data.
         """
         self._clients.run(self._put_writes, config, writes, task_id, task_path)
 

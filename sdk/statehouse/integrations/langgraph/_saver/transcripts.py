@@ -27,6 +27,7 @@ from statehouse.integrations.langgraph._saver.records import Codec
 class Append:
     """What a checkpoint appends to a transcript, if its record is unchanged since `read_at`."""
 
+    channel: str
     key: str
     version: int
     read_at: int
@@ -79,7 +80,7 @@ async def prepare(
             key = keys[write.transcript_id]
             entries = _pack(codec, key, write.entries)
             row = records[key]
-            appends.append(Append(key, row.version, row.served_at, record, entries))
+            appends.append(Append(name, key, row.version, row.served_at, record, entries))
     return values | refs, appends
 
 
@@ -229,9 +230,7 @@ async def _refs(
     # Served by the leader, as in `load_channel`.
     rows = await client.read(*(Get(graph.thread, key, at=record.commit_ts) for key in keys))
     channels = read_channels(codec, graph, record, rows, stored)
-    return {
-        name: value for name, (_, value) in channels.items() if isinstance(value, _TranscriptRef)
-    }
+    return {name: value for name, value in channels.items() if isinstance(value, _TranscriptRef)}
 
 
 def _pack(codec: Codec, key: str, entries: Any) -> Packed | None:

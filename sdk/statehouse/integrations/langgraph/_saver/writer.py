@@ -1,8 +1,9 @@
 """Commits checkpoints and pending writes, each in one transaction."""
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from statehouse import AsyncStatehouse, AsyncTransaction
 from statehouse._bridge import location_of, write_encoded
@@ -20,7 +21,13 @@ from statehouse.integrations.langgraph._format.layout import (
     delta_channels,
 )
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS, Inputs
-from statehouse.integrations.langgraph._saver import current, message_lists, transcripts
+from statehouse.integrations.langgraph._saver import (
+    branching,
+    current,
+    message_lists,
+    step_size,
+    transcripts,
+)
 from statehouse.integrations.langgraph._saver.cached_rows import Row, Rows
 from statehouse.integrations.langgraph._saver.records import (
     Codec,
@@ -59,6 +66,7 @@ class GraphState:
     current_at: int
     """A commit_ts at which this was the state. Versions alone repeat if a thread is replaced."""
     channels: StoredChannels
+    """Includes the last snapshot of each delta channel, which an ancestor may have stored."""
     orphaned: tuple[str, ...] = ()
     """Keys that the latest checkpoint does not reference. Older ones read them from history."""
     rows: Rows = field(default_factory=dict)
@@ -154,7 +162,8 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     """Commit a checkpoint, and return the transaction and the graph's new state.
 
     Raises ConflictError if another checkpoint was committed after `state` was read, a key in
-    `versions` has another version, or a fence rejects the commit.
+    `versions` has another version, or a fence rejects the commit. Raises TooLargeError if it has
+    too much new data.
     """
     client, codec, graph = write.client, write.codec, write.graph
     state, new = write.state, write.checkpoint
@@ -164,13 +173,18 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     values, appends = await transcripts.prepare(
         client, codec, graph, new.parent_id, new.content, new.changed
     )
-    channels, chunks, messages = _split_changed(codec, graph, state, values)
+    channels, chunks, messages, reused = await _split_changed(write, values)
     is_linear = state is not None and state.checkpoint_id == new.parent_id
     unseeded = set() if is_linear else new.deltas.difference(values, new.lost)
     seeds = await current.seeds_of(client, graph, checkpoint_id, new.parent_id, unseeded)
     chunks |= seeds.chunks
     entries = [append.entries for append in appends if append.entries]
     records = pack_records(entries)
+
+    def new_bytes() -> Counter[str]:
+        sizes = step_size.of_chunks(graph, [*channels, *seeds.restored], chunks)
+        sizes.update({each.channel: len(each.entries.data) for each in appends if each.entries})
+        return sizes
 
     # Require that what this was computed from still holds.
     tx, results = write.begin()
@@ -183,7 +197,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         tx.require(thread, graph.newest, version=state.version, unchanged_since=state.current_at)
     for key, version in write.versions.items():
         tx.require(thread, key, version=version)
-    for row in seeds.current:
+    for row in (*reused, *seeds.current):
         tx.require(thread, row.key, unchanged_since=row.served_at)
 
     # Write the checkpoint, its values and the tasks' results.
@@ -196,8 +210,9 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         encode(names | new.record(codec, channels)),
     )
     write_encoded(tx, thread, record_key, record)
-    for key, data in (chunks | records).items():
-        tx.write(thread, key, data)
+    with step_size.explaining_limit(graph, new_bytes):
+        for key, data in (chunks | records).items():
+            tx.write(thread, key, data)
     for append in appends:
         tx.require(thread, append.key, version=append.version, unchanged_since=append.read_at)
         tx.write(thread, append.key, append.record)
@@ -205,12 +220,7 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
         tx.create(thread, key, result)
 
     # Delete the chunks that are no longer used.
-    # Retention may trim deleted keys, and later checkpoints need those of delta channels.
-    previous_channels = {} if state is None else dict(state.channels)
-    previous_channels |= {name: (None, layout) for name, layout in seeds.restored.items()}
-    retained = {
-        name: previous_channels[name] for name in new.deltas if name in previous_channels
-    } | channels
+    retained = _last_snapshots(new, state, seeds) | channels
     referenced = keys_of(graph, retained)
     orphaned = _orphaned_keys(graph, state, referenced)
     for key in orphaned[:DELETES_MAX]:
@@ -218,7 +228,8 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     write.tag(tx)
     if state is None or new.parent_id is None:
         tx.own(thread, OWNERSHIP)
-    commit_ts = await tx.commit()
+    with step_size.explaining_limit(graph, new_bytes):
+        commit_ts = await tx.commit()
 
     # Describe what is stored now, for the next checkpoint.
     rows = {} if state is None else dict(state.rows)
@@ -232,6 +243,21 @@ async def put(write: CheckpointWrite) -> tuple[Any, GraphState]:
     return tx, GraphState(*stored, *contents, location_of(client).cluster_id)
 
 
+def _last_snapshots(
+    new: Checkpoint, state: GraphState | None, seeds: current.Seeds
+) -> StoredChannels:
+    """Return the chunks of the delta channels, which stay although a checkpoint has no snapshot.
+
+    Retention may trim deleted keys, and later checkpoints are rebuilt from these.
+    """
+    before = {} if state is None else state.channels
+    snapshots = {name: before[name] for name in new.deltas if name in before}
+    for name, layout in seeds.layouts.items():
+        if name in seeds.restored or name not in snapshots:
+            snapshots[name] = None, layout
+    return snapshots
+
+
 def value_versions(record: Mapping[str, Any]) -> frozenset[tuple[str, Any]]:
     """Return `GraphState.value_versions`, given a checkpoint's record."""
     versions = record.get("channel_versions", {})
@@ -240,52 +266,69 @@ def value_versions(record: Mapping[str, Any]) -> frozenset[tuple[str, Any]]:
 
 async def put_writes(
     begin: Begin,
-    thread: str,
+    graph: GraphKeys,
     packed: Sequence[Packed],
     inputs: Inputs = NO_INPUTS,
     tag: Tag = no_tag,
 ) -> Any:
     """Commit the result of `pack_writes`, and return the transaction."""
     tx = begin()
-    inputs.add_to(tx, thread)
-    for key, value in pack_records(packed).items():
-        # Errors and interrupts are overwritten. Otherwise the first wins.
-        write = tx.write if is_error_or_interrupt(key) else tx.create
-        write(thread, key, value)
-    tag(tx)
-    await tx.commit()
+    inputs.add_to(tx, graph.thread)
+    with step_size.explaining_limit(graph, lambda: step_size.of_writes(packed)):
+        for key, value in pack_records(packed).items():
+            # Errors and interrupts are overwritten. Otherwise the first wins.
+            write = tx.write if is_error_or_interrupt(key) else tx.create
+            write(graph.thread, key, value)
+        tag(tx)
+        await tx.commit()
     return tx
 
 
-def _split_changed(
-    codec: Codec,
-    graph: GraphKeys,
-    state: GraphState | None,
-    values: dict[str, Any],
-) -> tuple[StoredChannels, dict[str, bytes], dict[str, message_lists.Known]]:
-    """Return the new layout of all channels, the chunks to write by key, and the known messages.
+class _Split(NamedTuple):
+    """A checkpoint's values, divided into what is stored already and what must be written."""
+
+    channels: StoredChannels
+    chunks: dict[str, bytes]
+    """The chunks to write, by key."""
+    messages: dict[str, message_lists.Known]
+    reused: list[Any]
+    """Without a `GraphState`: the rows of the kept chunks, which must not change meanwhile."""
+
+
+async def _split_changed(write: CheckpointWrite, values: dict[str, Any]) -> _Split:
+    """Serialize a checkpoint's values, and find the chunks that are new.
 
     Values are compared, not their versions: an application may edit one and keep its version.
     """
+    codec, graph, state = write.codec, write.graph, write.state
     before = {} if state is None else state.channels
     known = {} if state is None else state.messages
-    channels, chunks, messages = {}, dict[str, bytes](), {}
+    digests, serialized, messages = dict[str, bytes | None](), {}, {}
     for name, content in values.items():
-        is_serialized, previous = isinstance(content, Serialized), before.get(name)
-        digest = None if is_serialized else codec.plaintext_digest(content)
-        if previous and digest is not None and digest == previous[0]:
-            channels[name] = previous
+        if isinstance(content, Serialized):
+            serialized[name] = content
             continue
-        if is_serialized:
-            kind, data = content
-        else:
+        digest = digests[name] = codec.plaintext_digest(content)
+        is_unchanged = digest is not None and name in before and digest == before[name][0]
+        if not is_unchanged:
             kind, data, messages[name] = message_lists.dumps(codec, content, known.get(name, {}))
-        layout, parts = split(kind, data, previous and previous[1])
-        channels[name] = digest, layout
+            serialized[name] = Serialized(kind, data)
+
+    layouts, rows = {name: layout for name, (_, layout) in before.items()}, list[Any]()
+    if state is None and write.checkpoint.parent_id is not None:
+        # A value that was just encrypted has nothing in common with a stored one.
+        comparable = {name: value for name, value in serialized.items() if not digests.get(name)}
+        layouts, rows = await branching.read_reusable(write.client, graph, comparable)
+
+    chunks: dict[str, bytes] = {}
+    for name, value in serialized.items():
+        layouts[name], parts = split(*value, layouts.get(name))
         if parts:
-            keys = layout.keys(graph.channel(name))[-len(parts) :]
-            chunks |= zip(keys, parts, strict=True)
-    return channels, chunks, messages
+            keys = layouts[name].keys(graph.channel(name))
+            chunks |= {keys[index]: part for index, part in parts.items()}
+    channels = {name: (digests.get(name), layouts[name]) for name in values}
+    kept = keys_of(graph, channels).difference(chunks) if rows else set()
+    return _Split(channels, chunks, messages, [row for row in rows if row.key in kept])
 
 
 def keys_of(graph: GraphKeys, channels: StoredChannels) -> set[str]:

@@ -20,6 +20,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.sqlite import SqliteSaver
 
 from statehouse.integrations._base.database import Database
+from statehouse.integrations.langgraph._format.chunks import is_delta_snapshot
 from statehouse.integrations.langgraph._format.layout import (
     WHOLE_CHECKPOINT,
     Serialized,
@@ -38,9 +39,6 @@ from statehouse.integrations.langgraph._transfer.importer.tables import (
 
 _SOURCE_DIGEST: Final = "statehouse_digest"
 """In the metadata of a checkpoint that the application's serializer has converted."""
-_DELTA_SNAPSHOT_TYPE: Final = 7
-_EXTENSION_TYPE_OFFSETS: Final = {0xC7: 2, 0xC8: 3, 0xC9: 5} | dict.fromkeys(range(0xD4, 0xD9), 1)
-"""Where a msgpack extension has its type, by first byte."""
 
 
 class _RawSerializer:
@@ -275,7 +273,7 @@ class _PostgresTarget(TargetSaver):
                 self._stored.add(key)
         if not self._thread.is_javascript:
             # The saver's `prune` recognizes delta channels by these markers.
-            markers = {name: True for name, blob in blobs.items() if _is_delta_snapshot(blob)}
+            markers = {name: True for name, blob in blobs.items() if is_delta_snapshot(*blob)}
             content = content | {"channel_values": values.primitives(prepared.values) | markers}
         texts = {"checkpoint": json.dumps(content), "metadata": json.dumps(prepared.metadata)}
         parent = {"parent_checkpoint_id": prepared.parent_id}
@@ -331,8 +329,3 @@ def _with_version(fields: dict[str, Any], channel: str, version: Any) -> dict[st
     }
     versions = fields["channel_versions"] | {channel: version}
     return fields | {"channel_versions": versions, "versions_seen": seen}
-
-
-def _is_delta_snapshot(value: Serialized) -> bool:
-    offset = _EXTENSION_TYPE_OFFSETS.get(value.data[0]) if value.kind == "msgpack" else None
-    return offset is not None and value.data[offset] == _DELTA_SNAPSHOT_TYPE

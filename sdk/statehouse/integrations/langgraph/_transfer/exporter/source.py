@@ -31,7 +31,7 @@ from statehouse.integrations.langgraph._format.layout import (
     stored_writes,
     unpack_records,
 )
-from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels
+from statehouse.integrations.langgraph._saver.reader import load_channel, read_channels, read_chunks
 from statehouse.integrations.langgraph._saver.records import RawCodec
 from statehouse.integrations.langgraph._saver.versions import widened
 from statehouse.integrations.langgraph._transfer.exporter.receipts import Receipt, last_commit
@@ -198,11 +198,11 @@ class SourceThread:
     async def _values(self, ns: str, record: Any) -> dict[str, Serialized]:
         graph = self._graph(ns)
         try:
-            rows = await self._client.scan_prefix(graph.thread, graph.channels, at=record.commit_ts)
+            (rows,), _ = await read_chunks(self._client, [(graph, record)])
         except TrimmedError as error:
             raise LostValueError(f"checkpoint {record.value['id']} was trimmed") from error
         channels = read_channels(_CODEC, graph, record, rows)
-        return {name: await self._inlined(ns, value) for name, (_, value) in channels.items()}
+        return {name: await self._inlined(ns, value) for name, value in channels.items()}
 
     async def _inlined(self, ns: str, value: Serialized) -> Serialized:
         # A pointer may have outlived its erased transcript, so look wherever that needs no key.

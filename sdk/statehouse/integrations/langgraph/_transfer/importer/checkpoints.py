@@ -42,7 +42,12 @@ from statehouse.integrations.langgraph._format.user_field import UserField, user
 from statehouse.integrations.langgraph._runtime.step_inputs import NO_INPUTS
 from statehouse.integrations.langgraph._saver import writer
 from statehouse.integrations.langgraph._saver.group_commit import takes_results, task_result
-from statehouse.integrations.langgraph._saver.reader import ancestors, read_channels
+from statehouse.integrations.langgraph._saver.reader import (
+    Match,
+    ancestors,
+    read_channels,
+    read_chunks,
+)
 from statehouse.integrations.langgraph._saver.records import RawCodec
 from statehouse.integrations.langgraph._saver.tagging import Tag, Tagger, no_tag
 from statehouse.integrations.langgraph._transfer.importer.fingerprints import Stamp
@@ -80,8 +85,7 @@ class _Copy:
             return True
         if self.channels is None:
             return False
-        channels = read_channels(_CODEC, original.graph, self.record, self.channels)
-        values = {name: value for name, (_, value) in channels.items()}
+        values = read_channels(_CODEC, original.graph, self.record, self.channels)
         return bool(values != checkpoint.content["channel_values"])
 
     def lacks_checkpoint_of(self, original: Original) -> bool:
@@ -251,23 +255,23 @@ class ThreadCopier:
             queries.append(Get(agent_id, original.graph.checkpoint(original.id)))
             queries.append(Scan(agent_id, original.graph.writes(original.id)))
         results = await self.client.read(*queries)
-        copies, scans = [], []
+        copies, matches = [], []
         for original, record, rows in zip(originals, results[::2], results[1::2], strict=True):
             copies.append(_Copy(record, writes_in(rows)))
             if record.exists:
-                scans.append(Scan(agent_id, original.graph.channels, at=record.commit_ts))
+                matches.append((original.graph, record))
         existing = [copy for copy in copies if copy.record]
-        for copy, channels in zip(existing, await self._read_channels(scans), strict=True):
+        for copy, channels in zip(existing, await self._read_channels(matches), strict=True):
             copy.channels = channels
         return copies
 
-    async def _read_channels(self, scans: list[Scan]) -> list[Any]:
+    async def _read_channels(self, matches: list[Match]) -> list[Any]:
         try:
-            return await self.client.read(*scans)
+            return (await read_chunks(self.client, matches))[0]
         except TrimmedError:
-            if len(scans) == 1:
+            if len(matches) == 1:
                 return [None]
-        return [rows for scan in scans for rows in await self._read_channels([scan])]
+        return [rows for match in matches for rows in await self._read_channels([match])]
 
     async def _write(self, original: Original, copy: _Copy) -> None:
         if original.checkpoint is not None and not copy.record:
@@ -331,7 +335,7 @@ class ThreadCopier:
             self._held = _HeldResult(graph, original.id, result.key, result.record)
             return
         tag = partial(self._tag_with_stamp, tag)
-        self._note_commit(await writer.put_writes(self._begin, graph.thread, packed, tag=tag))
+        self._note_commit(await writer.put_writes(self._begin, graph, packed, tag=tag))
 
     async def _commit_held(self) -> None:
         if self._held is None:
