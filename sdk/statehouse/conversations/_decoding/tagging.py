@@ -88,7 +88,7 @@ _ESCAPE_PREFIX: Final = "metadata."
 """Distinguishes the application's metadata from the attributes in `_OWN_NAMES`."""
 _UNINDEXED_NAME: Final = re.compile(
     r"(.*_)?(run|request|trace|span|invocation|message|correlation)_id"
-    r"|run_attempt|source|step|ls_integration"
+    r"|run_attempt|source|step|ls_integration|lc_tool_call_id"
 )
 """Matches names whose values change with every run or step, or say nothing about a thread."""
 _PAGE_MAX: Final = 1000

@@ -12,6 +12,7 @@ from statehouse.conversations._formats.content import as_dict
 from statehouse.conversations._threads.generations import readable_versions
 from statehouse.conversations.model import Placeholder
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader, checkpoint_of
+from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     LARGE_METADATA,
@@ -76,9 +77,9 @@ async def labels_of_checkpoints(source: Source, versions: list[tuple[str, int]])
 
 
 async def _labelled_metadata(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:
-    """Return a checkpoint's metadata together with the users that LangGraph left out of it."""
+    """Return a checkpoint's `thread_metadata`, and the users that LangGraph left out of it."""
     users = {name: str(user_id) for name, user_id in checkpoint.uuid_users.items()}
-    return await metadata_of(source, path, checkpoint) | users
+    return {**thread_metadata(path, await metadata_of(source, path, checkpoint)), **users}
 
 
 async def metadata_of(source: Source, path: str, checkpoint: Checkpoint) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from statehouse.conversations._decoding.tagging import (
 )
 from statehouse.errors import LostValueError
 from statehouse.integrations._base.batching import batches, query_bytes
+from statehouse.integrations.langgraph._format.labels import SUBAGENT_METADATA
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     LARGE_METADATA,
@@ -68,6 +69,10 @@ class _Listing:
         """Search the threads that the index selects. See `tagging` for what it guarantees."""
         # A name with a dot may be the path of a nested field.
         scalars = {name: value for name, value in self._filter.items() if "." not in name}
+        may_match_subgraphs = self._ns != ""
+        if may_match_subgraphs:
+            for name in SUBAGENT_METADATA:
+                scalars.pop(name, None)
         pairs = Labels.of([scalars]).indexed_pairs()[:CONDITIONS_MAX]
         seen: set[str] = set()
         is_exhaustive = await self._search_selected(client, pairs, seen)

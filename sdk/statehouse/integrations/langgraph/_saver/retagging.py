@@ -18,6 +18,7 @@ from statehouse.conversations._decoding.tagging import (
 )
 from statehouse.integrations._base.conflicts import retry_conflicts
 from statehouse.integrations.langgraph._decoder import summary
+from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
     CHECKPOINTS,
     RUN_TAGS,
@@ -117,7 +118,7 @@ async def _attributes(
     metadata, tags, times = [], [], []
     for record in records:
         graph, checkpoint_id = GraphKeys.of_checkpoint(source.agent_id, record.key)
-        metadata.append(await metadata_of(client, codec, graph, record))
+        metadata.append(thread_metadata(graph.ns, await metadata_of(client, codec, graph, record)))
         metadata.append(record.value.get(UUID_USERS, {}))
         tags += record.value.get(RUN_TAGS, ())
         times.append(time_of_id(checkpoint_id))

@@ -3,7 +3,7 @@
 Listings rely on three invariants:
 
 - The attributes have the indexed metadata, the tags and the users of every checkpoint, or have
-  overflowed.
+  overflowed. The exception is the `SUBAGENT_METADATA` of a subgraph.
 - No checkpoint's id is more than `SORT_KEY_LAG_US_MAX` later than the sort key, unless the thread
   is `UNORDERED`. The lag lets quick steps leave the attributes alone.
 - If a task of the outer graph's latest checkpoint failed or was interrupted, `status` says so.
@@ -27,6 +27,7 @@ from statehouse.conversations._decoding.tagging import (
     Labels,
     sort_key_of,
 )
+from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
     ERROR,
     INTERRUPT,
@@ -65,7 +66,8 @@ def uuid_users_in(config: Mapping[str, Any], metadata: Mapping[str, Any]) -> dic
 
 def labels_of(graph: GraphKeys, config: Mapping[str, Any], metadata: Mapping[str, Any]) -> Labels:
     """Return the labels of a checkpoint. A subgraph's tags include LangGraph's own."""
-    return Labels.of([metadata], () if graph.ns else config.get("tags") or ())
+    tags = () if graph.ns else config.get("tags") or ()
+    return Labels.of([thread_metadata(graph.ns, metadata)], tags)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from statehouse.conversations.model import IMPORT_REASON
 from statehouse.errors import LostValueError, TrimmedError
 from statehouse.integrations._base.migration import Counts
 from statehouse.integrations.langgraph._decoder.serialization import loads
+from statehouse.integrations.langgraph._format.labels import thread_metadata
 from statehouse.integrations.langgraph._format.layout import (
     ERROR,
     IMPORT_DIGESTS,
@@ -297,7 +298,7 @@ class ThreadCopier:
             graph,
             checkpoint.content["id"],
             checkpoint.parent_id,
-            Labels.of([checkpoint.metadata]),
+            Labels.of([thread_metadata(graph.ns, checkpoint.metadata)]),
             is_parent_latest=state is not None,
             state_user=self._state_user(checkpoint.content["channel_values"]),
         )
