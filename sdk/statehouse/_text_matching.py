@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final, Literal
 
+from statehouse._shared.json_escapes import decode_json_escapes
 from statehouse._shared.text_folding import PLAIN_LETTERS, fold, fold_character
 
 # -- Words
@@ -95,8 +96,6 @@ _LINE_MARKS: Final = re.compile(r"^[ \t]*(?:(?:#{1,6}|[-*+>]) +)+", re.MULTILINE
 _ITALICS: Final = re.compile(r"([*_])(?<!\w.)(?!\s)([^*_\n]+)(?<!\s)\1(?!\w)")
 """Matches `*red*` and `_red_`, but neither `2 * 3 * 4` nor `an_order_id`."""
 _LINK: Final = re.compile(r"\[([^\[\]\n]+)\]\((https?://[^()\s]+)\)")
-_JSON_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4}|\\.)+")
-_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
 def as_read(text: str) -> str:
@@ -119,11 +118,7 @@ def as_read(text: str) -> str:
 
 def _without_json_escapes(line: str) -> str:
     r"""Decode a line's escapes only if it is JSON, because in `C:\new` there is no line break."""
-    if not is_json_document(line):
-        return line
-    decoded = _JSON_ESCAPES.sub(lambda escapes: json.loads(f'"{escapes[0]}"'), line)
-    # Half of a surrogate pair could not be printed.
-    return _SURROGATE.sub(" ", decoded)
+    return decode_json_escapes(line) if is_json_document(line) else line
 
 
 def is_json_document(text: str) -> bool:

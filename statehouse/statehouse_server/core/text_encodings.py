@@ -6,75 +6,48 @@ is decoded, and the caller searches the result in addition to the original.
 
 import binascii
 import html
-import json
 import re
 import string
-from collections.abc import Callable, Iterator
-from functools import lru_cache
+from collections.abc import Iterator
 from struct import Struct as Packed
 from typing import Final
 from urllib.parse import unquote
 
 from msgspec import msgpack
+from statehouse._shared.json_escapes import LETTER_ESCAPE, NESTING_MAX, json_spellings
 
 from statehouse_server.core import langgraph_layout
 
 # -- Escapes
 
-_NEEDS_UNESCAPING: Final = re.compile(r"\\[bfnrtu]")
-_JSON_ESCAPES: Final = re.compile(r'(?:\\(?:u[0-9a-fA-F]{4}|["\\/bfnrt])){1,16}')
 _HTML_ENTITY: Final = re.compile(r"&(?:#[0-9]{1,7}|#[xX][0-9a-fA-F]{1,6}|[A-Za-z0-9]{2,31});")
 _PERCENT_ENCODED: Final = re.compile(r"%[0-9a-fA-F]{2}")
-_NESTING_MAX: Final = 4
 
 
 def has_escapes(text: str) -> bool:
     """Whether a string may have more than one spelling."""
     # Looking for one character is much faster than a pattern.
     return bool(
-        ("\\" in text and _NEEDS_UNESCAPING.search(text))
+        ("\\" in text and LETTER_ESCAPE.search(text))
         or ("%" in text and _PERCENT_ENCODED.search(text))
         or ("&" in text and _HTML_ENTITY.search(text))
     )
 
 
 def spellings(text: str) -> Iterator[str]:
-    r"""Yields a string, and then the result of each round of decoding its escapes.
-
-    Every round counts, because what looks like an escape may be none: in JSON, `C:\\new` becomes
-    `C:\new`, and one more round would make that a line break.
-    """
-    for unescaped in json_spellings(text):
-        yield from _rounds(unescaped, _decode_web_escapes)
+    """Like `json_spellings`, and also decodes HTML entities and percent-encoding."""
+    for unescaped in json_spellings(text, ignore_backslashes=True):
+        yield from _web_spellings(unescaped)
 
 
-def json_spellings(text: str) -> Iterator[str]:
-    """Like `spellings`, for JSON's escapes alone."""
-    return _rounds(text, _decode_json_escapes)
-
-
-def _rounds(text: str, decode: Callable[[str], str]) -> Iterator[str]:
+def _web_spellings(text: str) -> Iterator[str]:
     yield text
-    for _ in range(_NESTING_MAX):
-        decoded = decode(text)
+    for _ in range(NESTING_MAX):
+        decoded = _decode_web_escapes(text)
         if decoded == text:
             return
         text = decoded
         yield text
-
-
-def _decode_json_escapes(text: str) -> str:
-    if "\\" not in text or not _NEEDS_UNESCAPING.search(text):
-        return text
-    text = _JSON_ESCAPES.sub(lambda escapes: _json_string(escapes[0]), text)
-    # A surrogate pair may have been decoded in two halves.
-    return text.encode("utf-16", "surrogatepass").decode("utf-16", "ignore")
-
-
-@lru_cache(maxsize=1024)
-def _json_string(escapes: str) -> str:
-    decoded: str = json.loads(f'"{escapes}"')
-    return decoded
 
 
 def _decode_web_escapes(text: str) -> str:

@@ -64,7 +64,11 @@ python_values = nested(
     | st.binary(max_size=3)
     | st.builds(Send, st.just("next"), texts)
 )
-contents = texts | json_values.map(json.dumps)
+contents = (
+    texts
+    | json_values.map(json.dumps)
+    | json_values.map(lambda value: f"Found: {json.dumps([value, json.dumps(value)], indent=1)}")
+)
 few_examples = settings(suppress_health_check=list(HealthCheck))
 
 

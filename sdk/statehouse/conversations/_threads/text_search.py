@@ -6,7 +6,7 @@ Decoding a thread takes many reads, so a search of all threads has two stages:
 2. `search_thread` decodes one of those, and applies the query to each of its texts.
 
 The first stage must never rule out a thread with a value in which the second would find something.
-Both fold texts with `statehouse._shared.text_folding`.
+Both decode texts with `statehouse._shared.json_escapes`, and fold them with `text_folding`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
+from statehouse._shared.json_escapes import json_spellings
 from statehouse._shared.text_folding import fold
 from statehouse._text_matching import as_read, pieces_for_node, term_spans
 from statehouse.conversations._decoding.decoders import decoder_of
@@ -88,10 +89,13 @@ class TextQuery:
     def excerpt(self, text: str) -> Excerpt:
         """Return the text around the first match, or nothing unless every term occurs."""
         # Nobody wrote the words in `<unsupported: 12 bytes>`, so a search for "bytes" skips them.
-        text = as_read(_PLACEHOLDER.sub(" … ", text))
-        folded = fold(text)
-        if not all(term in folded for term in self._terms):
-            return ()
+        for spelling in map(as_read, json_spellings(_PLACEHOLDER.sub(" … ", text))):
+            folded = fold(spelling)
+            if all(term in folded for term in self._terms):
+                return self._around_first_match(spelling)
+        return ()
+
+    def _around_first_match(self, text: str) -> Excerpt:
         first_start, first_end = next(term_spans(self._terms, text))
         start = max(first_start - _EXCERPT_LEAD, 0)
         end = max(start + _EXCERPT_LENGTH, first_end)

@@ -8,10 +8,10 @@ import string
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from statehouse._shared.json_escapes import json_spellings
 from statehouse._shared.text_folding import fold_piece, fold_words
 
 from statehouse_server.core.extraction.values import Mark
-from statehouse_server.core.text_encodings import json_spellings
 
 OPAQUE_LINE: Final = b"\x01"
 """Stands for something that could not be read."""
@@ -42,6 +42,11 @@ def lines_of(pieces: Iterable[str | Mark]) -> Iterator[bytes | None]:
     for count, piece in enumerate(pieces, start=1):
         if isinstance(piece, str):
             text += piece
+            if len(text) > _WINDOW_CHARS:
+                # Otherwise each window of a photo would leave a line of random letters. What is
+                # left of a blob is still one, so the next piece can continue it.
+                text = "".join(_split_at_blobs(text, kept_chars=len(_BLOB) // 2))
+                yield None
             while len(text) > _WINDOW_CHARS:
                 yield from _folded(text[:_WINDOW_CHARS], b"")
                 text, prefix = text[_WINDOW_CHARS - _OVERLAP_CHARS :], b""
@@ -59,7 +64,9 @@ def lines_of(pieces: Iterable[str | Mark]) -> Iterator[bytes | None]:
 
 def _folded(text: str, prefix: bytes) -> Iterator[bytes | None]:
     folded = []
-    for spelling in json_spellings(_without_blobs(text)):
+    # The ends of a blob may be words beside it.
+    text = " ".join(_split_at_blobs(text, kept_chars=TERM_BYTES_MAX))
+    for spelling in json_spellings(text, ignore_backslashes=True):
         for start in range(0, len(spelling), _FOLDED_CHARS_PER_STEP):
             if start:
                 yield None
@@ -69,13 +76,13 @@ def _folded(text: str, prefix: bytes) -> Iterator[bytes | None]:
     yield prefix + b" ".join(words) if words else None
 
 
-def _without_blobs(text: str) -> str:
-    """Keeps only the ends of each long run of base64, which may be words beside it."""
+def _split_at_blobs(text: str, kept_chars: int) -> list[str]:
+    """Cuts out each long run of base64, except for `kept_chars` at both of its ends."""
     if len(text) < len(_BLOB):
-        return text
+        return [text]
     mask = text.encode("ascii", "replace").translate(_BASE64_MASK) + b" "
     kept, position = [], 0
     while (start := mask.find(_BLOB, position)) >= 0:
-        kept.append(text[position : start + TERM_BYTES_MAX])
-        position = mask.index(b" ", start) - TERM_BYTES_MAX
-    return " ".join([*kept, text[position:]])
+        kept.append(text[position : start + kept_chars])
+        position = mask.index(b" ", start) - kept_chars
+    return [*kept, text[position:]]
