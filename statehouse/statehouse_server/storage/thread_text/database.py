@@ -10,11 +10,14 @@ not fit the history, it is deleted and built again; only searches are slower mea
 
 An extraction takes many steps, between which its values may be erased or trimmed. So it first
 *claims* its agent, and can save only while it has that claim. `drop` revokes it.
+A later extraction takes the claim over, except that a search never takes the background job's:
+the search may give up, and the job does not return to a thread until that is written again.
 """
 
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from threading import RLock
@@ -31,7 +34,7 @@ from statehouse_server.storage.database import Database
 from statehouse_server.storage.manifest import manifest_is_complete
 from statehouse_server.storage.table_rows import Row, Rows, StoreFailedError, StoreOpenError
 
-_FORMAT: Final = 1
+_FORMAT: Final = 2
 """Raise this whenever the extraction or the folding changes. Each node then builds anew."""
 _TABLE: Final = Table.META
 _DROPPED: Final = b"\xfe"
@@ -53,6 +56,13 @@ class Page(Struct, array_like=True, gc=False):
     """The lines, each followed by a line break."""
     origins: bytes = b""
     """For each line, the commit and the operation that first wrote it."""
+
+
+@dataclass(frozen=True, eq=False)
+class Claim:
+    """One extraction's right to save the pages of an agent."""
+
+    is_background: bool
 
 
 class _Progress(Struct):
@@ -79,7 +89,7 @@ class TextDatabase:
         self._lock = RLock()
         self._database: Database | None = None
         self._is_closed = False
-        self._claims: dict[bytes, object] = {}
+        self._claims: dict[bytes, Claim] = {}
         self._may_have_dropped = True
         """Saves an idle node from stepping over the deleted rows of `dropped_agents`."""
         self._progress = _Progress(_FORMAT)
@@ -127,10 +137,16 @@ class TextDatabase:
                 return None
 
     @contextmanager
-    def claimed(self, agent: bytes) -> Iterator[object]:
-        """Takes over the right to save an agent's pages. Read them and its values afterwards."""
+    def claimed(self, agent: bytes, *, is_background: bool = False) -> Iterator[Claim]:
+        """Asks for the right to save an agent's pages. Read them and its values afterwards.
+
+        If the background job keeps that right, `save` ignores the returned claim.
+        """
+        claim = Claim(is_background)
         with self._lock:
-            claim = self._claims[agent] = object()
+            holder = self._claims.get(agent)
+            if is_background or holder is None or not holder.is_background:
+                self._claims[agent] = claim
         try:
             yield claim
         finally:
@@ -138,7 +154,7 @@ class TextDatabase:
                 if self._claims.get(agent) is claim:
                     del self._claims[agent]
 
-    def save(self, agent: bytes, claim: object, pages: Sequence[Page], head: Head) -> None:
+    def save(self, agent: bytes, claim: Claim, pages: Sequence[Page], head: Head) -> None:
         """Stores pages, the newest last, unless the claim has ended. A failure ends it."""
         *earlier, newest = pages
         rows = [(agent + u64(page.number), msgpack.encode(page)) for page in earlier]

@@ -2,6 +2,9 @@
 
 It follows the agent's events, so the work depends on what is new and not on the thread's length.
 Values are read one by one from the live tables, so none is read after its erasure.
+
+Any record may hold a manifest in place of its value: the SDK uploads even short values separately
+if their commit is too large for one log entry.
 """
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
@@ -30,8 +33,6 @@ from statehouse_server.storage.table_rows import MissingRowError, Rows
 _JSON, _BYTES, _LARGE = Kind.JSON.value, Kind.BYTES.value, Kind.LARGE.value
 _KEYS_WITHOUT_TEXT: Final = (system_records.PREFIX, *langgraph_layout.KEYS_WITHOUT_TEXT)
 _STRING_OVERLAP_BYTES: Final = 2048
-_FULL_CHUNKS_MAX: Final = 128
-"""How far back to look for the start of a value. Even the largest has fewer chunks."""
 
 
 class Line(NamedTuple):
@@ -99,10 +100,9 @@ class Extraction:
             row = self._row(record)
             if row is None:
                 continue
-            value = codec.record_value(row)
-            if key in continued and len(value) == CHUNK_BYTES_MAX:
+            if key in continued and _size_of(row) == CHUNK_BYTES_MAX:
                 has_full_chunk = True  # It is read together with the next one.
-            elif has_full_chunk or not self._text.has_seen_all(value):
+            elif has_full_chunk or not self._text.has_seen_all(self._first_part(record, row)):
                 pieces = self._pieces_of_chunk(key, record, row, commit_ts, checkpoints)
                 for text in lines_of(pieces):
                     yield Line(text, commit_ts, index) if text else None
@@ -125,12 +125,13 @@ class Extraction:
         row = self._row(record)
         if row is None:
             return iter(())
-        if key.startswith(langgraph_layout.CHECKPOINTS) and row[0] == _JSON:
-            checkpoint = langgraph_layout.outline_of(codec.record_value(row))
+        is_json = _is_json(row)
+        if key.startswith(langgraph_layout.CHECKPOINTS) and is_json:
+            checkpoint = langgraph_layout.outline_of(self._first_part(record, row))
             if checkpoint is not None:
                 checkpoints[langgraph_layout.graph_of_checkpoint(key)] = checkpoint
                 return self._text.of_checkpoint(checkpoint)
-        return self._text.of_record(key, partial(self._parts, record, row), is_json=row[0] == _JSON)
+        return self._text.of_record(key, partial(self._parts, record, row), is_json=is_json)
 
     def _pieces_of_chunk(
         self,
@@ -144,11 +145,11 @@ class Extraction:
         if langgraph_layout.is_trigger(channel or ""):
             return
         descriptor = checkpoints[graph].values.get(channel or "") if graph in checkpoints else None
-        is_string = is_utf8(codec.record_value(row)) if descriptor is None else descriptor.is_string
+        is_string = descriptor.is_string if descriptor else is_utf8(self._first_part(record, row))
         overlap, earlier = yield from self._beginning_of(key, commit_ts, is_string=is_string)
 
         def parts() -> Iterator[bytes]:
-            values = chain([overlap], map(self._value, earlier), self._parts(record, row))
+            values = chain([overlap], map(self._chunk, earlier), self._parts(record, row))
             return filter(None, values)
 
         yield from self._text.of_chunk(channel or "", descriptor, parts)
@@ -161,16 +162,19 @@ class Extraction:
         A chunk of a list begins with an item, unless the chunk before it was cut at the maximum.
         """
         full: list[bytes] = []
-        while (key := langgraph_layout.previous_chunk(key)) and len(full) < _FULL_CHUNKS_MAX:
+        while key := langgraph_layout.previous_chunk(key):
             record = self._version_at(key, commit_ts)
-            value = self._value(record) if record else b""
-            is_full = len(value) == CHUNK_BYTES_MAX
-            if not value or not (is_full or is_string):
+            row = self._row(record) if record else None
+            if row is None:
+                break
+            is_full = _size_of(row) == CHUNK_BYTES_MAX
+            if not (is_full or is_string):
                 break
             self.has_inherited_text |= not record.startswith(self._segment.agent)
             if not is_full:
+                end = self._first_part(record, row)[-_STRING_OVERLAP_BYTES:]
                 # With half a character at its start, the string would not be recognized as text.
-                return value[-_STRING_OVERLAP_BYTES:].decode(errors="ignore").encode(), full
+                return end.decode(errors="ignore").encode(), full
             full.insert(0, record)
             yield ""
         return b"", full
@@ -194,15 +198,29 @@ class Extraction:
         row = self._rows.get(Table.RECORDS, record)
         return row if row is not None and row[0] in (_JSON, _BYTES, _LARGE) else None
 
-    def _value(self, record: bytes) -> bytes:
+    def _chunk(self, record: bytes) -> bytes:
         row = self._row(record)
-        return b"" if row is None or row[0] == _LARGE else codec.record_value(row)
+        return b"" if row is None else self._first_part(record, row)
+
+    def _first_part(self, record: bytes, row: bytes) -> bytes:
+        """Returns the first part of a value, which is all of a chunk."""
+        return part_of(self._rows, record, row, 0) if row[0] == _LARGE else codec.record_value(row)
 
     def _parts(self, record: bytes, row: bytes) -> Iterable[bytes]:
         manifest = large_values.manifest_of(row)
         if manifest is None:
             return [codec.record_value(row)]
         return (part_of(self._rows, record, row, index) for index in range(len(manifest.digests)))
+
+
+def _size_of(row: bytes) -> int:
+    manifest = large_values.manifest_of(row) if row[0] == _LARGE else None
+    return manifest.size_bytes if manifest else len(codec.record_value(row))
+
+
+def _is_json(row: bytes) -> bool:
+    manifest = large_values.manifest_of(row) if row[0] == _LARGE else None
+    return (manifest.kind if manifest else row[0]) == _JSON
 
 
 def part_of(rows: Rows, record: bytes, row: bytes, index: int) -> bytes:

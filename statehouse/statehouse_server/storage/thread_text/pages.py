@@ -1,7 +1,7 @@
 """Returns an agent's text as of a view: the saved pages, and then whatever they lack.
 
 Searches and the background extraction both read through here, and both save what they extract. So
-a result never depends on what was saved, and nothing is extracted twice.
+a result never depends on what was saved, and what was saved is not extracted again.
 
 An agent's pages have only what it wrote itself. A fork reads its ancestors' pages up to the fork
 point, so an erasure has to drop the text of just one agent.
@@ -24,7 +24,7 @@ from statehouse_server.core.keys import Table, agent_key, names
 from statehouse_server.core.text_steps import Steps
 from statehouse_server.storage.mvcc.lineage import Lineage, LineageSegment
 from statehouse_server.storage.table_rows import Rows
-from statehouse_server.storage.thread_text.database import Page, TextDatabase
+from statehouse_server.storage.thread_text.database import Claim, Page, TextDatabase
 from statehouse_server.storage.thread_text.extraction import Extraction, Line
 
 FRAMEWORK: Final = "framework"
@@ -97,12 +97,17 @@ class ThreadText:
 
     def update(self, agent: bytes) -> Iterator[object]:
         """Saves what is new in a thread, in steps. Raises RequestError while it is being erased."""
-        if self.database is not None and self.is_thread(agent):
-            namespace, agent_id = names(agent)
-            segment = self.own_segment(namespace, agent_id, self.head.commit_ts)
-            newest = self.database.page(agent)
-            after = newest.through if newest and self._is_valid(agent, newest) else 0
-            yield from self.pages(segment, after)
+        database = self.database
+        if database is None or not self.is_thread(agent):
+            return
+        namespace, agent_id = names(agent)
+        segment = self.own_segment(namespace, agent_id, self.head.commit_ts)
+        last_commit_ts = self._last_commit_ts(agent)
+        newest = self._newest_page(database, agent, last_commit_ts)
+        if (newest.through if newest else 0) >= min(last_commit_ts, segment.through):
+            return
+        with database.claimed(agent, is_background=True) as claim:
+            yield from self._extracted(segment, database.page(agent) or Page(token_bytes(8)), claim)
 
     def pages(self, segment: LineageSegment, after: int = 0) -> Iterator[Page | None]:
         """Yields pages with all of a segment's lines after a commit, and None after other steps.
@@ -115,12 +120,8 @@ class ThreadText:
         if database is None or segment.mask or segment.since:
             yield from self._extracted(segment, Page(through=after))
             return
-        latest = self.rows.get(Table.LATEST, agent)
-        last_commit_ts = codec.decode_latest(latest)[1] if latest else 0
-        newest = database.page(agent)
-        if newest and newest.read_at < last_commit_ts and not self._is_valid(agent, newest):
-            database.drop([agent])
-            newest = None
+        last_commit_ts = self._last_commit_ts(agent)
+        newest = self._newest_page(database, agent, last_commit_ts)
         if newest is not None and newest.through >= after:
             after = yield from self._saved(database, segment, newest, after)
         if after >= min(last_commit_ts, segment.through):
@@ -135,6 +136,20 @@ class ThreadText:
                 yield from self._extracted(segment, newest or Page(token_bytes(8)), claim)
             else:
                 yield from self._extracted(segment, Page(through=after))
+
+    def _last_commit_ts(self, agent: bytes) -> int:
+        latest = self.rows.get(Table.LATEST, agent)
+        return codec.decode_latest(latest)[1] if latest else 0
+
+    def _newest_page(
+        self, database: TextDatabase, agent: bytes, last_commit_ts: int
+    ) -> Page | None:
+        """Returns an agent's newest saved page. If that is no longer valid, it drops them all."""
+        newest = database.page(agent)
+        if newest and newest.read_at < last_commit_ts and not self._is_valid(agent, newest):
+            database.drop([agent])
+            return None
+        return newest
 
     def _is_valid(self, agent: bytes, page: Page) -> bool:
         """False after an erasure, which takes effect before the node has purged its files."""
@@ -179,7 +194,7 @@ class ThreadText:
         return digests
 
     def _extracted(
-        self, segment: LineageSegment, page: Page, claim: object = None
+        self, segment: LineageSegment, page: Page, claim: Claim | None = None
     ) -> Iterator[Page | None]:
         """Continues a page with the lines of later commits. With a claim, it saves the result."""
         extraction = Extraction(self.rows, self.lineage(), segment, page.through)

@@ -1,5 +1,6 @@
 """A search finds what a plain search of the written messages does, whatever has been extracted."""
 
+import base64
 import random
 from dataclasses import dataclass
 
@@ -12,7 +13,7 @@ from statehouse_server.core.keys import agent_key
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Erasure, Fork, Removal, Rule
 from statehouse_server.core.text_queries import TextQuery
-from statehouse_server.storage.thread_text import extraction, pages, search
+from statehouse_server.storage.thread_text import extraction, following, pages, search
 
 from tests.oracle.writing import write
 from tests.unit.storage.thread_text.threads import agent_ids, tagged
@@ -193,3 +194,29 @@ def test_a_growing_string_whose_checkpoints_were_trimmed_is_read_as_text(threads
             threads.commit(tagged(agent), write(key, text.encode(), agent=agent, kind=Kind.BYTES))
     assert threads.search("quokka") == threads.search("red fox") == agents
     assert threads.search("absent") == []
+
+
+def test_a_photo_leaves_only_the_words_beside_it(threads):
+    photo = base64.b64encode(random.Random(1).randbytes(600_000)).decode()
+    threads.say("a", f"red fox{photo}quokka here")
+    assert threads.search("red fox", "quokka here") == ["a"]
+    page = threads.state.text_database.page(agent_key("default", "a"))
+    assert page.number == 0
+    assert len(page.text) < 400
+
+
+@pytest.mark.parametrize("job_steps", [0, 2, 3, 50])
+def test_the_background_job_finishes_a_thread_in_which_a_search_gave_up(threads, job_steps):
+    threads.say("a", "first")
+    threads.extract()
+    commit_ts = threads.say("a", " ".join(f"w{number}." for number in range(40_000)))
+    with threads.view() as view:
+        job = following.catch_up(view.thread_text)
+        for _ in range(job_steps):
+            next(job)
+        steps = view.find_agents_with_text(AgentQuery("default"), ["absent"])
+        for _ in range(150):
+            next(steps)
+        steps.close()
+        list(job)
+    assert threads.state.text_database.page(agent_key("default", "a")).through == commit_ts

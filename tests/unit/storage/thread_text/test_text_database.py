@@ -6,7 +6,7 @@ import pytest
 from statehouse_server.core.attributes import AgentQuery
 from statehouse_server.core.model import Kind
 from statehouse_server.core.system_records import Erasure, Fork, Rule
-from statehouse_server.storage.thread_text import following
+from statehouse_server.storage.thread_text import database, following
 
 from tests.helpers.markers import random_letters
 from tests.oracle.combined_checks import texts_in_files
@@ -105,6 +105,19 @@ def test_text_of_commits_that_the_history_lacks_is_deleted(threads, tmp_path):
     threads.extract()
     threads.restart(go_back)
     assert not has_folded_secret(threads)
+
+
+def test_text_that_0_8_0_extracted_is_deleted(threads, monkeypatch):
+    """It may lack the text of a large step."""
+    with monkeypatch.context() as old_release:
+        old_release.setattr(database, "_FORMAT", 1)
+        threads.restart()
+        threads.say("a", SECRET)
+        threads.extract()
+    assert has_folded_secret(threads)
+    threads.restart()
+    assert not has_folded_secret(threads)
+    assert threads.search(SECRET) == ["a"]
 
 
 def test_a_snapshot_has_no_text_and_a_view_from_before_it_saves_none(extracted, tmp_path):
