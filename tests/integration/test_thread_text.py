@@ -3,11 +3,18 @@
 import subprocess
 import sys
 
+import pytest
+from statehouse._session import resumption, session
+from statehouse.conversations._decoding.tagging import tag_thread
+from statehouse.errors import DeadlineExceededError
 from statehouse.integrations.chat import Chat
 from statehouse.testing import LocalCluster
 from statehouse.testing.processes import DAEMON
+from statehouse_server.rpc.backpressure import streaming
+from statehouse_server.storage.thread_text.extraction import Extraction
 
-from statehouse import Statehouse
+from statehouse import AsyncStatehouse, Statehouse
+from tests.helpers import served_node
 from tests.helpers.embedded import is_open
 from tests.helpers.markers import random_letters
 from tests.helpers.serving import serving
@@ -49,3 +56,31 @@ def test_a_restore_to_an_earlier_point_has_no_later_text(tmp_path):
     with serving(node) as client:
         assert not any(page.agents for page in client.find_agents_with_text(later))
         assert eventually(lambda: texts_in_files(node.data, {earlier, later})) == {earlier}
+
+
+def test_a_search_that_cannot_get_through_a_thread_names_it(tmp_path, monkeypatch):
+    def endless(_extraction):
+        while True:
+            yield None
+
+    async def scenario():
+        async with served_node.serving(tmp_path) as node, AsyncStatehouse(node.address) as client:
+            async with client.begin_transaction() as tx:
+                tag_thread(tx, "report", "own")
+            for pages in (
+                client.find_agents_with_text("parcel"),
+                client.find_text("parcel", history=True, thread_text=True),
+            ):
+                with pytest.raises(DeadlineExceededError, match="search in 'report' made no"):
+                    async for _ in pages:
+                        pass
+
+    monkeypatch.setattr(Extraction, "lines", endless)
+    monkeypatch.setattr(streaming, "KEEPALIVE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(session, "STREAM_S_MAX", 0.5)
+    monkeypatch.setattr(resumption, "STALLS_MAX", 1)
+    # The client keeps its long timeout for all else, which a busy machine needs.
+    monkeypatch.setattr(
+        session, "Stalls", lambda position, _, now_s: resumption.Stalls(position, 0, now_s)
+    )
+    served_node.run(scenario)

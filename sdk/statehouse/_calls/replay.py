@@ -52,6 +52,13 @@ class _ReplayPosition:
         self._delivered_through = max(self._delivered_through, response.served_at)
         return (Progress(self._delivered_through),) if self._progress else None
 
+    def resume_point(self) -> int:
+        return self._delivered_through
+
+    def describe(self) -> str:
+        agent_id = self._request.agent_id
+        return f"the replay of {agent_id!r}" if agent_id else "the replay"
+
     def _decode(self, events: Iterable[state.Event]) -> Iterator[ReplayEvent]:
         """Decode events lazily, as the caller iterates."""
         request, event_of = self._request, decode.event_of
@@ -66,13 +73,14 @@ class _ReplayPosition:
             yield decoded
 
     def _is_progress(self, served_at: int) -> bool:
+        """Return whether the replay can resume after the commit of a message without events."""
         request = self._request
-        if self._delivered_through or not request.last:
-            return request.follow
-        # While searching for the last N events, the node reports the commit before the range, which
-        # is not progress. If the range starts at a time, the client cannot recognize that commit.
-        is_search_done = served_at >= max(request.start.commit_ts, 1)
-        return request.follow and is_search_done and not request.start.time_us
+        if self._delivered_through or (request.follow and not request.last):
+            return True
+        # The node reports a commit before the range while it searches for the last N events, and if
+        # the range is in the future. If it starts at a time, the client cannot recognize that.
+        is_in_range = served_at >= max(request.start.commit_ts, 1)
+        return is_in_range and not request.start.time_us
 
 
 async def events(

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Self
 
 from statehouse_proto import members
 from statehouse_proto.services import (
@@ -29,6 +29,7 @@ from statehouse._session.concurrency import ConcurrencyLimit
 from statehouse._session.endpoints import Endpoints
 from statehouse._session.ids import OpIds
 from statehouse._session.read_limit import counted
+from statehouse._session.resumption import Stalls, StreamPosition
 from statehouse._session.retry import (
     ATTEMPT_TIMEOUT_S,
     RULES,
@@ -119,16 +120,6 @@ WATCH_S_MAX: Final = 300.0
 
 READER_IDLE_TIMEOUT_S: Final = 5.0
 """How long a stream waits for a node that was chosen to share the load, before it tries another."""
-
-
-class StreamPosition(Protocol):
-    """Tracks how far a stream has been read, so that it can be resumed."""
-
-    def next_request(self) -> Any | None:
-        """Return the request for the remaining items, or None if there are none."""
-
-    def new_items(self, response: Any) -> Iterable[Any] | None:
-        """Return a message's undelivered items, and advance past them."""
 
 
 class Session:
@@ -400,7 +391,7 @@ class Session:
         """Yield the new items of each message of a long stream, resuming it after failures.
 
         With `follow`, the stream never ends. Raises if no node responds within the client's
-        timeout.
+        timeout, or if a stream that should end makes no progress; see `Stalls`.
         """
         return self._resume_stream(name, position, self.stream, stale=stale, follow=follow)
 
@@ -415,6 +406,7 @@ class Session:
     ) -> AsyncGenerator[Iterable[Any], None]:
         """Implement `resume`. `attempt` opens one stream, like `stream`."""
         retry, reads_left = self.retry_state(name), downloads.READS_MAX
+        stalls = Stalls(position, self.timeout_s, time.monotonic())
         while (request := position.next_request()) is not None:
             # The slot is held until the first message only, because the caller sets the pace.
             limit = await self._acquire_slot(name, retry)
@@ -423,7 +415,9 @@ class Session:
                 reader = self._next_reader(stale=stale) if _is_load_balanced(request) else ""
                 address = reader or await self.choose_node(retry, leader=not stale)
                 request = request if reader else _for_leader(request)
-                timeouts = self._stream_timeouts(retry, is_reader=bool(reader), follow=follow)
+                timeouts = self._stream_timeouts(
+                    retry, stalls, is_reader=bool(reader), follow=follow
+                )
                 started_s = time.monotonic()
                 async with aclosing(attempt(name, address, request, *timeouts)) as responses:
                     async for response in responses:
@@ -434,9 +428,7 @@ class Session:
                                 limit = None
                             responded = True
                             self.note_success(address, as_leader=not (stale or reader))
-                        checksum = getattr(response, "members_checksum", 0)
-                        if not checksum or checksum != members.checksum(self._endpoints.members):
-                            await self.refresh_members(address)
+                        await self._check_members(address, response)
                         async with aclosing(self._items(name, request, response, position)) as new:
                             async for items in new:
                                 reads_left = downloads.READS_MAX
@@ -452,6 +444,9 @@ class Session:
                     raise
             except FailedAttempt as failure:
                 if responded:
+                    # A watch makes no progress while nothing is committed.
+                    if failure.retry and not follow:
+                        stalls.record_attempt(failure.error, time.monotonic())
                     # The stream worked until now, so the client's timeout restarts.
                     retry = self.retry_state(name)
                     if failure.timed_out:
@@ -466,6 +461,12 @@ class Session:
             finally:
                 if limit is not None:
                     limit.release()
+
+    async def _check_members(self, address: str, response: Any) -> None:
+        """Refresh the member list, unless a stream's message shows that it is current."""
+        checksum = getattr(response, "members_checksum", 0)
+        if not checksum or checksum != members.checksum(self._endpoints.members):
+            await self.refresh_members(address)
 
     async def _items(
         self, name: str, request: Any, response: Any, position: StreamPosition
@@ -497,7 +498,7 @@ class Session:
             self._limits[name].record_overload(started_s, time.monotonic())
 
     def _stream_timeouts(
-        self, retry: RetryState, *, is_reader: bool, follow: bool
+        self, retry: RetryState, stalls: Stalls, *, is_reader: bool, follow: bool
     ) -> tuple[float, IdleTimeouts | None]:
         """Return the timeout and the idle timeouts for one attempt of a resumable stream."""
         timeout_s = min(retry.time_left_s(time.monotonic()), STREAM_S_MAX)
@@ -505,6 +506,10 @@ class Session:
         if follow:
             later_s = min(self.timeout_s, STREAM_S_MAX)
             return WATCH_S_MAX * self.jitter(), IdleTimeouts(first_s, later_s)
+        if stalls.time_factor > 1:
+            # Only a node that keeps responding gets the extra time.
+            usual_s = min(self.timeout_s, STREAM_S_MAX)
+            return usual_s * stalls.time_factor, IdleTimeouts(first_s, STREAM_S_MAX)
         return timeout_s, IdleTimeouts(first_s, first_s) if is_reader else None
 
     def sleep(self, wait_s: float) -> Awaitable[None]:

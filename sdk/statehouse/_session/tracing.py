@@ -17,8 +17,9 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from statehouse_proto.services import CLUSTER_SERVICE, methods
 from statehouse_proto.v2 import state_pb2 as state
 
+from statehouse._session.resumption import StreamPosition
 from statehouse._session.retry import RetryState
-from statehouse._session.session import METHODS, Attempt, Session, StreamPosition
+from statehouse._session.session import METHODS, Attempt, Session
 from statehouse._transport.failure import FailedAttempt
 from statehouse.config import ClientConfig
 from statehouse.limits import METADATA_BYTES_MAX

@@ -93,11 +93,14 @@ class ThreadsWithAll:
             start = Cursor(self._at, agent_id)
         outside_messages = anywhere = start.findings & self._all
         in_messages = {0}
+        is_reported = False
         segments = self._text.segments(self._namespace, agent_id, self._at)
         for index, segment in enumerate(segments[start.segment :], start.segment):
             for page in self._text.pages(segment, start.part if index == start.segment else 0):
                 if page is None:
-                    yield None
+                    # Extracting may take long, so the client learns which thread it waits for.
+                    yield None if is_reported else self._report_at(start)
+                    is_reported = True
                     continue
                 for line, findings in (yield from _matching(page, self._terms, segment.through)):
                     anywhere |= findings
@@ -111,8 +114,12 @@ class ThreadsWithAll:
                     return True
                 if page.number and page.through < segment.through:
                     within = replace(start, segment=index, part=page.through, findings=anywhere)
-                    yield AgentsReport(replace(self._cursor, within=within, missing=()))
+                    yield self._report_at(within)
+                    is_reported = True
         return False
+
+    def _report_at(self, within: Cursor) -> AgentsReport:
+        return AgentsReport(replace(self._cursor, within=within, missing=()))
 
 
 def places_in_thread(
