@@ -69,13 +69,51 @@ def test_arguments_are_compared_as_json(client, agent_id):
 def test_declared_failure_is_recorded_and_not_retried(client, agent_id):
     bank = Bank()
     declined = ValueError("declined")
-    with pytest.raises(ValueError, match="declined"):
+    with pytest.raises(EffectFailedError, match="ValueError: declined") as first:
         client.effect(
             agent_id, "r", "charge", lambda: bank.charge(error=declined), failures=(ValueError,)
         )
-    with pytest.raises(EffectFailedError, match="declined"):
+    with pytest.raises(EffectFailedError) as repeat:
         client.effect(agent_id, "r", "charge", bank.charge)
+    assert (str(first.value), first.value.effect) == (str(repeat.value), repeat.value.effect)
+    assert first.value.__cause__ is declined
     assert bank.charges == [1]
+
+
+def test_audit_trail_leads_from_a_resolved_payment_to_its_approval(client, agent_id):
+    approval = client.put(agent_id, "approval", True, actor="manager")
+    charge = partial(Bank().charge, error=TimeoutError("no answer \ud800"))
+    with pytest.raises(TimeoutError):
+        client.effect(agent_id, "r", "pay", charge, actor="w1", reason="due", caused_by=approval)
+    (effect,) = client.effects.list_unknown(agent_id)
+    assert effect.error == "TimeoutError: no answer ?"
+    client.effects.resolve(agent_id, effect, result=17, actor="ada", reason="on the statement")
+    commits = client.explain(agent_id, effect.record_key).commits.values()
+    assert [(commit.metadata.actor, commit.metadata.reason) for commit in commits] == [
+        ("ada", "on the statement"),
+        ("w1", "due"),
+        ("manager", ""),
+    ]
+    assert client.effect(agent_id, "r", "pay", charge) == 17
+    # A client of 0.8.0 fails on any other field.
+    fields = {name for row in client.history(agent_id, effect.record_key) for name in row.value}
+    assert fields == {"state", "arguments", "idempotency_key", "result", "error"}
+
+
+def test_actor_defaults_to_the_holder_of_the_claim(client, agent_id):
+    with client.claim(agent_id, holder="w1") as claim:
+        claim.client.effect(agent_id, "r", "pay", Bank().charge)
+    assert [row.metadata.actor for row in client.history(agent_id, "effects/r/pay")] == ["w1"] * 2
+
+
+def test_attempt_that_lost_its_lease_raises_its_own_error_and_writes_nothing(client, agent_id):
+    def charge():
+        client.leases.revoke(agent_id, "effects/r/pay")
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        client.effect(agent_id, "r", "pay", charge)
+    assert client.get_state(agent_id, "effects/r/pay").version == 1
 
 
 def test_undeclared_exception_leaves_the_outcome_unknown_until_resolved(client, agent_id):

@@ -31,7 +31,7 @@ from statehouse._async.activity import AsyncActivityLog
 from statehouse._async.auth import AsyncAuth
 from statehouse._async.cluster import AsyncCluster
 from statehouse._async.cursors import AsyncCursors
-from statehouse._async.effects import Action, AsyncEffects, EffectStore, OnUnknown
+from statehouse._async.effects import Action, AsyncEffects, EffectStore, OnUnknown, attribution
 from statehouse._async.integrity import AsyncIntegrity
 from statehouse._async.labels import AsyncLabels
 from statehouse._async.leases import AsyncLease, AsyncLeases
@@ -56,7 +56,7 @@ from statehouse._calls import (
 )
 from statehouse._calls.attachments import Attacher, touch
 from statehouse._calls.backfill import BackfillJob
-from statehouse._calls.scope import Scope, unknown_option_error
+from statehouse._calls.scope import Scope
 from statehouse._merge.three_way import Choices
 from statehouse._search.embedder import Embedder
 from statehouse._session.drivers import AsyncSession, open_session
@@ -64,6 +64,7 @@ from statehouse._session.retry import TRANSACT_ATTEMPTS, ConflictRetry
 from statehouse._values import callbacks
 from statehouse._values.converter import Default, Value, from_json
 from statehouse._values.embedding import Attached
+from statehouse._values.options import unknown_option_error
 from statehouse._wire import attributes as wire_attributes
 from statehouse._wire import commits, requests
 from statehouse._wire.requests import (
@@ -111,6 +112,8 @@ from statehouse.models.state import At, Get, Scan, Snapshot, StateResult
 from statehouse.models.text_matches import AgentMatches, TextMatches
 
 Result = TypeVar("Result")
+
+_TRANSACTION_OPTIONS = TransactionFields.__optional_keys__ | {"timeout"}
 
 
 class AsyncStatehouse:
@@ -679,6 +682,7 @@ class AsyncStatehouse:
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
+        type: Any = None,
         **options: Unpack[ReadOptions],
     ) -> list[StateResult]:
         """Read all keys with a prefix and their values, from one snapshot.
@@ -694,12 +698,14 @@ class AsyncStatehouse:
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this key: the last one of the previous page.
+            type: Validate each record's value and convert it to this type, as `get` does.
             **options: `stale`, `verified` and `preview_bytes`; see `ReadOptions`.
 
         Returns:
             The records in bytewise order of their keys.
 
         Raises:
+            TypeMismatchError: A value is not valid for `type`.
             PointOutOfRangeError: The point is after the latest commit, or a time before the first.
             LabelNotFoundError: The agent has no such label.
             TrimmedError: Retention has removed the data.
@@ -718,7 +724,8 @@ class AsyncStatehouse:
         page = requests.page(prefix, limit, after, reverse)
         fields = {"agent_id": agent_id, "prefix": prefix, "at": at, "page": page}
         request = self._scope_in(namespace).request(state.ScanRequest, options, **fields)
-        return (await self._session.run(reads.scan, request))[0]
+        records, _ = await self._session.run(reads.scan, request)
+        return reads.typed_records(records, type, agent_id)
 
     async def recent_keys(
         self,
@@ -1639,8 +1646,8 @@ class AsyncStatehouse:
         """Begin the transaction of another method, which has no `namespace` parameter."""
         if not fields:
             return AsyncTransaction(self._session, self._scope, None, None)
-        if "namespace" in fields:
-            raise unknown_option_error("namespace")
+        if unknown := fields.keys() - _TRANSACTION_OPTIONS:
+            raise unknown_option_error(min(unknown))
         return self.begin_transaction(**fields)
 
     async def transact(
@@ -1678,10 +1685,12 @@ class AsyncStatehouse:
             ```python
             async def spend(tx):
                 budget = await tx.get("scout", "budget", default=10)
+                if budget == 0:
+                    return False
                 tx.put("scout", "budget", budget - 1)
-                return budget - 1
+                return True
 
-            assert await client.transact(spend) == 9
+            assert await client.transact(spend)
             ```
         """
         timeout_s = self.timeout if timeout is None else checked_wait_s(timeout)
@@ -2373,10 +2382,11 @@ class AsyncStatehouse:
         *,
         prefix: str = "",
         after: int | None = None,
+        timeout: float | timedelta | None = None,
         progress: Literal[False] = False,
         with_before: bool = False,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[ReplayEvent]: ...
+    ) -> AsyncGenerator[ReplayEvent, None]: ...
 
     @overload
     def watch(
@@ -2385,10 +2395,11 @@ class AsyncStatehouse:
         *,
         prefix: str = "",
         after: int | None = None,
+        timeout: float | timedelta | None = None,
         progress: bool,
         with_before: bool = False,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[ReplayEvent | Progress]: ...
+    ) -> AsyncGenerator[ReplayEvent | Progress, None]: ...
 
     def watch(
         self,
@@ -2396,11 +2407,12 @@ class AsyncStatehouse:
         *,
         prefix: str = "",
         after: int | None = None,
+        timeout: float | timedelta | None = None,
         progress: bool = False,
         with_before: bool = False,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[ReplayEvent] | AsyncIterator[ReplayEvent | Progress]:
-        """Iterate over events as they are committed, indefinitely.
+    ) -> AsyncGenerator[ReplayEvent | Progress, None]:
+        """Iterate over events as they are committed.
 
         Events arrive in order, without gaps or duplicates, even across node failures. To keep the
         position across restarts of your own process, use `subscribe`.
@@ -2409,7 +2421,10 @@ class AsyncStatehouse:
             agent_id: The agent; "" means the whole namespace.
             prefix: Only operations on keys with this prefix.
             after: Start after this commit_ts; 0 means the beginning. By default it starts when
-                iteration begins.
+                iteration begins, not when `watch` is called. To wait for a reply, pass the
+                commit_ts of your request.
+            timeout: Stop waiting this long after iteration begins, in seconds or as a timedelta.
+                Events that are committed by then are still delivered. None waits indefinitely.
             progress: Also yield `Progress` items between events, with the commit_ts up to which
                 everything has been delivered. While the cluster is committing, they arrive several
                 times a second, which increases the load on the node.
@@ -2420,15 +2435,16 @@ class AsyncStatehouse:
             Each event, and `Progress` items if requested.
 
         Raises:
-            UnavailableError: No node responded within the client's timeout. Resume by passing the
-                last commit_ts that you received as `after`.
+            WatchTimeoutError: `timeout` has passed.
+            UnavailableError: No node responded within the client's timeout, or within 5 seconds
+                after `timeout`. Resume by passing the last commit_ts you received as `after`.
             TrimmedError: Retention has removed events that were not yet delivered.
 
         Example:
             ```python
             commit_ts = await client.put("scout", "mood", "calm")
             await client.put("scout", "mood", "curious")
-            async for event in client.watch("scout", after=commit_ts):
+            async for event in client.watch("scout", after=commit_ts, timeout=60):
                 assert event.operations[0].value == "curious"
                 break
             ```
@@ -2439,7 +2455,8 @@ class AsyncStatehouse:
             self.namespace, agent_id, prefix, after, with_before=with_before, **fields
         )
         request.progress_notify = progress
-        return self._session.iterate(replay.events, request, progress, after is None)
+        timeout_s = math.inf if timeout is None else checked_wait_s(timeout)
+        return self._session.iterate(replay.events, request, progress, after is None, timeout_s)
 
     async def subscribe(
         self,
@@ -2448,6 +2465,7 @@ class AsyncStatehouse:
         *,
         prefix: str = "",
         start: int | None = None,
+        timeout: float | timedelta | None = None,
         with_before: bool = False,
         preview_bytes: int | None = None,
     ) -> AsyncSubscription:
@@ -2460,6 +2478,8 @@ class AsyncStatehouse:
             agent_id: The agent; "" means the whole namespace.
             prefix: Only operations on keys with this prefix.
             start: A new cursor starts after this commit_ts; 0 means the beginning. Defaults to now.
+            timeout: Each loop over the subscription raises WatchTimeoutError after this long; see
+                `watch`. The subscription stays open.
             with_before: Include the previous record of each key.
             preview_bytes: See `ReadOptions`.
 
@@ -2481,7 +2501,7 @@ class AsyncStatehouse:
             ```
         """
         stream = AsyncSubscription(self._session, self._scope, name, agent_id, prefix)
-        stream._set_options(with_before, preview_bytes)
+        stream._set_options(timeout, with_before, preview_bytes)
         return await self._session.run(stream._start, start)
 
     # -- Leases -----------------------------------------------------------------------------------
@@ -2578,6 +2598,9 @@ class AsyncStatehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
+        actor: str = "",
+        reason: str = "",
+        caused_by: int | Sequence[int] = (),
     ) -> Value: ...
     @overload
     async def effect(
@@ -2593,6 +2616,9 @@ class AsyncStatehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
+        actor: str = "",
+        reason: str = "",
+        caused_by: int | Sequence[int] = (),
     ) -> Any: ...
     async def effect(
         self,
@@ -2607,6 +2633,9 @@ class AsyncStatehouse:
         on_unknown: OnUnknown = None,
         failures: tuple[type[Exception], ...] = (),
         ttl: float | timedelta = 10.0,
+        actor: str = "",
+        reason: str = "",
+        caused_by: int | Sequence[int] = (),
     ) -> Any:
         """Run an external action once per agent, run, name and key, and record its result.
 
@@ -2626,16 +2655,20 @@ class AsyncStatehouse:
             on_unknown: What to do if an earlier attempt began and recorded no outcome. None raises
                 EffectUnknownError. "retry" runs the action again. A function, called like `action`,
                 returns the result, or None if the effect did not happen.
-            failures: Exceptions that mean the effect did not happen. They are recorded and
-                re-raised.
+            failures: Exceptions that mean the effect did not happen. They are recorded, and
+                raised as EffectFailedError by this call and all later ones. Any other exception is
+                recorded and re-raised, and leaves the outcome unknown.
             ttl: How long after a worker's crash another one may continue, in seconds or as a
                 timedelta. Under a claim, it is at most the claim's TTL.
+            actor: Who performs it. Under a claim, it defaults to the claim's holder.
+            reason: Why. Defaults to the names of the effect and its run.
+            caused_by: The commit_ts of each commit that led to it, such as an approval.
 
         Returns:
             The recorded result, which is the same at every call: as `type`, or else as plain JSON.
 
         Raises:
-            EffectFailedError: An earlier attempt raised one of `failures`.
+            EffectFailedError: This attempt or an earlier one raised one of `failures`.
             EffectResultError: It happened, but its result cannot be stored or is not a `type`.
             EffectUnknownError: No outcome is recorded; record one with `effects.resolve`.
             InvalidRequestError: An earlier attempt had other arguments, or `on_unknown` is invalid.
@@ -2655,7 +2688,9 @@ class AsyncStatehouse:
             assert len(charges) == 1
             ```
         """
-        store = EffectStore(self._session, self._scope, agent_id)
+        holder = self._scope.claims[-1].holder if self._scope.claims else ""
+        metadata = attribution(actor or holder, reason, caused_by)
+        store = EffectStore(self._session, self._scope, agent_id, metadata)
         effect = Effect(run_id, name, key, arguments)
         return await store.run(effect, action, on_unknown, failures, ttl, type)
 

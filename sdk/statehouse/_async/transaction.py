@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Self, overload
 
+from statehouse._calls.reads import typed_records
 from statehouse._calls.scope import Scope
 from statehouse._calls.search import Search
 from statehouse._calls.transaction import BaseTransaction
@@ -206,6 +207,7 @@ class AsyncTransaction(BaseTransaction):
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
+        type: Any = None,
     ) -> list[StateResult]:
         """Read all keys with a prefix and their values. The commit checks them as for `list_keys`.
 
@@ -216,17 +218,20 @@ class AsyncTransaction(BaseTransaction):
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this key: the last one of the previous page.
+            type: Validate each record's value and convert it to this type, as `get` does.
 
         Returns:
             The records in bytewise order of their keys.
 
         Raises:
+            TypeMismatchError: A value is not valid for `type`.
             TooLargeError: The transaction has read more than 64 ranges.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return await self._session.run(
+        records = await self._session.run(
             self._scan, agent_id, prefix, namespace, limit, reverse, after
         )
+        return typed_records(records, type, agent_id)
 
     async def search(
         self,

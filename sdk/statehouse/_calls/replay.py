@@ -1,17 +1,23 @@
 """Streams events in order, without gaps or duplicates."""
 
 import math
+import time
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing
 from itertools import chain
-from typing import Any
+from typing import Any, Final
 
+from statehouse_proto.v2 import history_pb2
 from statehouse_proto.v2 import state_pb2 as state
 
 from statehouse._calls import history
 from statehouse._session.session import Session, is_stale
-from statehouse._wire import decode
+from statehouse._wire import decode, requests
+from statehouse.errors import WatchTimeoutError
 from statehouse.models.events import Progress, ReplayEvent
+
+GRACE_S: Final = 5.0
+"""How long past its time limit a watch tries to reach the cluster. Enough to elect a leader."""
 
 
 class _ReplayPosition:
@@ -37,6 +43,14 @@ class _ReplayPosition:
         if request.limit:
             request.limit = int(self._remaining)
         return request if self._remaining else None
+
+    def end_at(self, commit_ts: int) -> bool:
+        """Stop following, and return whether any commits up to this one are still to be read."""
+        self.next_request()
+        request = self._request
+        request.follow = request.progress_notify = False
+        request.end.commit_ts = commit_ts
+        return request.start.commit_ts <= commit_ts
 
     def new_items(self, response: state.ReplayResponse) -> Iterable[Any] | None:
         events = [event for event in response.events if event.commit_ts > self._delivered_through]
@@ -84,19 +98,52 @@ class _ReplayPosition:
 
 
 async def events(
-    session: Session, request: state.ReplayRequest, progress: bool = False, from_now: bool = False
+    session: Session,
+    request: state.ReplayRequest,
+    progress: bool = False,
+    from_now: bool = False,
+    timeout_s: float = math.inf,
 ) -> AsyncGenerator[Iterable[Any], None]:
     """Yield a replay's events in commit order, with a Progress after each batch if requested.
 
     Raises if no node responds within the client's timeout. A resumed replay without an end stops at
-    the commit that is latest when it resumes.
+    the commit that is latest when it resumes. A watch raises WatchTimeoutError after `timeout_s`.
     """
+    until_s = time.monotonic() + timeout_s
     position = _ReplayPosition(request, progress=progress)
     if request.follow and request.skip_trimmed:
-        now = await history.now(session, request.namespace, stale=is_stale(request))
-        position.head_at_start = now.commit_ts
+        position.head_at_start = await _latest(session, request, timeout_s + GRACE_S)
+    if from_now:
+        request.start.commit_ts = await _latest(session, request, timeout_s + GRACE_S) + 1
     async with aclosing(
-        history.read_range(session, request, position, follow=request.follow, from_now=from_now)
+        history.read_range(session, request, position, follow=request.follow, until_s=until_s)
     ) as batches:
         async for batch in batches:
             yield batch
+    if timeout_s == math.inf:
+        return
+    # The stream may have been lagging or reconnecting, so its silence proves nothing.
+    latest = await _latest(session, request, GRACE_S)
+    if position.end_at(latest):
+        async with aclosing(history.read_range(session, request, position)) as batches:
+            async for batch in batches:
+                yield batch
+    if progress:
+        yield (Progress(latest),)
+    raise WatchTimeoutError(
+        f"the timeout of {timeout_s:g} s has passed, and all events up to commit_ts {latest} were"
+        " delivered; to wait longer, continue after that commit",
+        latest,
+    )
+
+
+async def _latest(session: Session, request: state.ReplayRequest, timeout_s_max: float) -> int:
+    """Return the latest commit_ts, with the consistency of the request."""
+    stale = is_stale(request)
+    response: history_pb2.ResolveResponse = await session.unary(
+        "Resolve",
+        requests.resolve(request.namespace, None, None, stale=stale),
+        stale=stale,
+        retry=session.retry_state("Resolve", timeout_s_max=timeout_s_max),
+    )
+    return response.commit_ts

@@ -4,6 +4,7 @@ import logging
 import math
 import time
 from collections.abc import AsyncGenerator, Iterable
+from datetime import timedelta
 from typing import Any, Final, Self
 
 from statehouse import errors
@@ -61,10 +62,15 @@ class SubscriptionReader:
         self.closed = False
         self._idle_move_due_s = time.monotonic() + FIRST_IDLE_MOVE_S
         self._last_event_s = -math.inf
+        self._timeout_s = math.inf
         self._watch_options: dict[str, Any] = {}
 
-    def _set_options(self, with_before: bool, preview_bytes: int | None) -> None:
+    def _set_options(
+        self, timeout: float | timedelta | None, with_before: bool, preview_bytes: int | None
+    ) -> None:
         """Check and keep the options of the watch, before the cursor is created."""
+        if timeout is not None:
+            self._timeout_s = requests.checked_wait_s(timeout)
         if preview_bytes is not None:
             requests.checked_number(preview_bytes, "preview_bytes")
         self._watch_options = {"with_before": with_before, "preview_bytes": preview_bytes}
@@ -202,7 +208,7 @@ class SubscriptionReader:
             stale=False,
             **self._watch_options,
         )
-        return replay.events(session, request, progress=True)
+        return replay.events(session, request, progress=True, timeout_s=self._timeout_s)
 
     def _check_scope(self, agent_id: str, prefix: str) -> None:
         if (agent_id, prefix) != (self.agent_id, self.prefix):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import random
 import threading
 import time
@@ -118,6 +119,9 @@ gRPC's keepalive detects a node that is gone, but not one that has stopped respo
 WATCH_S_MAX: Final = 300.0
 """A watch is reopened within this time, so that watches spread out again after a failover."""
 
+_TIMER_SLACK_S: Final = 0.02
+"""Keeps a transport's timer, which is rounded, from ending a stream before its caller's limit."""
+
 READER_IDLE_TIMEOUT_S: Final = 5.0
 """How long a stream waits for a node that was chosen to share the load, before it tries another."""
 
@@ -179,13 +183,15 @@ class Session:
         """Return a random factor from 0.5 to 1 that desynchronizes waiting clients."""
         return self._random.uniform(0.5, 1.0)
 
-    def retry_state(self, name: str, *, uncertain: bool = False) -> RetryState:
+    def retry_state(
+        self, name: str, *, uncertain: bool = False, timeout_s_max: float = math.inf
+    ) -> RetryState:
         """Return the retry state for a call to the named method that starts now."""
         started_s = time.monotonic()
         return RetryState(
             RULES[name],
             started_s,
-            started_s + self.timeout_s,
+            started_s + min(self.timeout_s, timeout_s_max),
             self._random.random,
             self._endpoints.contacted,
             uncertain,
@@ -386,14 +392,23 @@ class Session:
         return self._track_served_at(messages) if stale else messages
 
     def resume(
-        self, name: str, position: StreamPosition, *, stale: bool, follow: bool = False
+        self,
+        name: str,
+        position: StreamPosition,
+        *,
+        stale: bool,
+        follow: bool = False,
+        until_s: float = math.inf,
     ) -> AsyncGenerator[Iterable[Any], None]:
         """Yield the new items of each message of a long stream, resuming it after failures.
 
-        With `follow`, the stream never ends. Raises if no node responds within the client's
-        timeout, or if a stream that should end makes no progress; see `Stalls`.
+        With `follow`, the stream ends only at the monotonic time `until_s`. Raises if no node
+        responds within the client's timeout, or if a stream that should end makes no progress;
+        see `Stalls`.
         """
-        return self._resume_stream(name, position, self.stream, stale=stale, follow=follow)
+        return self._resume_stream(
+            name, position, self.stream, stale=stale, follow=follow, until_s=until_s
+        )
 
     async def _resume_stream(
         self,
@@ -403,11 +418,12 @@ class Session:
         *,
         stale: bool,
         follow: bool = False,
+        until_s: float = math.inf,
     ) -> AsyncGenerator[Iterable[Any], None]:
         """Implement `resume`. `attempt` opens one stream, like `stream`."""
         retry, reads_left = self.retry_state(name), downloads.READS_MAX
         stalls = Stalls(position, self.timeout_s, time.monotonic())
-        while (request := position.next_request()) is not None:
+        while time.monotonic() < until_s and (request := position.next_request()) is not None:
             # The slot is held until the first message only, because the caller sets the pace.
             limit = await self._acquire_slot(name, retry)
             responded = False
@@ -416,7 +432,7 @@ class Session:
                 address = reader or await self.choose_node(retry, leader=not stale)
                 request = request if reader else _for_leader(request)
                 timeouts = self._stream_timeouts(
-                    retry, stalls, is_reader=bool(reader), follow=follow
+                    retry, stalls, until_s, is_reader=bool(reader), follow=follow
                 )
                 started_s = time.monotonic()
                 async with aclosing(attempt(name, address, request, *timeouts)) as responses:
@@ -435,14 +451,14 @@ class Session:
                                 yield items
                 if not follow:
                     return
-                # The node is stopping, and may restart as part of another cluster.
-                self._transport.require_recheck(address)
-                raise status_codes.stream_ended(address)
+                raise self._watch_ended(address)
             except downloads.ValueGoneError:
                 retry, reads_left = self.retry_state(name), reads_left - 1
                 if not reads_left:
                     raise
             except FailedAttempt as failure:
+                if time.monotonic() >= until_s:
+                    return  # The caller's limit ended the attempt, so the node is not to blame.
                 if responded:
                     # A watch makes no progress while nothing is committed.
                     if failure.retry and not follow:
@@ -461,6 +477,12 @@ class Session:
             finally:
                 if limit is not None:
                     limit.release()
+
+    def _watch_ended(self, address: str) -> FailedAttempt:
+        """Return the failure of a watch that its node has ended."""
+        # The node is stopping, and may restart as part of another cluster.
+        self._transport.require_recheck(address)
+        return status_codes.stream_ended(address)
 
     async def _check_members(self, address: str, response: Any) -> None:
         """Refresh the member list, unless a stream's message shows that it is current."""
@@ -498,14 +520,15 @@ class Session:
             self._limits[name].record_overload(started_s, time.monotonic())
 
     def _stream_timeouts(
-        self, retry: RetryState, stalls: Stalls, *, is_reader: bool, follow: bool
+        self, retry: RetryState, stalls: Stalls, until_s: float, *, is_reader: bool, follow: bool
     ) -> tuple[float, IdleTimeouts | None]:
         """Return the timeout and the idle timeouts for one attempt of a resumable stream."""
         timeout_s = min(retry.time_left_s(time.monotonic()), STREAM_S_MAX)
         first_s = min(timeout_s, _reader_timeout_s(retry)) if is_reader else timeout_s
         if follow:
             later_s = min(self.timeout_s, STREAM_S_MAX)
-            return WATCH_S_MAX * self.jitter(), IdleTimeouts(first_s, later_s)
+            left_s = max(until_s - time.monotonic(), 0) + _TIMER_SLACK_S
+            return min(WATCH_S_MAX * self.jitter(), left_s), IdleTimeouts(first_s, later_s)
         if stalls.time_factor > 1:
             # Only a node that keeps responding gets the extra time.
             usual_s = min(self.timeout_s, STREAM_S_MAX)

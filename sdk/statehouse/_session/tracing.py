@@ -6,6 +6,7 @@ renewals are not traced.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import AsyncGenerator, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
@@ -146,13 +147,19 @@ class _TracedSession(Session):
         self._traceparents.pop(commit.txn_id, None)
 
     def resume(
-        self, name: str, position: StreamPosition, *, stale: bool, follow: bool = False
+        self,
+        name: str,
+        position: StreamPosition,
+        *,
+        stale: bool,
+        follow: bool = False,
+        until_s: float = math.inf,
     ) -> AsyncGenerator[Iterable[Any], None]:
         request = position.next_request()
         # A watch never ends, so it has no span. Its events link to the traces of their commits.
         attributes = None if follow or request is None else _attributes(name, request)
         if attributes is None:
-            return super().resume(name, position, stale=stale, follow=follow)
+            return super().resume(name, position, stale=stale, follow=follow, until_s=until_s)
         return self._resume(name, position, attributes, stale=stale)
 
     async def _resume(

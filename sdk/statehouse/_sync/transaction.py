@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Self, overload
 
+from statehouse._calls.reads import typed_records
 from statehouse._calls.scope import Scope
 from statehouse._calls.search import Search
 from statehouse._calls.transaction import BaseTransaction
@@ -205,6 +206,7 @@ class Transaction(BaseTransaction):
         limit: int | None = None,
         reverse: bool = False,
         after: str = "",
+        type: Any = None,
     ) -> list[StateResult]:
         """Read all keys with a prefix and their values. The commit checks them as for `list_keys`.
 
@@ -215,15 +217,18 @@ class Transaction(BaseTransaction):
             limit: Return at most this many.
             reverse: Use descending order.
             after: Start after this key: the last one of the previous page.
+            type: Validate each record's value and convert it to this type, as `get` does.
 
         Returns:
             The records in bytewise order of their keys.
 
         Raises:
+            TypeMismatchError: A value is not valid for `type`.
             TooLargeError: The transaction has read more than 64 ranges.
             TransactionError: The transaction has ended, or its outcome is unknown.
         """
-        return self._session.run(self._scan, agent_id, prefix, namespace, limit, reverse, after)
+        records = self._session.run(self._scan, agent_id, prefix, namespace, limit, reverse, after)
+        return typed_records(records, type, agent_id)
 
     def search(
         self,

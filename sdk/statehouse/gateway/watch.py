@@ -6,9 +6,9 @@ any gateway by sending the last one that it received.
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncIterator
 from contextlib import aclosing
-from typing import Final, cast
+from typing import Final
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -55,7 +55,7 @@ class Watches:
         items = client.watch(
             request.agent_id, prefix=request.prefix, after=request.after, progress=True
         )
-        async with aclosing(cast("AsyncGenerator[_Item, None]", items)):
+        async with aclosing(items):
             stream = _Stream(send, await anext(items))
             await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
             error = await self._run(stream, items, receive)

@@ -32,8 +32,9 @@ class Effect(Model):
         state: `begun`, `done`, `failed`, or `lost` if the record was erased or trimmed, in which
             case the effect may have finished.
         result: The action's result, if the state is `done`.
-        error: The failure message if the state is `failed`. If the state is `done`, it is empty or
-            says why the result could not be stored.
+        error: The class and message of the exception that the attempt raised, if any, such as
+            `CardDeclined: no funds`, or the text that was passed to `effects.resolve`. If the state
+            is `done`, it is empty or says why the result could not be stored.
         commit_ts: The commit that recorded this state.
         idempotency_key: The key passed to the action.
     """
@@ -69,13 +70,15 @@ class Effect(Model):
 
     def to_record(self) -> dict[str, Any]:
         """Return the value that is stored under `record_key`."""
-        record = {"state": self.state, "arguments": self.arguments}
-        if self.idempotency_key:
-            record["idempotency_key"] = self.idempotency_key
-        if self.state == DONE:
-            record["result"] = self.result
+        # The outcome comes first, because a line that shows the record may be cut.
+        record: dict[str, Any] = {"state": self.state}
         if self.state == FAILED or self.error:
             record["error"] = self.error
+        if self.state == DONE:
+            record["result"] = self.result
+        record["arguments"] = self.arguments
+        if self.idempotency_key:
+            record["idempotency_key"] = self.idempotency_key
         return record
 
     @staticmethod

@@ -406,3 +406,20 @@ class TestClose:
                 client.close()
                 caller.join()
         assert "closed" in errors[0]
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("put", ("a", "k", 1)),
+        ("increment", ("a", "k")),
+        ("transact", (print,)),
+        ("get", ("a", "k")),
+        ("scan_prefix", ("a", "")),
+        ("fork", ("a", "b")),
+        ("merge", ("a", "b")),
+    ],
+)
+def test_a_wrong_option_names_the_method(client, method, arguments):
+    with pytest.raises(TypeError, match=rf"Statehouse\.{method}\(\) got .* 'if_version'"):
+        getattr(client, method)(*arguments, if_version=1)

@@ -212,6 +212,8 @@ async def use(client: Statehouse, other: AsyncStatehouse) -> None:
     assert_type(client.as_of(1).get("a", "k", 0, type=Order), Order | int)
     assert_type(client.effect("a", "r", "n", Order, type=Order), Order)
     assert_type(convert({}, Order), Order)
+    client.watch("a", timeout=1).close()
+    await other.watch("a", progress=True).aclose()
 """
     )
     command = [sys.executable, "-m", "mypy", "--follow-imports=silent", str(program)]

@@ -33,7 +33,7 @@ def test_documented_hierarchy_matches_the_classes():
     parents = documented_parents()
     assert set(parents) == {kind.__name__ for kind in ERROR_CLASSES}
     for kind in ERROR_CLASSES:
-        assert kind.__base__.__name__ == (parents[kind.__name__] or "Exception")
+        assert kind.__bases__[0].__name__ == (parents[kind.__name__] or "Exception")
 
 
 @pytest.mark.parametrize("kind", ERROR_CLASSES)

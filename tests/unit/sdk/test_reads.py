@@ -2,9 +2,10 @@
 
 import asyncio
 import json
+from decimal import Decimal
 
 import pytest
-from statehouse.errors import HistoryRewrittenError, InvalidRequestError
+from statehouse.errors import HistoryRewrittenError, InvalidRequestError, TypeMismatchError
 from statehouse.models import Head, Preview
 from statehouse_server.core.keys import Table, agent_key
 
@@ -263,3 +264,19 @@ def test_recent_keys_are_the_live_keys_written_last(statehouse):
     assert statehouse.recent_keys("agent", limit=0) == []
     with pytest.raises(InvalidRequestError, match="at most 1024"):
         statehouse.recent_keys("agent", limit=1025)
+
+
+def test_scans_convert_their_values(run_with_client):
+    async def scenario(client):
+        await client.put("a", "price/1", Decimal("4.90"))
+        (record,) = await client.scan_prefix("a", "price/", type=Decimal)
+        assert (record.key, record.value) == ("price/1", Decimal("4.90"))
+        async with client.begin_transaction() as tx:
+            tx.put("a", "price/2", Decimal(2))
+            records = await tx.scan_prefix("a", "price/", type=Decimal)
+            assert sum(record.value for record in records) == Decimal("6.90")
+            assert await tx.get("a", "price/1") == "4.90"
+        with pytest.raises(TypeMismatchError, match="'price/1' of agent 'a'"):
+            await client.scan_prefix("a", "price/", type=list[int])
+
+    run_with_client(scenario)

@@ -110,7 +110,7 @@ def test_all_names_share_the_same_limits():
 
 def test_metadata_typed_dict_matches_the_accepted_fields():
     accepted = list(inspect.signature(requests.metadata).parameters)
-    assert list(MetadataFields.__annotations__) == accepted
+    assert [*MetadataFields.__annotations__, "unknown"] == accepted  # `**unknown` is rejected.
     parameters = inspect.signature(CLIENT.begin_transaction).parameters
     assert set(TransactionFields.__annotations__) == parameters.keys() - {"namespace", "timeout"}
     assert "WriteFields" in inspect.signature(CLIENT.put).parameters["metadata"].annotation

@@ -1,0 +1,32 @@
+"""The error for a keyword argument that a method of the client does not have."""
+
+import inspect
+import traceback
+from typing import Final
+
+_PUBLIC_PACKAGES: Final = ("statehouse._async.", "statehouse._sync.", "statehouse.integrations.")
+_PRECONDITION_ADVICE: Final = "; a precondition belongs to a transaction's write, such as tx.put()"
+_ADVICE: Final = {
+    "namespace": "; use with_options(namespace=...)",
+    **dict.fromkeys(("if_version", "if_absent", "if_unchanged_since"), _PRECONDITION_ADVICE),
+}
+
+
+def unknown_option_error(name: str) -> TypeError:
+    """Return the error that Python would raise if the method listed its options one by one."""
+    advice = _ADVICE.get(name, "")
+    return TypeError(f"{called_method()} got an unexpected keyword argument {name!r}{advice}")
+
+
+def called_method() -> str:
+    """Return the nearest public method that took `**options`, such as `Statehouse.put()`.
+
+    Dozens of methods pass their options to a few shared checks. Looking at the stack when a check
+    fails spares each of them from passing its own name at every call.
+    """
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        code, module = frame.f_code, frame.f_globals.get("__name__", "")
+        is_public = module.startswith(_PUBLIC_PACKAGES) and not code.co_name.startswith("_")
+        if is_public and code.co_flags & inspect.CO_VARKEYWORDS:
+            return f"{code.co_qualname}()"
+    return "this method"
