@@ -6,6 +6,7 @@ into the types of `model`, so that the console, the CLI and tracing need not kno
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 from pkgutil import resolve_name
 from typing import Any, Final
@@ -83,6 +84,10 @@ class Decoder(ABC):
         """Like `read`, and fill in `abandoned`. Each abandoned step must be on exactly one page."""
         return await self.read(source, paths, path, limit, before)
 
+    async def may_have_abandoned(self, source: Source, since: int) -> bool:
+        """Return False if a quick check shows that no step since a commit_ts is abandoned."""
+        return True
+
     async def read_history(
         self,
         source: Source,
@@ -101,6 +106,15 @@ class Decoder(ABC):
         if with_abandoned:
             return await self.read_with_abandoned(source, [""], "", limit, before)
         return await self.read(source, [""], "", limit, before)
+
+    async def state_after(self, source: Source, step: Step) -> Mapping[str, Any]:
+        """Return `Conversation.state` as it was after a step."""
+        applied_at = max(step.commit_ts, step.resume.commit_ts if step.resume else 0)
+        source = replace(source, commit_ts=applied_at)
+        paths = await self.paths(source)
+        if step.path not in paths:
+            return {}
+        return (await self.read(source, paths, step.path, 1, None)).state
 
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return, by name, the values that the framework would load but `read` leaves out."""

@@ -9,7 +9,7 @@ from statehouse.conversations._decoding.decoders import installed
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._threads.detection import detect, is_written_by
 from statehouse.conversations.clients import for_both_clients
-from statehouse.conversations.model import Conversation, DecodedCommit
+from statehouse.conversations.model import Conversation, DecodedCommit, Step
 from statehouse.errors import InvalidRequestError, NotFoundError
 from statehouse.models.events import ReplayEvent
 from statehouse.models.explanation import ExplainedCommit
@@ -98,6 +98,26 @@ async def list_paths(
     """
     _decoder, paths = await detect(await _source(client, agent_id, at))
     return paths
+
+
+@for_both_clients
+async def may_have_abandoned(client: AsyncStatehouse, agent_id: str, since: int) -> bool:
+    """Return False if `read` would find no abandoned step since a commit. This costs far less."""
+    source = await _source(client, agent_id, None)
+    decoder, _paths = await detect(source)
+    return decoder is not None and await decoder.may_have_abandoned(source, since)
+
+
+@for_both_clients
+async def state_after(
+    client: AsyncStatehouse, agent_id: str, step: Step, at: int | None
+) -> dict[str, Any]:
+    """Return the state after a step, without the messages. `at` is where the step was read."""
+    source = await _source(client, agent_id, at)
+    decoder, paths = await detect(source)
+    if decoder is None or step.path not in paths:
+        return {}
+    return dict(await decoder.state_after(source, step))
 
 
 @for_both_clients

@@ -16,9 +16,13 @@ on exactly one page, which is nearly always the page on which it branches off.
 
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Final
 
 from statehouse.integrations.langgraph._decoder.changes import Edge
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader
+
+_LOOKBACK_CHECKPOINTS: Final = 100
+"""A concurrent run can commit a step some time after the checkpoint that started it."""
 
 
 async def abandoned_branches(
@@ -58,6 +62,22 @@ async def is_one_chain(reader: GraphReader, *, expected_count: int) -> bool:
         [(name, reader.source.commit_ts) for name in sorted(ids)]
     )
     return all(child.parent_id == parent.id for parent, child in pairwise(checkpoints))
+
+
+async def may_have_branched(reader: GraphReader, since: int) -> bool:
+    """Return False if the checkpoints alone show that no step since a commit is abandoned."""
+    head = await reader.latest(1)
+    if head is None:
+        return False
+    recent = await reader.ancestry(head, None, since)
+    chain = await reader.ancestry(head, len(recent) + _LOOKBACK_CHECKPOINTS)
+    for parent, child in pairwise(chain):
+        # A new input discards the results of the tasks that ran after the last checkpoint.
+        if child.source in ("input", "fork") and parent.may_start_tasks:
+            return True
+    after = chain[0].id if chain[0].parent_id else ""
+    ids = await reader.checkpoint_ids(after=after, before=None, expected_count=len(chain))
+    return not {checkpoint.id for checkpoint in chain}.issuperset(ids)
 
 
 def _pop_ancestry(checkpoints: dict[str, Checkpoint], name: str) -> list[Checkpoint]:

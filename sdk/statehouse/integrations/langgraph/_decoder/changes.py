@@ -66,7 +66,7 @@ class MessageChannel:
         *,
         additions_only: bool = False,
     ) -> None:
-        self._additions_only = additions_only
+        self.additions_only = additions_only
         self.name = name
         self._reader = reader
         self._decode = decode
@@ -118,7 +118,7 @@ class MessageChannel:
         With `additions_only` it is read otherwise, because the steps may then lack a removal.
         """
         messages = self._ends.get(checkpoint.id)
-        if not messages and self._additions_only:
+        if not messages and self.additions_only:
             messages = self._ends[checkpoint.id] = await self.messages(checkpoint)
         return messages[-1] if messages else None
 
@@ -335,7 +335,7 @@ class MessageChannel:
         items = [item for value in writes for item in written_items(value)]
         if self._is_cleared_by(tasks):
             return None
-        if any(map(is_removal, items)) and not self._additions_only:
+        if any(map(is_removal, items)) and not self.additions_only:
             return None
         messages = [self._decode(item) for item in items if not is_removal(item)]
         ids = [message.id for message in messages if message.id]
@@ -347,7 +347,7 @@ class MessageChannel:
                 return Change([], messages)
             old = list(dropwhile(lambda message: message.id not in removed_ids, self._tail))
             return Change(old, [item for item in (*old, *messages) if item.id not in removed_ids])
-        if self._additions_only and not any(map(is_removal, items)):
+        if self.additions_only and not any(map(is_removal, items)):
             return self._edit_of_tail(messages)
         return None
 
@@ -368,7 +368,7 @@ class MessageChannel:
 
     async def _skips_snapshots(self, parent: Checkpoint | None, child: Checkpoint) -> bool:
         """Return whether to take a change from the writes, even if either end is a snapshot."""
-        if not self._additions_only or parent is None or parent.loss or child.source != "loop":
+        if not self.additions_only or parent is None or parent.loss or child.source != "loop":
             return False
         if self.name in child.deltas:
             return True
@@ -420,7 +420,7 @@ class MessageChannel:
     async def _rebuild(self, checkpoint: Checkpoint) -> list[Message]:
         """Apply the writes since the last snapshot as `add_messages` would."""
         # A thread that is summarized regularly need not be read back to its last snapshot.
-        recent = await self._since_last_clear(checkpoint) if self._additions_only else None
+        recent = await self._since_last_clear(checkpoint) if self.additions_only else None
         if recent is not None:
             kept: dict[Any, Message] = {}
             for tasks in recent:

@@ -4,8 +4,14 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any, Final
 
-from statehouse.conversations.model import Message, Placeholder
+from statehouse.conversations._files import FILES
+from statehouse.conversations.model import Message
 from statehouse.integrations.langgraph._decoder.changes import MessageChannel
+from statehouse.integrations.langgraph._decoder.files import (
+    UNKNOWN_REDUCER,
+    is_deep_agent,
+    read_files,
+)
 from statehouse.integrations.langgraph._decoder.functional import (
     END,
     PREVIOUS,
@@ -34,9 +40,8 @@ async def read_state(
     with_values = deltas.union(checkpoint.stored_channels)
     names = [name for name in channels if name in with_values and checkpoint.is_state(name)]
     values = await reader.values([(checkpoint, name) for name in names])
-    placeholder = Placeholder.of("unsupported", "rebuilt by the application's reducer")
     return {
-        name: placeholder if name in deltas else value
+        name: UNKNOWN_REDUCER if name in deltas else value
         for name, value in zip(names, values, strict=True)
     }
 
@@ -44,7 +49,10 @@ async def read_state(
 async def other_state(reader: GraphReader, checkpoint: Checkpoint, channel: str) -> dict[str, Any]:
     """Return the whole state of a checkpoint, except for the messages in a channel."""
     names = [name for name in _channels(checkpoint) if name != channel or name == PREVIOUS]
-    return shown_values(await read_state(reader, checkpoint, names), channel)
+    state = await read_state(reader, checkpoint, names)
+    if FILES in state and FILES in checkpoint.deltas and is_deep_agent(checkpoint):
+        state[FILES] = await read_files(reader, checkpoint)
+    return shown_values(state, channel)
 
 
 async def message_channel(reader: GraphReader, checkpoint: Checkpoint) -> str:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
+from statehouse.conversations._files import FILES
 from statehouse.conversations._formats.content import as_dict, as_list, as_text, unreadable
 from statehouse.conversations.model import (
     EARLIER,
@@ -24,6 +25,11 @@ from statehouse.conversations.model import (
 )
 from statehouse.errors import NotFoundError, TrimmedError
 from statehouse.integrations.langgraph._decoder.changes import Change, Edge, MessageChannel
+from statehouse.integrations.langgraph._decoder.files import (
+    changed_files,
+    is_deep_agent,
+    with_changed_files_only,
+)
 from statehouse.integrations.langgraph._decoder.functional import (
     END,
     PREVIOUS,
@@ -128,6 +134,8 @@ async def read_transitions(
             transition.tasks = [] if child.source == "fork" else stopped_tasks
         if not transition.has_all_results:
             transition.updates = await _changed_state(reader, transition, child, channel.name)
+        if not channel.additions_only:
+            await _drop_unchanged_files(reader, transition)
         await _read_run_start(reader, channel, transition)
         if child.source in ("loop", "update") and not await _has_work(reader, parent, child):
             transition.ends_run = None if child.has_node_channels else True
@@ -158,8 +166,23 @@ async def read_pending(
     transition = await _read_tasks(reader, checkpoint)
     for task in transition.tasks:
         transition.pending[_step_id(task)] = await channel.pending_change(checkpoint, task)
+    if not channel.additions_only:
+        await _drop_unchanged_files(reader, transition)
     await _read_run_start(reader, channel, transition)
     return transition
+
+
+async def _drop_unchanged_files(reader: GraphReader, transition: Transition) -> None:
+    """Reduce the writes to a deep agent's files to those that changed something."""
+    parent, child = transition.parent, transition.child
+    if parent is not None:
+        transition.tasks = await with_changed_files_only(reader, parent, transition.tasks)
+    if child is not None and FILES in transition.updates and is_deep_agent(child):
+        update = await changed_files(reader, parent, child)
+        if update:
+            transition.updates[FILES] = update
+        elif update is not None:
+            del transition.updates[FILES]
 
 
 async def _read_run_start(

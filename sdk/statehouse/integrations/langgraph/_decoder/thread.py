@@ -11,6 +11,7 @@ from statehouse.config import user_metadata
 from statehouse.conversations import Decoder
 from statehouse.conversations._decoding.source import Source
 from statehouse.conversations._decoding.tagging import USER_FIELD, Labels, ThreadStatus
+from statehouse.conversations._files import FILES
 from statehouse.conversations.model import (
     EARLIER,
     INPUT,
@@ -24,8 +25,12 @@ from statehouse.conversations.model import (
 )
 from statehouse.errors import TrimmedError
 from statehouse.integrations.langgraph._decoder import summary
-from statehouse.integrations.langgraph._decoder.branches import abandoned_branches
+from statehouse.integrations.langgraph._decoder.branches import (
+    abandoned_branches,
+    may_have_branched,
+)
 from statehouse.integrations.langgraph._decoder.changes import Edge, MessageChannel
+from statehouse.integrations.langgraph._decoder.files import is_deep_agent, with_writes
 from statehouse.integrations.langgraph._decoder.functional import PREVIOUS, split_input
 from statehouse.integrations.langgraph._decoder.graph import Checkpoint, GraphReader
 from statehouse.integrations.langgraph._decoder.redaction import redacted_record
@@ -165,6 +170,10 @@ class LangGraphDecoder(Decoder):
         reader = _ThreadReader(source, _subgraphs_of(paths))
         return await reader.read(path, limit, before, with_abandoned=True)
 
+    async def may_have_abandoned(self, source: Source, since: int) -> bool:
+        """Look for a branch among the checkpoints, without reading any message."""
+        return await may_have_branched(GraphReader(source, ""), since)
+
     async def read_history(
         self,
         source: Source,
@@ -177,6 +186,18 @@ class LangGraphDecoder(Decoder):
         """Read one page without anything whose size depends on the thread's length."""
         reader = _ThreadReader(source, {}, for_history=True, finds_subgraphs=with_subgraphs)
         return await reader.read("", limit, before, with_abandoned=with_abandoned)
+
+    async def state_after(self, source: Source, step: Step) -> Mapping[str, Any]:
+        """Read the checkpoint from which a step resumes, on whichever branch that is."""
+        if step.resume is None:
+            return await super().state_after(source, step)
+        reader = GraphReader(source, step.path)
+        (checkpoint,) = await reader.checkpoints([(step.resume.checkpoint_id, source.commit_ts)])
+        state = await other_state(reader, checkpoint, await message_channel(reader, checkpoint))
+        if FILES in step.updates and is_deep_agent(checkpoint):
+            # No checkpoint has the step's files while a parallel task runs, or after that failed.
+            state[FILES] = with_writes(state.get(FILES, {}), [step.updates[FILES]])
+        return state
 
     async def unshown_state(self, source: Source, path: str) -> Mapping[str, Sequence[Any]]:
         """Return artifacts and content blocks, delta channels, and the data of unfinished tasks."""
