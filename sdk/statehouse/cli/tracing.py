@@ -154,7 +154,7 @@ def trace(
     if result.copies and not has_readers and not result.timeline:
         notes.append(UNRECORDED_NOTICE)
     if result.threads and not any(thread.users for thread in result.threads):
-        notes.append(no_user_notice(len(result.threads)))
+        notes.append(no_user_notice(len(result.threads), len(result.threads)))
     output.note("\n".join(notes))
 
 
@@ -248,6 +248,8 @@ def source_lines(source: LikelySource, trace: Trace) -> Iterator[str]:
     scope = ", going by the threads that were read" if trace.unread_threads else ""
     yield one_line(f"{source.label}: {source.title}{scope}")
     yield from textwrap.wrap(source.notice, 100, initial_indent="  ", subsequent_indent="  ")
+    if source.call:
+        yield f"  {'first call:':<14} {excerpt(str(source.call))}"
     places = {
         "first seen:": source.first_seen,
         "first answer:": source.first_answer,
@@ -393,6 +395,8 @@ def origin_lines(origin: TextOrigin, trace: Trace) -> Iterator[str]:
     is_the_question = origin.message is not None and origin.message.text == origin.question
     if origin.question and origin.kind != "message" and not is_the_question:
         yield f"  after user: {excerpt(origin.question)}"
+    if origin.call:
+        yield f"  call: {excerpt(str(origin.call))}"
     if origin.message:
         yield f"  {excerpt(str(origin.message), trace)}"
     if origin.kind in ("model", "unknown"):

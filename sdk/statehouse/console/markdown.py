@@ -1,4 +1,4 @@
-"""Renders the Markdown and images of untrusted messages. Nothing in the result loads by itself."""
+"""Renders the Markdown and images of untrusted messages. Nothing loads from another host."""
 
 import re
 from collections.abc import Sequence
@@ -11,6 +11,7 @@ from markupsafe import Markup
 
 from statehouse._text_matching import as_read
 from statehouse.console import budget
+from statehouse.console.content import content_address
 from statehouse.console.formatting import TEXT_LENGTH_MAX
 from statehouse.console.markdown_budget import CHARACTERS_PER_STEP, count_steps
 from statehouse.conversations import Message
@@ -21,6 +22,7 @@ IMAGES_SHOWN: Final = 10
 IMAGE_LENGTH_MAX: Final = 14_000_000
 """Maximum characters of an embedded image, which is about 10 MB."""
 
+_INLINE_IMAGE_LENGTH_MAX: Final = 2000
 _EXCERPT_SOURCE_LENGTH: Final = 2000
 # SVG is left out, because it can contain scripts and links.
 _EMBEDDED_IMAGE: Final = re.compile(r"data:image/(png|jpe?g|gif|webp);base64,[A-Za-z0-9+/=]+")
@@ -68,9 +70,22 @@ def without_image_markers(message: Message) -> str:
     return "\n".join(line for line in message.text.split("\n") if line != MARKER)
 
 
+def is_embedded_image(url: str) -> bool:
+    """Return whether a URL holds an image of a size and format that the console shows."""
+    return len(url) <= IMAGE_LENGTH_MAX and bool(_EMBEDDED_IMAGE.fullmatch(url))
+
+
+def message_image(place: str, url: str) -> Markup:
+    """Show an image of a message. Unless it is tiny, the browser loads it when it is in view."""
+    if len(url) <= _INLINE_IMAGE_LENGTH_MAX or not is_embedded_image(url):
+        return image(url)
+    tag = Markup('<a href="{0}" target="_blank"><img loading="lazy" src="{0}" alt="Image"></a>')
+    return tag.format(content_address(place, url) + "&image=1")
+
+
 def image(url: str, description: str = "") -> Markup:
     """Show an embedded image. A remote one becomes a link, because loading it could leak data."""
-    if len(url) <= IMAGE_LENGTH_MAX and _EMBEDDED_IMAGE.fullmatch(url):
+    if is_embedded_image(url):
         return Markup('<img src="{}" alt="{}">').format(url, description or "Image")
     label = f"Image: {description}" if description else "Image"
     if host := _host(url):

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
 from statehouse._values.formatting import counted
-from statehouse.conversations.model import Message
+from statehouse.conversations.model import Message, ToolCall
 from statehouse.errors import InvalidRequestError
 from statehouse.models.state import Model, as_json, value_to_dict
 from statehouse.provenance._verdicts.matching import DecidedBy, Matcher
@@ -147,6 +147,7 @@ class TextOrigin(Model):
             They are in the trace's questions that have `may_be_source`.
         is_guess: Whether it rests on a judge's verdicts, or merely has the traced words. Those
             sentences count as `unchecked`, so it is `unknown` until a person has decided them.
+        call: If `message` is a tool's result, the call with its arguments, if that is stored.
     """
 
     kind: OriginKind
@@ -162,6 +163,7 @@ class TextOrigin(Model):
     other_writes: tuple[MemoryVersion, ...]
     unchecked: int = 0
     is_guess: bool = False
+    call: ToolCall | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,6 +385,7 @@ class LikelySource(Model):
             the text without that read being recorded.
         is_connected: Whether a recorded read or a verdict leads to one of its threads. If not, it
             may have the words for an unrelated reason, such as an order's price.
+        call: For a tool, the call that returned `first_seen`, if that is stored.
     """
 
     kind: SourceKind
@@ -393,6 +396,7 @@ class LikelySource(Model):
     latest_answer: Appearance | None
     may_be_memory: bool
     is_connected: bool
+    call: ToolCall | None = None
 
     @property
     def label(self) -> str:

@@ -1,6 +1,7 @@
 """`replay`, `tail`, `diff` and `explain` on the agents of framework integrations."""
 
 import json
+import re
 from copy import deepcopy
 
 import pytest
@@ -97,17 +98,23 @@ def test_other_keys_and_deletions_are_still_shown(ctl, client, steps):
     assert deletion == "deleted 1 key"
 
 
+def test_a_thread_without_branches_is_not_decoded_twice(ctl, steps, monkeypatch):
+    monkeypatch.delattr(conversations, "read")
+    assert content(ctl("replay", THREAD)) == LINES
+
+
 def test_subgraph_steps_are_prefixed(ctl, client):
     load_recording(client, "nested")
-    assert "[research > search]  assistant: found it" in content(ctl("replay", "nested"))
+    path = conversations.list_paths(client, "nested")[1]
+    label = path[: len("research:") + 6]
+    assert f"[{label} > search]  assistant: found it" in content(ctl("replay", "nested"))
 
 
 def test_a_subgraphs_messages_are_not_repeated_under_its_parent(ctl, client):
     load_recording(client, "nested")
     lines = content(ctl("replay", "nested"))
-    assert [line for line in lines if "found" in line] == [
-        "[research > search]  assistant: found it"
-    ]
+    (found,) = [line for line in lines if "found" in line]
+    assert re.fullmatch(r"\[research:\w{6} > search]  assistant: found it", found)
     assert '[research]  notes = ["yes"]' in lines
 
 

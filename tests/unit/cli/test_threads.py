@@ -35,6 +35,13 @@ def test_the_user_is_the_first_name_that_has_a_value(ctl, chats):
     assert (one.lines[1].split()[:2], one.err) == (["chat/traced", "bob"], "")
 
 
+def test_the_notice_is_one_line_if_no_thread_has_a_user(ctl, client):
+    Chat("nightly", client).append(QUESTION)
+    notice = "1 thread here has no user. To set one, see `statehousectl threads --help`.\n"
+    assert ctl("threads").err == notice
+    assert "context=" in ctl("threads", "--help").out
+
+
 def test_the_setting_names_the_user_even_of_a_thread_that_overflows(ctl, request, monkeypatch):
     monkeypatch.setenv("STATEHOUSE_USER_METADATA", "customer, user_id")
     request.getfixturevalue("chats")

@@ -22,6 +22,7 @@ from statehouse.conversations._attribution.turns import (
 from statehouse.conversations._chat_history.answers import Item
 from statehouse.conversations._chat_history.tool_outcomes import CallOutcome
 from statehouse.conversations._chat_history.tool_reviews import review_request_in
+from statehouse.conversations._files import FILES, file_text, files_in
 from statehouse.conversations._formats.content import as_list
 from statehouse.conversations.model import (
     CALLING_THREAD,
@@ -36,6 +37,7 @@ from statehouse.conversations.model import (
     Placeholder,
     Role,
     Step,
+    ToolCall,
 )
 from statehouse.integrations.langgraph._decoder.titles import title_of_input
 from statehouse.integrations.langgraph._format.layout import CHECKPOINTS, THREAD_KEYS, time_of_id
@@ -45,6 +47,7 @@ from statehouse.provenance._history.versions import application_reads
 from statehouse.provenance._verdicts.matching import Reply
 
 _EARLIEST_TIME: Final = datetime.min.replace(tzinfo=UTC)
+_LARGE_RESULTS_FOLDER: Final = "/large_tool_results/"
 _COMMIT_TS_DIGITS_MAX: Final = 18
 """A longer number may not fit the 64 bits of a commit_ts. Any client can write the metadata."""
 
@@ -185,6 +188,16 @@ class ThreadTurn:
         if step.commit_ts not in self.imported_commits:
             return self.commit_times.get(step.commit_ts)
         return _source_time(step)
+
+    def call_of(self, result: TurnMessage) -> ToolCall | None:
+        """Return the call that one of its messages is the result of, if that is known."""
+        call_id = result.message.tool_call_id
+        if result.message.role != "tool" or not call_id:
+            return None
+        outcomes = [outcome for outcome in self.calls if outcome.call.id == call_id]
+        if len(outcomes) > 1:  # Some models number the calls of each response from zero.
+            outcomes = [outcome for outcome in outcomes if outcome.step.id == result.step.id]
+        return outcomes[0].call if len(outcomes) == 1 else None
 
     def mark_as_subagent(self) -> None:
         """Note that another thread called this one, so that no user wrote or saw its messages."""
@@ -399,7 +412,10 @@ def _new_messages(
     """Return the messages that a step adds, without those that it only stores again."""
     is_input_step = _is_callers_input(step)
     added = []
-    for message in step.messages:
+    moved_results = _moved_results(step).values()
+    whole = {result.tool_call_id: result for result in moved_results}
+    for stored in step.messages:
+        message = whole.get(stored.tool_call_id, stored)
         identity = _MessageIdentity(
             is_in_subgraph=bool(step.path), message=replace(message, tool_calls=(), images=())
         )
@@ -417,6 +433,22 @@ def _new_messages(
     return added
 
 
+def _moved_results(step: Step) -> dict[str, Message]:
+    """Return the tool results that deepagents moved into files, with their whole text, by path.
+
+    It does that to a long result, and leaves only the file's path and a preview in the message.
+    """
+    results = {}
+    for path, record in files_in(step.updates).items():
+        if record is None or _LARGE_RESULTS_FOLDER not in path:
+            continue
+        for message in step.messages:
+            first_line = message.text.partition("\n")[0]
+            if message.tool_call_id and first_line.endswith(f" at this path: {path}"):
+                results[path] = replace(message, text=file_text(record))
+    return results
+
+
 def _other_content(
     turn: ThreadTurn, step: Step, committed_at: datetime | None
 ) -> list[TurnMessage]:
@@ -427,6 +459,8 @@ def _other_content(
     for name, value in step.updates.items():
         if name == IMPORTED_ANSWERS:
             continue
+        if name == FILES and (moved := _moved_results(step)):
+            value = {path: record for path, record in value.items() if path not in moved}
         # A placeholder is a string, and must stay one so that the loss is noticed.
         text = value if isinstance(value, str) else text_of(value)
         message = Message(role, text, name=name)

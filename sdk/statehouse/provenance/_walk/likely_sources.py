@@ -195,15 +195,17 @@ class LikelySources:
         may_be_memory = all(entry.may_be_memory for entry in entries)
         if group.kind == "prompt":
             entries = [entry for entry in entries if entry.mention.message.role == "system"]
-        first_seen = None
+        first_seen = call = None
         if entries:
             first = min(entries, key=lambda entry: time_order(entry.mention.committed_at))
             first_seen = await appearance_of_message(self._cache, first.turn, first.mention)
+            call = first.turn.call_of(first.mention)
         return LikelySource(
             kind=group.kind,
             name=group.name,
             threads=len(group.entries),
             first_seen=first_seen,
+            call=call,
             first_answer=dated[0] if dated else None,
             latest_answer=dated[-1] if dated else None,
             may_be_memory=may_be_memory,

@@ -573,6 +573,7 @@ async def describe_origin(
         other_writes=tuple(other_writes),
         unchecked=len({sentence.span.id for sentence in unchecked}),
         is_guess=any(sentence.by == "judge" for sentence in unchecked),
+        call=point.turn.call_of(point.mention) if point.turn and point.mention else None,
     )
 
 
