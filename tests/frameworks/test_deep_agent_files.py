@@ -1,9 +1,10 @@
-"""A deep agent's files, images and long values in conversations, the CLI, the console and traces."""
+"""A deep agent's files, images and long values, wherever they are shown."""
 
 import base64
 import html
 import json
 import re
+from functools import partial
 from typing import Annotated, TypedDict
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -20,7 +21,10 @@ from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Overwrite
+from statehouse._bridge import run_in_worker
 from statehouse.cli.main import run
+from statehouse.console.content import digest_of
+from statehouse.console.pages.content import _find
 from statehouse.console.transcript import flatten
 from statehouse.conversations import Placeholder
 from statehouse.conversations._threads.reading import state_after
@@ -31,6 +35,8 @@ from statehouse.models import Grant
 from statehouse.testing import Server
 
 from statehouse import Statehouse, conversations, provenance
+from tests.frameworks import importing_support
+from tests.frameworks.test_expiry import with_retention  # noqa: F401
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
 from tests.helpers.secure_cluster import SecureCluster
 
@@ -53,21 +59,21 @@ class Model(BaseChatModel):
     def bind_tools(self, tools, **_):
         return self.model_copy(update={"has_tools": True})
 
-    def _generate(self, messages, **_):
+    def _generate(self, messages, *_arguments, **_):
         message = self._respond(messages) if self.has_tools else AIMessage("It went well so far.")
         return ChatResult(generations=[ChatGeneration(message=message)])
 
     def _respond(self, messages):
         self.contexts.append(messages)
         last = next(item for item in reversed(messages) if item.type != "tool")
-        plan = json.loads(last.text) if last.type == "human" else last.response_metadata["plan"]
+        plan = json.loads(last.text if last.type == "human" else last.response_metadata["plan"])
         if not plan:
             return AIMessage(CLAIM)
         if plan[0] == "fail":
             raise RuntimeError("overloaded")
         calls = [{"name": name, "args": args, "id": uuid4().hex} for name, args in plan[0]]
         text = "Let me think. " * 12
-        return AIMessage(text, tool_calls=calls, response_metadata={"plan": plan[1:]})
+        return AIMessage(text, tool_calls=calls, response_metadata={"plan": json.dumps(plan[1:])})
 
 
 @tool
@@ -187,7 +193,8 @@ def test_files_after_a_step_is_run_again(client, agent):
     check_every_checkpoint(client, agent)
 
 
-def test_files_across_a_snapshot_and_after_retention(client, agent):
+@pytest.mark.slow
+def test_files_across_a_snapshot(client, agent):
     edits = [[edit("/n", f"<{number}>", f"<{number + 1}>")] for number in range(52)]
     agent.invoke(task([write("/old", "old")], [write("/n", "<0>")], *edits), CONFIG)
     thread = conversations.read(client, "t")
@@ -197,15 +204,30 @@ def test_files_across_a_snapshot_and_after_retention(client, agent):
     _, origin = last_changes(client, "t", thread.steps[-1], "/old", None)
     assert origin.step.id == writers(client, "/old")[0].id
     assert thread.state["files"] == agent.get_state(CONFIG).values["files"]
-    client.trim("t", before=thread.commit_ts)
-    assert conversations.read(client, "t", limit=1).state == thread.state
 
 
-def test_files_of_an_imported_thread(client, ctl, tmp_path):
+def test_files_and_images_after_retention(with_retention):  # noqa: F811
+    async def scenario(client, trim):
+        agent = create_deep_agent(Model(), [screenshot], checkpointer=StatehouseSaver(client))
+        result = await agent.ainvoke(task([write("/a", "a")], [("screenshot", {})]), CONFIG)
+        await trim()
+        thread = await conversations.read(client, "t")
+        assert thread.state["files"] == result["files"]
+        (step,) = [step for step in thread.steps if step.tools == ("screenshot",)]
+        for value in (PICTURE_URL, "a"):
+            find = partial(_find, agent_id="t", path="", at=step.commit_ts, digest=digest_of(value))
+            assert await run_in_worker(client, find) == value
+
+    with_retention(scenario)
+
+
+def test_files_of_an_imported_thread(node, client, tmp_path, monkeypatch):
+    monkeypatch.setenv("STATEHOUSE_NAMESPACE", client.namespace)
     with SqliteSaver.from_conn_string(str(tmp_path / "source.db")) as source:
         original = create_deep_agent(Model(), checkpointer=source)
         original.invoke(TEAM, CONFIG)
-        ctl("import", "langgraph", tmp_path / "source.db")
+        code, output = importing_support.run(tmp_path / "source.db", "--url", node.url)
+        assert code == 0, output
         check_every_checkpoint(client, original)
     last = conversations.read(client, "t").steps[-1]
     assert last_changes(client, "t", last, "/a.md", None)[1].step.tools == ("write_file",)
@@ -221,7 +243,7 @@ def test_a_subagents_step_has_only_the_files_that_it_changed(client, agent):
 
 
 def test_a_subagent_that_returns_an_old_copy_has_changed_the_file(client, agent):
-    parallel = [delegate([edit("/f", "old", "new")]), delegate()]
+    parallel = [delegate([edit("/f", "old", "new")]), delegate([write("/g", "g")])]
     files = agent.invoke(task([write("/f", "old")], parallel), CONFIG)["files"]
     thread = conversations.read(client, "t")
     assert thread.state["files"] == files
@@ -248,11 +270,11 @@ def test_a_deep_agent_as_a_node_of_another_graph(client):
     assert conversations.read(client, "t").steps[-1].subgraphs[0].state["files"] == files
 
 
-def test_an_erased_write_does_not_bring_back_the_version_before(client, agent):
+def test_a_missing_write_does_not_bring_back_the_version_before(client, agent):
     agent.invoke(TEAM, CONFIG)
     task_id = writers(client, "/plan.md")[-1].id.partition("@")[0]
     (key,) = [key for key in client.list_keys("t") if task_id in key]
-    client.erase("t", prefix=key, reason="request")
+    client.delete("t", key)
     assert isinstance(conversations.read(client, "t").state["files"], Placeholder)
 
 
@@ -354,9 +376,7 @@ def image_in(page):
 
 def test_images_load_on_demand_until_they_are_erased(client, agent, page, browser):
     agent.invoke(task([delegate([("screenshot", {})])]), CONFIG)
-    head = conversations.read(client, "t").commit_ts
-    client.fork("t", "copy", at=head)
-    client.trim("t", before=head)
+    client.fork("t", "copy")
     for name in ("copy", "t"):
         thread = page("/agent", id=name)
         assert "base64" not in thread

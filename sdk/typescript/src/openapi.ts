@@ -1362,7 +1362,8 @@ export interface components {
          *         ended_at: The earliest time by which it is known to have ended, if any.
          *         messages: The messages that it added or edited, but not those that a subgraph inherits.
          *         removed: The messages that it removed, and the old form of those that it edited.
-         *         updates: What it wrote to other state, by name.
+         *         updates: What it wrote to other state, by name. Of a deep agent's `files`, these are only
+         *             the ones that it changed, with None for a deleted one.
          *         error: The error, if it failed.
          *         interrupts: What it asked for, if it was interrupted.
          *         subgraphs: The conversations of the subgraphs or subagents that it ran.
@@ -1692,6 +1693,7 @@ export interface components {
          *     prompt that the threads do not store.
          */
         LikelySource: {
+            call: components["schemas"]["ToolCall"] | null;
             first_answer: components["schemas"]["Appearance"] | null;
             first_seen: components["schemas"]["Appearance"] | null;
             is_connected: boolean;
@@ -1727,6 +1729,7 @@ export interface components {
          */
         Origin: {
             actor: string;
+            call: components["schemas"]["ToolCall"] | null;
             commit_ts: number;
             committed_at: string | null;
             is_guess: boolean;

@@ -59,7 +59,7 @@ async def read_files(reader: GraphReader, checkpoint: Checkpoint | None) -> File
     for tasks in await reader.tasks(writers):
         writes = [value for task in tasks for value in task.values(FILES)]
         # Without this write, an old version of some file would pass for the current one.
-        files = with_writes(files, writes or [Placeholder.of("erased", "a change of the files")])
+        files = with_writes(files, writes or [Placeholder.of("trimmed", "deleted writes")])
     return files
 
 
