@@ -308,6 +308,7 @@ def test_diff_and_compare_show_the_files_that_differ(agent, ctl, page, browser):
         "- file /t (1 line)",
         "+ file /u (1 line)",
     ]
+    assert "Enter another thread" in get(browser, link_in(page("/agent", id="t"), ">Compare<"))
     comparison = get(browser, link_in(page("/compare", id="t", other="u"), ">/report<"))
     assert "3 files differ" in comparison
     assert "-Sales rose. +Sales fell." in text_of(comparison)
