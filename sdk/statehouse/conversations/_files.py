@@ -24,7 +24,8 @@ _COMPARISONS_MAX: Final = 1_000_000
 def is_files(value: Any) -> bool:
     """Return whether a value has the form of the field, or of an update to it."""
     return isinstance(value, dict) and all(
-        record is None or _is_record(record) for record in value.values()
+        path.startswith("/") if record is None else _is_record(record)
+        for path, record in value.items()
     )
 
 
@@ -44,7 +45,7 @@ def files_in(values: Mapping[str, Any]) -> Files:
 
 def without_files(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return what `files_in` does not."""
-    return {name: value for name, value in values.items() if name != FILES or not is_files(value)}
+    return {name: value for name, value in values.items() if name != FILES or not files_in(values)}
 
 
 def updated(files: Files, update: Files) -> Files:

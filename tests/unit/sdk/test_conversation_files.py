@@ -3,7 +3,7 @@
 import difflib
 
 import pytest
-from statehouse.conversations import Conversation, Placeholder
+from statehouse.conversations import Conversation, Placeholder, Step
 from statehouse.conversations._files import unified_diff
 
 
@@ -41,6 +41,8 @@ def test_files_are_compared_by_content_in_either_format():
 def test_another_field_named_files_is_ordinary_state():
     first, second = (with_state(files={"a": {"content": "x", "owner": name}}) for name in "pq")
     assert first.compare(second).lines() == ['~ files.a.owner: "p" -> "q"']
+    assert Step("", 1, updates={"files": {}}).lines() == ["files = {}"]
+    assert Step("", 1, updates={"files": {"cv": None}}).lines() == ['files = {"cv": null}']
 
 
 @pytest.mark.parametrize(
