@@ -1,13 +1,17 @@
 """Helpers for the tests of expiry."""
 
+import asyncio
 import time
+from functools import partial
 from typing import Annotated, TypedDict
 
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import add_messages
+from statehouse_server.node import retention
 
-from statehouse import _expiry
+from statehouse import AsyncStatehouse, _expiry
+from tests.helpers.served_node import run, serving
 
 
 class Plain(TypedDict):
@@ -35,3 +39,27 @@ async def ask(app, config, text):
 async def expire(client, plan):
     outcome = await _expiry.expire(client, plan, print, wait_s=0, actor="test", reason="idle")
     return {thread.thread_id for thread in outcome.threads}
+
+
+def retention_runner(tmp_path, monkeypatch):
+    """Runs `scenario(client, trim)`, where `trim` applies the strictest rule two days later."""
+    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
+        monkeypatch.setattr(retention, name, value)
+    ahead_us = 0
+
+    async def trim(client):
+        nonlocal ahead_us
+        await client.retention.set(versions=1)
+        ahead_us += 2 * 24 * 60 * 60 * 10**6
+        await client.put("other", "key", 1)
+        while (await client.retention.preview(versions=1)).versions:
+            await asyncio.sleep(0.05)
+
+    async def serve(scenario):
+        async with (
+            serving(tmp_path / "node", now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
+            AsyncStatehouse(node.address) as client,
+        ):
+            await scenario(client, partial(trim, client))
+
+    return lambda scenario: run(partial(serve, scenario))

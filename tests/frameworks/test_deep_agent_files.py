@@ -36,7 +36,7 @@ from statehouse.testing import Server
 
 from statehouse import Statehouse, conversations, provenance
 from tests.frameworks import importing_support
-from tests.frameworks.test_expiry import with_retention  # noqa: F401
+from tests.frameworks.expiry_support import retention_runner
 from tests.helpers.console import Browser, get, link_in, running_console, text_of
 from tests.helpers.secure_cluster import SecureCluster
 
@@ -206,7 +206,7 @@ def test_files_across_a_snapshot(client, agent):
     assert thread.state["files"] == agent.get_state(CONFIG).values["files"]
 
 
-def test_files_and_images_after_retention(with_retention):  # noqa: F811
+def test_files_and_images_after_retention(tmp_path, monkeypatch):
     async def scenario(client, trim):
         agent = create_deep_agent(Model(), [screenshot], checkpointer=StatehouseSaver(client))
         result = await agent.ainvoke(task([write("/a", "a")], [("screenshot", {})]), CONFIG)
@@ -218,7 +218,7 @@ def test_files_and_images_after_retention(with_retention):  # noqa: F811
             find = partial(_find, agent_id="t", path="", at=step.commit_ts, digest=digest_of(value))
             assert await run_in_worker(client, find) == value
 
-    with_retention(scenario)
+    retention_runner(tmp_path, monkeypatch)(scenario)
 
 
 def test_files_of_an_imported_thread(node, client, tmp_path, monkeypatch):

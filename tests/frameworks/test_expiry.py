@@ -1,9 +1,7 @@
 """Retention and the expiry of idle threads, compared with the frameworks' own state."""
 
 import asyncio
-import time
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Annotated, TypedDict
 from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
@@ -32,12 +30,10 @@ from statehouse.integrations.langgraph._transfer.importer import erasures
 from statehouse.integrations.langgraph._transfer.importer.procedure import import_all
 from statehouse.integrations.langgraph._transfer.importer.store import ItemImporter
 from statehouse.integrations.langgraph._transfer.importer.threads import ThreadImporter
-from statehouse_server.node import retention
 
 from statehouse import AsyncStatehouse, Statehouse, _expiry
 from tests.frameworks.conversation_data import ReversingCipher
-from tests.frameworks.expiry_support import Plain, ask, bot, config_of, expire
-from tests.helpers.served_node import run, serving
+from tests.frameworks.expiry_support import Plain, ask, bot, config_of, expire, retention_runner
 
 
 def add_all(messages, writes):
@@ -126,27 +122,7 @@ CASES = [
 
 @pytest.fixture
 def with_retention(tmp_path, monkeypatch):
-    """Runs `scenario(client, trim)`, where `trim` applies the strictest rule two days later."""
-    for name, value in (("_POLL_S", 0.01), ("_PAUSE_AFTER_JUMP_S", 0.0)):
-        monkeypatch.setattr(retention, name, value)
-    ahead_us = 0
-
-    async def trim(client):
-        nonlocal ahead_us
-        await client.retention.set(versions=1)
-        ahead_us += 2 * 24 * 60 * 60 * 10**6
-        await client.put("other", "key", 1)
-        while (await client.retention.preview(versions=1)).versions:
-            await asyncio.sleep(0.05)
-
-    async def serve(scenario):
-        async with (
-            serving(tmp_path / "node", now_us=lambda: time.time_ns() // 1000 + ahead_us) as node,
-            AsyncStatehouse(node.address) as client,
-        ):
-            await scenario(client, partial(trim, client))
-
-    return lambda scenario: run(partial(serve, scenario))
+    return retention_runner(tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize("protected_by", ["the saver", "the node alone"])
