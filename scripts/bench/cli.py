@@ -27,6 +27,7 @@ SECTIONS: Final = {
     "saturation": "the turns per second that a cluster serves, and their latency at several rates",
     "memories": "a turn among a million memories: warm, after a restart and after a failover",
     "conversations": "a LangGraph turn in conversations of 10 to 200 turns, and after a restart",
+    "long_run": "disk and CPU time of a run of 434 model calls, on create_agent and deepagents",
     "typescript": "a LangGraph.js turn through the gateway; needs Node.js",
     "agents": "1,000 LangGraph agents that pause between turns",
     "fleet": "commits and gets of 64 independent clients",
