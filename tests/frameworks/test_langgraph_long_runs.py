@@ -2,6 +2,7 @@
 
 import operator
 import random
+from base64 import b64encode
 from contextlib import contextmanager
 from typing import Annotated, TypedDict
 from unittest.mock import patch
@@ -60,7 +61,8 @@ def graph_of(kind, saver):
 
 
 def pages(numbers, size_bytes=PAGE_BYTES):
-    return [random.Random(number).randbytes(size_bytes) for number in numbers]
+    """Return a screenshot in base64 for each number."""
+    return [b64encode(random.Random(number).randbytes(size_bytes * 3 // 4)) for number in numbers]
 
 
 def add(graph, items, config=THREAD):
